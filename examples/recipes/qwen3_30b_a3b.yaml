@@ -3,7 +3,7 @@
 # Memory is planned, not measured: 16.0 GiB for the weights, 18.2 GiB at peak, excluding CUDA overhead.
 # Needs the `quantization` extra. The experts are stored in 4 bits, and the adapters train attention.
 # Loading the experts needs 54 GiB of host memory, or that much disk space in output. The plan doesn't count this.
-#   raylm train examples/recipes/qwen3_30b_a3b.yaml data.train=YOUR_FILE
+#   raylm train examples/recipes/qwen3_30b_a3b.yaml data=YOUR_FILE
 # Serve the result on a 24 GB GPU (15.6 GiB of weights), as an adapter on Qwen's 4-bit model. Clients request the
 # model `adapter`. Without lora_target_modules, vLLM reserves 3 GiB for adapters on the experts. With expert_rank,
 # serve runs/qwen3_30b_a3b instead, which needs an 80 GB GPU.

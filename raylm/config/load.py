@@ -56,7 +56,7 @@ def load_config(
         where = os.fspath(source)
         settings = read_yaml(to_local_path(where))
     elif isinstance(source, str | os.PathLike):
-        overrides = ({config_class.ARGUMENTS[0]: source}, *overrides)
+        overrides = (_name_first_argument(config_class, os.fspath(source), overrides), *overrides)
     elif isinstance(source, BaseModel):
         settings = source.model_dump(exclude_unset=True)
     elif isinstance(source, Mapping):
@@ -154,6 +154,16 @@ def read_yaml(path: Path) -> dict[str, Any]:
     if not isinstance(tree, dict):
         raise ConfigError(str(path), "a configuration must be a mapping of sections, such as `model: {path: …}`.")
     return tree
+
+
+def _name_first_argument(config_class: type[BaseConfig], path: str, overrides: Sequence[Overrides]) -> dict[str, str]:
+    """Returns the setting that a first argument stands for. Raises ConfigError if an override would replace it."""
+    name = config_class.ARGUMENTS[0]
+    key = qualify_name(config_class, name, path)
+    if any(key in changes for layer in overrides for changes in _list_changes(config_class, layer)):
+        remedy = "Remove one of them, or write data=… if it's a dataset."
+        raise ConfigError(hide_secrets(path), f"as the first argument it sets {name}, which is set again.", remedy)
+    return {key: path}
 
 
 def _list_changes(config_class: type[BaseConfig], overrides: Overrides) -> list[Mapping[str, Any]]:

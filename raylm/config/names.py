@@ -59,7 +59,8 @@ def suggest_setting(config_class: type[BaseConfig], path: Sequence[str], known: 
         known: The keys of its section.
     """
     *sections, name = path
-    prefix = "".join(f"{section}." for section in sections)
+    section = ".".join(sections)
+    prefix = f"{section}." if find_section(config_class, section) else ""  # a list's items have no dotted keys
     keys = _map_names_to_keys(config_class)
     if not sections and name in config_class.HINTS:
         return config_class.HINTS[name]

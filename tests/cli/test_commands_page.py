@@ -5,7 +5,6 @@ argparse's own help is not used, because it depends on the version of Python and
 
 import argparse
 import html
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -13,12 +12,22 @@ import pytest
 from raylm.cli import entry
 from raylm.cli.arguments import find_class
 from raylm.config.reference import COMMAND_CONFIGS
+from tests.cli.commands import iter_commands
 
 PAGE = Path(__file__).parents[2] / "docs" / "commands.md"
 INTRODUCTION = """\
 # Commands
 
 This page lists every command and its options. To see the same in your terminal, run `raylm COMMAND --help`.
+
+Commands with [settings](configuration.md) all read them the same way:
+
+- The first argument is a model, a run or a YAML file. You can also leave it out and write `model=…`.
+- `learning_rate=1e-4`, `--learning-rate 1e-4` and `--learning_rate=1e-4` mean the same, as does the Python keyword.
+- A name needs its section, as in `optimizer.name`, only if several sections have it. A plain value sets a section's
+  main setting, as in `optimizer=lion`.
+- Values are YAML, so quote lists and mappings: `'data=[a.jsonl, b.jsonl]'`.
+- Words after `--` are never settings, which helps if a prompt looks like one.
 
 For scripts, add `--json` to any command. It prints one JSON object to stdout and sends everything else to stderr.
 
@@ -32,15 +41,6 @@ differs, a server is running a different model, or the `--fail-if` condition is 
 | 4 | `raylm verify` or `--fail-if` was inconclusive |
 | 130, 143 | interrupted by Ctrl-C, or terminated by SIGTERM |
 """
-
-
-def iter_commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
-    if parser.get_default("run"):
-        yield parser
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for command in action.choices.values():
-                yield from iter_commands(command)
 
 
 def format_argument(action: argparse.Action) -> str:
@@ -65,9 +65,13 @@ def format_command(command: argparse.ArgumentParser) -> list[str]:
     actions = [action for action in command._actions if action.dest not in ("help", "json")]
     required = [action for action in actions if action.required or not action.option_strings]
     usage = [command.prog, *map(format_argument, required), *(["[OPTIONS]"] if required != actions else [])]
+    rows = list(map(format_row, actions))
+    if first := command.get_default("first"):
+        usage = [str(command.usage) % {"prog": command.prog}]
+        rows.insert(0, f"| `{first[0]}` | {first[1]} |")
     lines = [f"## `{command.prog}`", "", str(command.description), "", "```text", " ".join(usage), "```", ""]
-    if actions:
-        lines += ["| argument | description |", "|---|---|", *map(format_row, actions), ""]
+    if rows:
+        lines += ["| argument | description |", "|---|---|", *rows, ""]
     if config_class := command.get_default("config_class"):
         name = next(name for name, kind in COMMAND_CONFIGS.items() if kind is find_class(config_class))
         lines += [f"Accepts the [`raylm {name}` settings](configuration.md#raylm-{name.replace(' ', '-')}).", ""]

@@ -160,7 +160,7 @@ def test_the_resolved_tree_can_be_run_again(tmp_path: Path) -> None:
     [
         ("optimizer.learnin_rate=1", "unknown key optimizer.learnin_rate. Did you mean optimizer.learning_rate?"),
         ("trainig.num_epochs=1", "unknown key trainig. Did you mean training?"),
-        ("learning_rate=1", "unknown key learning_rate. Did you mean optimizer.learning_rate?"),
+        ("lr=1", "unknown key lr. Did you mean optimizer.learning_rate?"),
         ("training.num_epochs=two", "training.num_epochs='two' is not valid: input should be a valid number"),
         ("cluster.num_workers=[3, 2]", r"num_workers=[3, 2] must be [min, max]"),
         ("lora.rank=4", "lora section can't be combined with training.method=full"),
@@ -170,7 +170,7 @@ def test_the_resolved_tree_can_be_run_again(tmp_path: Path) -> None:
         ),
         ("optimizer.learning_rate=.nan", "optimizer.learning_rate=nan is not valid"),
         ("model.path.x=1", "override model.path.x: path is a value, not a section."),
-        ("justakey", "override 'justakey': is not of the form section.key=value."),
+        ("justakey", "override 'justakey': is not of the form key=value."),
     ],
 )
 def test_faults_name_the_key_and_the_remedy(override: str, message: str) -> None:
@@ -224,7 +224,7 @@ def test_several_errors_have_a_line_each() -> None:
     with pytest.raises(ConfigError) as caught:
         load_config(TrainConfig, BASE, {"foo": 1, "barbar": 2, "optimizer.lr": 1, "run.seed": "x"})
     first, *lines = str(caught.value).splitlines()
-    assert first == "TrainConfig: has 3 errors:"
+    assert first == "settings: has 3 errors:"
     starts = [
         "unknown key optimizer.lr. Did you",
         "unknown keys foo, barbar. Known keys: model",
@@ -235,7 +235,7 @@ def test_several_errors_have_a_line_each() -> None:
 
 
 def test_missing_keys_and_files(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"model\.path is missing\. Set it in the file or as model\.path=…"):
+    with pytest.raises(ConfigError, match=r"model\.path is missing\. Add model\.path=…"):
         load_config(TrainConfig, {"model": {}, "data": {"train": "x"}})
     with pytest.raises(ConfigError, match="there is no such file"):
         load_config(TrainConfig, tmp_path / "absent.yaml")

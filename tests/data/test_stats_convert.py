@@ -1,5 +1,4 @@
 import json
-import shlex
 from pathlib import Path
 from typing import Any
 
@@ -58,11 +57,10 @@ def test_conversions_that_cannot_be(tmp_path: Path) -> None:
 
 
 def test_preview_of_a_data_file(tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A data file can be used instead of a configuration, together with `model.path`."""
     file = str(_written(tmp_path / "a.jsonl", chat("hello", "yes")))
-    assert main(["data", "preview", file]) == 2
-    assert capsys.readouterr().err.endswith(f"Add the model: raylm data preview {file} model.path=MODEL\n")
-    assert main(["data", "preview", file, f"model.path={tiny_model_dir}"]) == 0
+    assert main(["data", "preview", file, f"model={tiny_model_dir}"]) == 2
+    assert "write data=… if it's a dataset" in capsys.readouterr().err
+    assert main(["data", "preview", str(tiny_model_dir), f"data={file}"]) == 0
     assert "⟦yes<|im_end|>" in capsys.readouterr().out
 
 
@@ -92,7 +90,7 @@ def test_stats_group_unused_rows_by_problem(tiny_model_dir: Path, tmp_path: Path
 
 @pytest.mark.parametrize(
     "words",
-    ["faq", "faq/*.parquet", "'[faq/0.parquet, faq/1.parquet]'", "'{path: faq}'", "faq/0.parquet faq/1.parquet"],
+    ["faq", "faq/*.parquet", "[faq/0.parquet, faq/1.parquet]", "{path: faq}"],
 )
 def test_data_commands_accept_what_data_train_accepts(
     tiny_model_dir: Path,
@@ -101,12 +99,11 @@ def test_data_commands_accept_what_data_train_accepts(
     capsys: pytest.CaptureFixture[str],
     words: str,
 ) -> None:
-    """The last case is a pattern that the shell has expanded."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "faq").mkdir()
     for number in range(2):
         pq.write_table(pa.table({"question": ["a"], "answer": [str(number)]}), tmp_path / "faq" / f"{number}.parquet")
-    assert main(["data", "stats", *shlex.split(words), f"model.path={tiny_model_dir}", "--json"]) == 0
+    assert main(["data", "stats", f"data={words}", f"model.path={tiny_model_dir}", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["used"] == 2
 
 
@@ -117,7 +114,7 @@ def test_stats_of_pairs(
     """The length limit applies to each side, even if only a data file is given."""
     row = {"prompt": "hello", "chosen": "yes " * 12, "rejected": "no " * 12}
     options = (f"model.path={tiny_model_dir}", *objective, "data.max_seq_len=64", "--json")
-    assert main(["data", "stats", str(_written(tmp_path / "a.jsonl", row)), *options]) == 0
+    assert main(["data", "stats", "--data", str(_written(tmp_path / "a.jsonl", row)), *options]) == 0
     stats = json.loads(capsys.readouterr().out)
     assert 64 < stats["tokens"] <= 128
 
@@ -153,7 +150,7 @@ def test_previews_name_the_keys_that_are_not_used(
     tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     source = _written(tmp_path / "a.jsonl", {**chat("hello", "yes"), "source": "web"})
-    assert main(["data", "preview", str(source), f"model.path={tiny_model_dir}"]) == 0
+    assert main(["data", "preview", f"data={source}", f"model.path={tiny_model_dir}"]) == 0
     assert "not used for training: the column source" in capsys.readouterr().out
 
 

@@ -72,8 +72,8 @@ def test_version_and_help(run_here: Run) -> None:
     ):
         done = run_here(*command, "--help")
         assert done.returncode == 0
-        assert done.stdout.startswith("usage: raylm")
-    assert re.search(r"settings:.* criteria,", run_here("judge", "--help").stdout, re.DOTALL)
+        assert done.stdout.startswith("example: raylm")
+    assert re.search(r"common settings.* criteria ", run_here("judge", "--help").stdout, re.DOTALL)
 
 
 def test_config_show_resolves_and_is_json_on_request(config: Path, run_here: Run) -> None:
@@ -91,9 +91,9 @@ def test_a_users_fault_is_one_line_and_exit_code_2(config: Path, run_here: Run, 
     assert run_here("train").returncode == 2
     assert "unknown value 'trian'. Did you mean train?" in run_here("trian", str(config)).stderr
     assert "unknown value 'checkpoints'" in run_here("checkpoints", "runs/a").stderr
-    assert "unrecognized arguments: --bogus" in run_here("config", "show", str(config), "--bogus").stderr
+    assert "bogus: is not a setting of raylm config show." in run_here("config", "show", str(config), "--bogus").stderr
     nested = run_here("config", "show", str(config), "--json", "data.train=[{path: a.json, wieght: 2}]")
-    assert nested.stderr == f"error: {config}: unknown key data.train.0.wieght. Did you mean data.train.weight?\n"
+    assert nested.stderr == f"error: {config}: unknown key data.train.0.wieght. Did you mean weight?\n"
     absent = run_here("train", str(config), "data.train=absent.json", f"output={tmp_path}/run")
     assert absent.returncode == 2
     assert absent.stderr.splitlines()[-1].startswith("error: absent.json: there is no such file or folder.")

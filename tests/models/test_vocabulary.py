@@ -211,8 +211,8 @@ def test_the_command_line(tmp_path: Path, corpus: Path, capsys: pytest.CaptureFi
     listed = tmp_path / "tokens.txt"
     listed.write_text("blowhole\ndeep sea\n")
     command = ["vocab", "extend", str(base), "--json", "--output"]
-    options = ["--corpus", str(corpus), "--size", "7", "--min-frequency", "3", "--tokens", str(listed)]
-    assert main([*command, str(tmp_path / "out"), *options, "--special", "<|act|>", "<|obs|>"]) == 0
+    options = ["--corpus", str(corpus), "--size", "7", "--min-frequency", "3", "--tokens-file", str(listed)]
+    assert main([*command, str(tmp_path / "out"), *options, "--special", "[<|act|>, <|obs|>]"]) == 0
     result = json.loads(capsys.readouterr().out)
     assert (result["tokens"], result["pieces"], result["vocab_size"] - result["vocab_size_before"]) == (4, 7, 11)
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "out")

@@ -192,7 +192,7 @@ class VocabularyExtension:
 def check_supports_merges(backend: "Tokenizer", name: str) -> None:
     """Raises ModelError unless the tokenizer can learn new tokens, which takes BPE without word-boundary markers."""
     model = json.loads(backend.to_str())["model"]
-    advice = "Add whole words as tokens instead (--tokens)."
+    advice = "Add whole words as tokens instead (--tokens-file)."
     if model["type"] != "BPE":
         raise ModelError(name, f"has a {model['type']} tokenizer; only BPE is supported.", advice)
     if model.get("continuing_subword_prefix") or model.get("end_of_word_suffix"):

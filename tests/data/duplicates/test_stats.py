@@ -34,7 +34,7 @@ def test_training_rows_are_compared_with_each_other_and_with_evaluation_rows_and
     Path("quiz.yaml").write_text(f"tasks: {{quiz: {{data: quiz.jsonl, prompt: '{writer.write(30)} {{{{ q }}}}'}}}}")
     settings = [f"model.path={tiny_model_dir}", "data.eval=[eval.jsonl, tokens.jsonl]", "evaluation.tasks=quiz.yaml"]
     settings.append("data.max_seq_len=1024")  # more than the tiny model's context
-    assert main(["data", "stats", "train.jsonl", *settings, "--json"]) == 0
+    assert main(["data", "stats", "data=train.jsonl", *settings, "--json"]) == 0
     stats = json.loads(capsys.readouterr().out)
     counts = {name: (summary["count"], summary["rows"]) for name, summary in stats["near_duplicates"].items()}
     assert counts == {
@@ -77,7 +77,9 @@ def test_the_held_out_rows_are_those_of_the_training(tiny_model_dir: Path, tmp_p
 
 def count(folder: Path, model: Path, capsys: pytest.CaptureFixture[str], *settings: str) -> dict[str, int | str]:
     """Returns the number of near duplicates of each set of rows, or why it is unknown."""
-    assert main(["data", "stats", str(folder / "train.jsonl"), f"model.path={model}", *settings, "--json"]) == 0
+    assert (
+        main(["data", "stats", "--data", str(folder / "train.jsonl"), f"model.path={model}", *settings, "--json"]) == 0
+    )
     summaries = json.loads(capsys.readouterr().out)["near_duplicates"]
     return {name: summary["problem"] or summary["count"] for name, summary in summaries.items()}
 

@@ -411,11 +411,12 @@ def test_data_commands_stop_and_accept_their_advice(
     command: str, tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = write(tmp_path / "a.jsonl", [{"text": QUESTION, "label": ANSWER}])
-    argument = str(tmp_path / "b.jsonl") if command == "convert" else f"model.path={tiny_model_dir}"
-    assert main(["data", command, str(path), argument]) == 2
+    argument = str(tmp_path / "b.jsonl") if command == "convert" else f"model={tiny_model_dir}"
+    option = [] if command == "convert" else ["--data"]
+    assert main(["data", command, *option, str(path), argument]) == 2
     advice = capsys.readouterr().err.split("`")[1]
     assert not (tmp_path / "b.jsonl").exists()
-    assert main(["data", command, advice, argument]) == 0
+    assert main(["data", command, *option, advice, argument]) == 0
 
 
 def test_blank_texts_do_not_count_as_bad_rows(tokenizer: Any, tmp_path: Path) -> None:

@@ -1,0 +1,176 @@
+"""How commands read their arguments, and whether their hints lead to commands that work."""
+
+import re
+import shlex
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raylm.cli import entry, main, parse
+from raylm.cli.arguments import find_class
+from raylm.config.load import load_config
+from raylm.errors import ConfigError
+from raylm.optim.registry import get_optimizer_spec
+from tests.cli.commands import iter_commands
+
+
+def load(line: str) -> Any:
+    options = parse(shlex.split(line))
+    return load_config(find_class(options.config_class), options.config, options.overrides)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "M data=f.jsonl learning_rate=1e-4 overwrite=true",
+        "--model M --data f.jsonl --learning-rate 1e-4 --overwrite",
+        "--overwrite M --learning_rate=1e-4 --json --data f.jsonl",
+        "model.path=M data.train=f.jsonl optimizer.learning_rate=1e-4 run.overwrite=true",
+        "--optimizer.learning-rate 1e-4 --overwrite true data=f.jsonl -- M",
+        "M 'data={path: f.jsonl}' learning-rate=1e-4 --overwrite json=true",
+        "c.yaml --learning-rate 1e-4",
+        "--config c.yaml learning_rate=1e-4",
+    ],
+)
+def test_all_spellings_mean_the_same(line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("c.yaml").write_text("model: M\ndata: f.jsonl\noverwrite: true\nlearning_rate: 1")
+    config = load(f"train {line}")
+    assert (config.model.path, [source.path for source in config.data.train]) == ("M", ["f.jsonl"])
+    assert (config.optimizer.learning_rate, config.run.overwrite) == (1e-4, True)
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("--resume", "auto"),
+        ("--resume seed=1", "auto"),
+        ("resume=true", "auto"),
+        ("--resume a/b", "a/b"),
+        ("resume=false", None),
+    ],
+)
+def test_resume_is_a_switch_or_a_path(words: str, expected: str | None) -> None:
+    assert load(f"train M data=f {words}").training.resume == expected
+
+
+def test_a_command_own_options_can_be_spelled_as_settings() -> None:
+    options = parse(["plan", "M", "memory_gib=24", "--tokens_per_second", "5", "data=f", "--json"])
+    assert (options.memory_gib, options.tokens_per_second, options.json, options.overrides) == (24, 5, True, ["data=f"])
+    assert parse(["sweep", "dry_run=true"]).dry_run
+    assert not parse(["sweep", "dry_run=false"]).dry_run
+    assert parse(["sweep", "resume=runs/a", "trials=3"]).resume == "runs/a"
+
+
+def test_text_arrives_unchanged() -> None:
+    text = "Be brief. #1 rule: x=1\nThanks"
+    assert load(shlex.join(["train", "M", "data=f", "--system", text])).data.system == text
+
+
+@pytest.mark.parametrize(
+    ("line", "model", "prompts", "overrides"),
+    [
+        ("M Hello max_tokens=3 'And you?'", "M", ["Hello", "And you?"], ["max_tokens=3"]),
+        ("M 'x=2, so what is 3x?' 2+2=", "M", ["x=2, so what is 3x?", "2+2="], []),
+        ("M 'system=Be brief.' Hi", "M", ["Hi"], ["system=Be brief."]),
+        ("M -- limit=3 --json", "M", ["limit=3", "--json"], []),
+        ("--model M Hello", None, ["Hello"], ["model=M"]),
+        ("runs/lr=1e-4 Hello", "runs/lr=1e-4", ["Hello"], []),
+    ],
+)
+def test_prompts_are_told_from_settings(line: str, model: str, prompts: list[str], overrides: list[str]) -> None:
+    options = parse(["generate", *shlex.split(line)])
+    assert (options.config, options.prompts, options.overrides, options.json) == (model, prompts, overrides, False)
+
+
+@pytest.mark.parametrize("command", ["train", "sweep", "evaluate", "generate", "serve", "chat"])
+def test_one_name_means_one_thing_in_every_command(command: str) -> None:
+    shared = "max_seq_len=512 precision=bf16 template=chatml trust_remote_code=true rope=linear rope.factor=2"
+    batch = "data=f.jsonl max_rows=3 output=o.jsonl"
+    own = {"serve": "", "chat": "", "sweep": f"{batch} space.learning_rate=suggested trials=2"}.get(command, batch)
+    settings = str(load(f"{command} M {shared} {own}").model_dump(exclude_unset=True))
+    assert all(value in settings for value in ("512", "chatml", "linear", "trust_remote_code"))
+    assert re.search("bf16|bfloat16", settings)
+
+
+def test_a_sweep_passes_training_settings_on() -> None:
+    config = load("sweep M data=f optimizer=lion 'lora={rank: 4}' seed=3 trials=2 'space.schedule={choice: [linear]}'")
+    assert config.set.keys() == {"model.path", "data.train", "optimizer.name", "lora.rank"}
+    assert (config.seed, config.budget.trials, list(config.space)) == (3, 2, ["schedule.name"])
+
+
+def test_the_judge_takes_two_files() -> None:
+    config = load("judge a.jsonl --model j b.jsonl")
+    assert (config.old, config.new, config.model) == ("a.jsonl", "b.jsonl", "j")
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("train M data=f name=x", "name: is ambiguous. Write optimizer.name, schedule.name or objective.name."),
+        ("train M f.jsonl", "f.jsonl: is not a setting. Write settings as key=value"),
+        ("train M --data a.jsonl b.jsonl", "b.jsonl: is not a setting."),
+        ("train M --output --data f", "--output: needs a value."),
+        ("train f.jsonl model=M data=g.jsonl", "f.jsonl: as the first argument it sets model, which is set again."),
+        ("train M", "data is missing. Add data=…"),
+        ("train M data=f --dry-run", "use raylm plan"),
+        ("train M data=f split=test", "It belongs to a dataset"),
+        ("train M data=f --use_lisa 1", "In raylm: training.method=lisa."),
+        ("train M data=f -x", "-x: is not an option."),
+        ("generate M data=f limit=3", "Did you mean max_rows? If it's a prompt, put -- before it."),
+        ("serve M --swap-space 4", "If it's a vLLM option, write engine.swap_space="),
+    ],
+)
+def test_mistakes_get_a_remedy(line: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(shlex.split(line)) == 2
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "value", "key"),
+    [
+        ("train M data=f", "lr", "1e-4", "optimizer.learning_rate"),
+        ("train M data=f", "epochs", "2", "training.num_epochs"),
+        ("train M data=f", "batch_size", "8", "global_batch_size"),
+        ("train M data=f", "learnin_rate", "1e-4", "optimizer.learning_rate"),
+        ("train M data=f", "training.learning_rate", "1e-4", "optimizer.learning_rate"),
+        ("train M data=f", "block_size", "512", "data.max_seq_len"),
+        ("train M data=f", "output_model_path", "out", "run.output"),
+        ("train M", "dataset_path", "f", "data.train"),
+        ("train data=f", "model_name_or_path", "M", "model.path"),
+        ("sweep M data=f trials=1 space.rank={choice:\\ [4]}", "lr", "1e-4", "optimizer.learning_rate"),
+        ("evaluate M", "limit", "3", "max_rows"),
+        ("generate M data=f", "max_new_tokens", "3", "max_tokens"),
+        ("serve M", "prot", "8080", "port"),
+    ],
+)
+def test_a_suggested_name_works(command: str, name: str, value: str, key: str) -> None:
+    with pytest.raises(ConfigError, match=re.escape(f"Did you mean {key}?")):
+        load(f"{command} --{name} {value}")
+    load(f"{command} {key}={value}")
+
+
+@pytest.mark.parametrize(
+    ("name", "suggestion"),
+    [("adamw_schedule_free", "schedulefree_adamw"), ("SGDScheduleFree", "schedulefree_sgd"), ("AdamW", "adamw")],
+)
+def test_other_tools_optimizer_names_get_the_right_hint(name: str, suggestion: str) -> None:
+    with pytest.raises(ConfigError, match=rf"Did you mean {suggestion}\?"):
+        get_optimizer_spec(name)
+
+
+@pytest.mark.parametrize(("words", "expected"), [([], "evaluate"), (["data"], "preview")])
+def test_without_a_command_the_help_is_printed(
+    words: list[str], expected: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit) as end:
+        main(words)
+    assert end.value.code == 0
+    assert expected in capsys.readouterr().out
+
+
+def test_each_help_starts_with_an_example() -> None:
+    helps = {command.prog: command.format_help() for command in iter_commands(entry._build_parser())}
+    assert all(text.startswith(f"example: {name}") for name, text in helps.items())
+    assert re.search(r"\n  learning_rate +Peak learning rate\.\n", helps["raylm train"])
