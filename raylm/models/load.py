@@ -45,6 +45,7 @@ from raylm.models.weight_files import (
     resolve_weights_folder,
     restore_fp32_weights,
 )
+from raylm.utils.device import warm_up_vector_math
 
 if TYPE_CHECKING:
     from transformers import (
@@ -396,6 +397,7 @@ def _from_pretrained(
     names of the weights that the files lack."""
     quantization_config = getattr(load_model_config(model_config), "quantization_config", None) or {}
     is_compressed = quantization_config.get("quant_method") == COMPRESSED_TENSORS
+    warm_up_vector_math()
     try:
         # With a progress bar, because it can download the model.
         folder = resolve_weights_folder(model_config)

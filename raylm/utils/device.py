@@ -92,6 +92,16 @@ def measure_peak_flops(precision: str, device: torch.device) -> float:
     return best
 
 
+def warm_up_vector_math() -> None:
+    """Calls MKL's elementwise functions once on a single thread, before a model does.
+
+    If two threads make the first call together, one may get a kernel with errors of 1e-4. That call often fills a RoPE
+    table, which the process then keeps. Remove this when PyTorch fixes pytorch/pytorch#188792.
+    """
+    for function in (torch.cos, torch.sin, torch.exp, torch.log, torch.sqrt, torch.tanh, torch.erf):
+        function(torch.ones(1, dtype=torch.float32, device="cpu"))
+
+
 def keep_freed_memory() -> None:
     """Makes glibc keep the memory of freed tensors for the next step, instead of returning it to the operating system.
 

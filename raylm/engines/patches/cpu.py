@@ -27,6 +27,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import torch
 
+from raylm.utils.device import warm_up_vector_math
+
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import GrammarOutput
     from vllm.v1.worker.gpu_model_runner import GPUModelRunner
@@ -99,6 +101,7 @@ def exclude_float32(fits_kernel: KernelCheck) -> KernelCheck:
 
 def _apply_patches() -> None:
     enable_amx()
+    warm_up_vector_math()
     from vllm.model_executor.kernels.linear.scaled_mm import cpu as int8_kernels
     from vllm.v1.sample import rejection_sampler
     from vllm.v1.worker.cpu_model_runner import CPUModelRunner

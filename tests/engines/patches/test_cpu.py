@@ -55,6 +55,20 @@ def test_a_process_that_imports_the_patches_may_use_amx() -> None:
     assert done.stdout.splitlines()[-1] == "False True"
 
 
+WARM_UP = """
+import torch
+with torch.profiler.profile() as profile:
+    import raylm.engines.patches.cpu
+print({"aten::cos", "aten::sin"} <= {event.name for event in profile.events()})
+"""
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="the patches are for the CPU engine")
+def test_the_rope_table_is_never_mkls_first_call(vllm: VllmPrograms, tmp_path: Path) -> None:
+    """The race itself hits only about one start in 300."""
+    assert "True" in vllm.run(WARM_UP, tmp_path).splitlines()
+
+
 REFUSED = """
 import torch
 torch.cpu._is_amx_tile_supported, torch.cpu._init_amx = (lambda: True), (lambda: False)
