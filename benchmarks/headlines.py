@@ -126,7 +126,8 @@ HEADLINES = (
         measured="Both turn 80,000 conversations into tokens and loss masks with two running processes, and raylm also "
         "parses the file and writes its cache.",
         depends_on_cpu="no",
-        reason="A machine with GPUs also tokenizes on its CPUs.",
+        reason="About half of raylm's time goes to validating, hashing and rendering rows in Python. A machine with "
+        "GPUs also tokenizes on its CPUs.",
     ),
     Headline(
         title="Serving",
