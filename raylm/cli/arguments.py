@@ -159,6 +159,7 @@ def _check_name(options: argparse.Namespace, name: str) -> None:
     if is_setting(config_class, name):
         return
     remedy = suggest_setting(config_class, name.replace("-", "_").split(".")[:1], list(config_class.model_fields))
+    remedy = remedy or f"See {options.command.prog} --help."
     if options.takes_prompts:
         remedy += " If it's a prompt, put -- before it."
     raise ConfigError(name, f"is not a setting of {options.command.prog}.", remedy)

@@ -174,10 +174,13 @@ def _list_changes(config_class: type[BaseConfig], overrides: Overrides) -> list[
         pairs = list(overrides.items())
     else:
         pairs = [_parse_override(item, config_class) for item in overrides]
-    changes = [{qualify_name(config_class, str(name), value): value} for name, value in pairs]
-    if config_class.PASSES_ON:  # they end up in a mapping, which wouldn't merge sections
-        return [flatten_sections(config_class, change) for change in changes]
-    return list(changes)
+    changes: list[Mapping[str, Any]] = []
+    for name, value in pairs:
+        key = qualify_name(config_class, str(name), value)
+        is_passed_on = config_class.PASSES_ON and key.startswith(f"{config_class.PASSES_ON[0]}.")
+        # What's passed on ends up in a mapping, which wouldn't merge sections.
+        changes.append(flatten_sections(config_class, {key: value}) if is_passed_on else {key: value})
+    return changes
 
 
 def _parse_override(item: str, config_class: type[BaseConfig]) -> tuple[str, Any]:
@@ -251,7 +254,8 @@ def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig
         if fault["type"] == "extra_forbidden":
             names = [part for part in path if isinstance(part, str)]
             known = list(section_class.model_fields) if section_class else []
-            unknown.setdefault(suggest_setting(config_class, names, known), []).append(key)
+            hint = suggest_setting(config_class, names, known) or f"Known keys: {', '.join(known)}."
+            unknown.setdefault(hint, []).append(key)
         elif fault["type"] == "missing":
             faults[f"{key} is missing. Add {key}=…"] = []
         elif fault["type"] == "value_error":

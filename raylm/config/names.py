@@ -51,7 +51,7 @@ def flatten_sections(config_class: type[BaseConfig], settings: Mapping[str, Any]
 
 
 def suggest_setting(config_class: type[BaseConfig], path: Sequence[str], known: Sequence[str]) -> str:
-    """Returns the remedy for an unknown key.
+    """Returns a hint for an unknown key, or "" if nothing is close.
 
     Args:
         config_class: The whole configuration.
@@ -80,11 +80,9 @@ def suggest_setting(config_class: type[BaseConfig], path: Sequence[str], known: 
         return f"Did you mean {' or '.join(keys[matches[0]])}?"
     if not sections and config_class.PASSES_ON:
         return suggest_setting(config_class.PASSES_ON[1], path, known)
-    if not sections and "engine" in known:
-        return f"If it's a vLLM option, write engine.{name}=…. Known keys: {', '.join(known)}."
     if matches := difflib.get_close_matches(name, known, n=1, cutoff=0.6 if sections else 0.7):
         return f"Did you mean {prefix}{matches[0]}?"
-    return f"Known keys: {', '.join(known)}."
+    return f"If it's a vLLM option, write engine.{name}=…." if not sections and "engine" in known else ""
 
 
 def find_section_class(annotation: Any) -> type[BaseConfig] | None:

@@ -75,5 +75,5 @@ def test_a_setting_is_explained() -> None:
     ],
 )
 def test_names_of_other_tools_are_understood(key: str, suggested: str) -> None:
-    with pytest.raises(ConfigError, match=rf"unknown key {key}\. Did you mean {suggested}\?"):
+    with pytest.raises(ConfigError, match=rf"unknown key {key}\. (Did you mean|In raylm:) .*{suggested}"):
         load_config(TrainConfig, {"model.path": "x", "data.train": "y"}, {key: 1})

@@ -38,6 +38,8 @@ COMMAND = re.compile(
 STAND_INS = {
     "run.yaml": "{model: {path: m}, data: {train: d.jsonl}}",
     "config.yaml": "{model: {path: m}, data: {train: d.jsonl}}",
+    "train.yaml": (ROOT / "examples/banking77/train.yaml").read_text(),
+    "server.yaml": "{model: m}",
     "tools.yaml": "{model: m}",
     "axolotl.yaml": "{base_model: m}",
     "configs/ds_config_zero3.json": '{"zero_optimization": {"stage": 3}}',

@@ -66,11 +66,11 @@ def test_a_mapping_in_set_is_one_value() -> None:
     [
         (
             {"space.optimizer.learning_rate": {"logunifrm": [1, 2]}},
-            r"unknown key space.optimizer.learning_rate.logunifrm. Did you mean .*learning_rate.loguniform\?",
+            r"unknown key space.optimizer.learning_rate.logunifrm. Did you mean loguniform\?",
         ),
         (
             {"space": {"optimizer": {"learning_rate": {"choice": [1], "wenn": {}}}}},
-            "unknown key space.optimizer.learning_rate.wenn. Did you mean space.optimizer.learning_rate.when",
+            "unknown key space.optimizer.learning_rate.wenn. Did you mean when",
         ),
         ({"space.a": [1e-3, 1e-4]}, r"space.a: 0.001 is not a dimension. Write {choice: \[0.001, 0.0001\]}, or one of"),
         ({"space.a": 7}, r"space.a: 7 is not a dimension. Write {choice: \[7\]}, or one of uniform"),
