@@ -11,9 +11,10 @@ import re
 from collections import deque
 from collections.abc import Callable, Sequence
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Literal, TypeAlias, get_args, get_origin
 
 from raylm.errors import ConfigError
+from raylm.sdk.keywords import DEFAULT
 
 if TYPE_CHECKING:
     from raylm.config.base import BaseConfig
@@ -90,8 +91,10 @@ def list_usual_settings(command: argparse.ArgumentParser) -> dict[str, str]:
     summaries = {}
     for name, parameter in inspect.signature(function).parameters.items() if function else ():
         field = find_field(config_class, qualify_name(config_class, name, ""))
-        if field and field.description and parameter.kind is parameter.KEYWORD_ONLY:
-            summaries[name] = re.split(r"(?<=\.)\s", field.description)[0].replace("\n", " ")
+        if field and field.description and parameter.default is DEFAULT:
+            sentence = re.split(r"(?<=\.) ", " ".join(field.description.split()))[0]
+            choices = get_args(field.annotation) if get_origin(field.annotation) is Literal else ()
+            summaries[name] = f"{sentence} One of {', '.join(choices)}." if choices else sentence
     return summaries
 
 

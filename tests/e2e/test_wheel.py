@@ -25,8 +25,8 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
 PAGE = ROOT / "docs/getting-started.md"
-NOT_RUN = ("raylm evaluate", "raylm chat")
-"""Each would take minutes to start an engine, which other tests already do."""
+NOT_RUN = "raylm evaluate"
+"""It would take minutes to start an engine, which other tests already do."""
 
 
 @pytest.fixture(scope="module")
@@ -70,13 +70,14 @@ def test_the_wheel_has_every_file_of_the_package_and_no_other(wheel: Path) -> No
 
 def test_getting_started_runs_with_the_wheel(environment: dict[str, str], tmp_path: Path) -> None:
     def run(*command: str) -> str:
-        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+        done = subprocess.run(command, cwd=tmp_path, env=environment, input="", capture_output=True, text=True)
         assert done.returncode == 0, f"{command}\n{done.stderr[-3000:]}"
         return done.stdout
 
     assert "/site-packages/raylm/" in run("python", "-c", "import raylm; print(raylm.__file__)")
     build_tiny_model(tmp_path / MODEL, hidden_size=128, max_position_embeddings=2048)
     shutil.copy(ROOT / "examples/tickets.csv", tmp_path)
+    (tmp_path / "chats.jsonl").write_text('{"prompt": "hello", "response": "yes"}\n' * 8)
     for name, text in read_files(PAGE).items():
         (tmp_path / name).write_text(use_tiny_model(text))
     *commands, serve = (
@@ -85,7 +86,7 @@ def test_getting_started_runs_with_the_wheel(environment: dict[str, str], tmp_pa
     for command in commands:
         if not command.startswith(NOT_RUN):
             run("sh", "-c", command)
-    assert (tmp_path / "runs/mine/report.html").is_file()
+    assert (tmp_path / "runs/tickets/report.html").is_file()
 
     skip_without_vllm()
     port = free_port()

@@ -155,7 +155,7 @@ def _suggest_setting(examples: Rows, dataset: SourceConfig | None, prompt_use: P
         del setting["path"]
         return f"{DATASET_ADVICE} `{{'path': YOUR_DATA, {repr(setting).removeprefix('{')}`."
     setting["path"] = _shorten_path(dataset.path)
-    return f"{DATASET_ADVICE} `{_format_yaml(setting)}`."
+    return f"{DATASET_ADVICE} `{_format_yaml(setting)}`. In a shell, quote it: 'data={{…}}'."
 
 
 def _uses_all_content(examples: Rows, format_name: str, columns: Columns, prompt_use: PromptUse | None) -> bool:
