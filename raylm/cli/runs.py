@@ -11,6 +11,7 @@ import raylm
 from raylm.cli.arguments import Commands, add_command, add_overrides
 from raylm.errors import ConfigError, suggest_name
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
+from raylm.utils.display import shorten_paths
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_percent
 from raylm.utils.remote_path import copy_file, parse_path
@@ -101,14 +102,15 @@ def _export(options: Namespace) -> None:
         return
     if "step" in result:
         print(f"exported step   {result['step']}")
-        print(f"model           {result['export_dir']}")
+        print(f"model           {shorten_paths(result['export_dir'])}")
         print(f"data type       {result['dtype']}")
         _print_kept_change(result["kept_ratio"])
     if file := result.get("gguf"):
-        print(f"GGUF file       {file['file']} ({file['num_bytes'] / 1e6:.0f} MB, {file['type']})")
+        print(f"GGUF file       {shorten_paths(file['file'])} ({file['num_bytes'] / 1e6:.0f} MB, {file['type']})")
         _print_kept_change(file["kept_ratio"])
     if quantized := result.get("quantized"):
-        print(f"quantized       {quantized['folder']} ({quantized['num_bytes'] / 1e6:.0f} MB, {quantized['type']})")
+        shown = shorten_paths(quantized["folder"])
+        print(f"quantized       {shown} ({quantized['num_bytes'] / 1e6:.0f} MB, {quantized['type']})")
         if quantized["loss_before"] is None:
             print(f"loss            not measured: {quantized['loss_note']}")
         else:
@@ -118,7 +120,7 @@ def _export(options: Namespace) -> None:
     if options.push:
         print(f"repository      {result['repository']}")
     if not publishes:
-        print(f"try it          raylm chat {shlex.quote(result['export_dir'])}")
+        print(f"try it          raylm chat {shlex.quote(shorten_paths(result['export_dir']))}")
 
 
 def _print_kept_change(share: float | None) -> None:

@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import json
-import shlex
 import signal
 import sys
 import threading
@@ -16,10 +15,8 @@ from raylm.cli.arguments import Commands, add_command, add_group, add_overrides
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.models.folder import has_score_head, read_json
 from raylm.schemas import list_schemas, locate_schema
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
-from raylm.utils.remote_path import AnyPath, parse_path, to_location
 from raylm.utils.urls import hide_secrets
 
 
@@ -91,17 +88,7 @@ def _train(options: Namespace) -> None:
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
         return
-    print(result)
-    if result.export_dir:
-        print(f"try it          {_suggest_command(parse_path(result.export_dir))}")
-
-
-def _suggest_command(export_dir: AnyPath) -> str:
-    """Returns a command that uses the model of a run."""
-    shown_dir = hide_secrets(to_location(export_dir.parent)).removeprefix(f"{Path.cwd()}/")
-    if has_score_head(read_json(export_dir / "config.json").get("architectures")):
-        return shlex.join(["raylm", "score", shown_dir, "data=FILE", "output=scores.jsonl"])
-    return shlex.join(["raylm", "chat", shown_dir])
+    print(result.summarize(for_shell=True))
 
 
 def _plan(options: Namespace) -> int:
@@ -134,11 +121,12 @@ def _sweep(options: Namespace) -> int:
     all_failed = result.best is None and "failed" in result.states
     if all_failed:
         print(f"error: all trials failed. See {result.results} for details.", file=sys.stderr)
-    if options.json:
-        print(json.dumps(hide_secrets(dataclasses.asdict(result))))
-        return 2 if all_failed else 0
-    print(result)
-    return 2 if all_failed else 0
+    print(json.dumps(hide_secrets(dataclasses.asdict(result))) if options.json else result)
+    if all_failed:
+        return 2
+    if result.interrupted:
+        return 130
+    return 3 if result.export_failed else 0
 
 
 def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -> None:

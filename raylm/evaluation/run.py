@@ -77,7 +77,7 @@ from raylm.runs.fingerprint import digest_rewards, fingerprint_template
 from raylm.runs.storage import find_run, open_existing_run
 from raylm.utils.cluster import connect_to_ray, count_usable_gpus, is_local, uses_local_ray
 from raylm.utils.cores import count_cores
-from raylm.utils.display import ReadableResult
+from raylm.utils.display import ReadableResult, shorten_paths
 from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.placement import list_nodes, plan_replica_gpus, sum_resource
@@ -135,7 +135,8 @@ class EvaluationResult(ReadableResult):
     def __str__(self) -> str:
         table = format_results([*self.results, *self.near_duplicates.labeled_results], self.unused)
         notes = self.near_duplicates.format_notes(with_examples=True)
-        return "\n".join([table, *notes, *format_answers(self.completions), f"report: {self.report}"])
+        notes = [shorten_paths(note) for note in notes]
+        return "\n".join([table, *notes, *format_answers(self.completions), f"report: {shorten_paths(self.report)}"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +169,7 @@ def check_evaluation(config: EvaluateConfig) -> None:
 
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, reusing complete results. Raises RaylmError, before loading a model where possible."""
+    logger.info("preparing to evaluate %s", strip_url_secrets(config.model))
     has_explicit_template = "template" in config.model_fields_set
     config = add_default_data(add_run_columns(config))
     jobs = read_task_jobs(config)
@@ -414,6 +416,7 @@ def _score_models(
     """Loads each model, and scores its jobs. load: like `LocalScorer.load`."""
     needs_chat = any(pending.job.task and pending.job.task.chat for pending in pending_jobs)
     for model, model_jobs in itertools.groupby(pending_jobs, key=lambda pending: pending.model):
+        logger.info("loading %s", format_path(model))
         load(model, needs_chat)
         for pending in model_jobs:
             _score_job(pending, score)
@@ -425,6 +428,7 @@ def _score_job(pending: _PendingJob, score: _ScoreBatches) -> None:
     result_log = pending.result_log
     start_time = time.monotonic()
     num_rows = len(job.rows)
+    logger.info("scoring %s of %s", format_count(num_rows, "row"), job.name)
     totals = result_log.totals
     starts = result_log.list_missing_batches(num_rows, BATCH_ROWS)
     progress = ProgressLogger(num_rows, rows=totals.rows, tokens=totals.tokens)
@@ -436,6 +440,3 @@ def _score_job(pending: _PendingJob, score: _ScoreBatches) -> None:
         reason = lines[-1]["error"] if starts else f"{join_names(list(totals.failed))}."
         raise DataError(f"task {job.name}", f"no row could be scored: {reason}")
     result_log.finish([0])
-    seconds = time.monotonic() - start_time
-    model = strip_url_secrets(pending.model)
-    logger.info("%s: %s of %s in %.0f s", model, format_count(num_rows, "row"), job.name, seconds)

@@ -134,6 +134,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
 
 def run_generation(config: GenerateConfig) -> GenerateResult:
     """Generates completions for every input row. Raises RaylmError, before loading an engine where possible."""
+    logger.info("preparing to generate with %s", format_path(config.model))
     checked = check_generation(config)
     config = checked.config
     folder = checked.folder
@@ -194,6 +195,7 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
     threading.Thread(target=_count_rows, args=(config, files, progress), daemon=True).start()
     cpus = max(count_cores(), config.num_replicas * config.num_cpus + 1)
     with connect_to_ray(config.cluster_address, num_cpus=cpus):
+        logger.info("loading the model and starting vLLM, which can take minutes")
         for batch in _explain_dead_engines(_generate_batches(config, folder, files, result_log), config.model):
             if "stopped" in batch:
                 name, *parts = batch["stopped"]

@@ -40,7 +40,7 @@ class ProgressLogger:
             self._last = (self._start_time, self._initial_rows, self._initial_tokens)
         last_time, last_rows, last_tokens = self._last
         elapsed = now - last_time
-        if elapsed < self._interval_s:
+        if elapsed < self._interval_s or rows == self.num_rows:
             return None
         self._last = (now, rows, tokens)
         rate = (rows - last_rows) / elapsed

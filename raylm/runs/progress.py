@@ -12,12 +12,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+from statistics import fmean
 from typing import Any, TextIO
 
-from raylm.runs.metrics import EVENTS_FILE, EXPORT_PERCENT, METRICS_FILE, STARTING, JsonlTail
+from raylm.runs.metrics import EVENTS_FILE, EXPORT_PERCENT, METRICS_FILE, STARTING, JsonLine, JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
-from raylm.utils.display import draw_in_notebook, is_notebook
+from raylm.utils.display import draw_in_notebook, is_notebook, shorten_paths
 from raylm.utils.formatting import format_duration
 
 logger = logging.getLogger(__name__)
@@ -25,18 +26,19 @@ logger = logging.getLogger(__name__)
 EXPORTING = "exporting"
 """The phase of a run after its workers have ended."""
 POLL_S = 0.5
-FIRST_INTERVAL_S = 5.0
-"""Initial seconds between log lines. The interval doubles each time, up to a maximum."""
-_BAR_WIDTH = 20
+_BAR_WIDTH = 10
+_NUM_LOSS_LINES = 10
+_RECENT_STEPS = 20
+"""The progress line averages at most this many logged steps."""
 
 
 @contextmanager
 def show_progress(
-    get_lines: Callable[[], Sequence[str]], stream: TextIO | None = None, *, max_interval_s: float = 60.0
+    get_lines: Callable[[], Sequence[str]], stream: TextIO | None = None, *, interval_s: float = 60.0
 ) -> Iterator[None]:
     """Shows the lines that `get_lines` returns until the block ends, by default on stderr. The last lines stay visible.
 
-    max_interval_s: maximum time between log lines, if the stream is not a terminal.
+    interval_s: if the stream isn't a terminal, the lines are logged at each new phase, and this often within one.
     """
     stream = stream or sys.stderr
     if is_notebook():
@@ -44,13 +46,13 @@ def show_progress(
     elif stream.isatty():
         show = _draw_on(stream)
     else:
-        show = _log_at_intervals(max_interval_s)
+        show = _log_at_intervals(interval_s)
     stop = threading.Event()
 
     def follow() -> None:
         while True:
             is_last = stop.wait(POLL_S)
-            show(get_lines(), is_last)
+            show([shorten_paths(line) for line in get_lines()], is_last)
             if is_last:
                 return
 
@@ -74,13 +76,13 @@ def show_phases(first: str) -> Iterator[Callable[[str], None]]:
         nonlocal phase
         phase = name
 
-    with show_progress(lambda: [f"{phase}  {format_duration(time.monotonic() - began)} elapsed"], max_interval_s=15):
+    with show_progress(lambda: [f"{phase}  {format_duration(time.monotonic() - began)} elapsed"], interval_s=30):
         yield begin
 
 
 def watch_run(run_dir: Path, stream: TextIO | None = None) -> AbstractContextManager[None]:
     """Shows the progress of a run until the block ends."""
-    return show_progress(RunProgress(run_dir).read_lines, stream)
+    return show_progress(RunProgress(run_dir).read_lines, stream, interval_s=300)
 
 
 def watch_export(run_dir: Path) -> AbstractContextManager[None]:
@@ -101,8 +103,11 @@ def watch_export(run_dir: Path) -> AbstractContextManager[None]:
 
 
 def _format_export(percent: int) -> str:
-    bar = "#" * (percent * _BAR_WIDTH // 100)
-    return f"{EXPORTING}  [{bar:-<{_BAR_WIDTH}}] {percent}%"
+    return f"{EXPORTING}  {_format_bar(percent, 100)} {percent}%"
+
+
+def _format_bar(done: int, total: int) -> str:
+    return f"[{'#' * (done * _BAR_WIDTH // total):-<{_BAR_WIDTH}}]"
 
 
 class RunProgress:
@@ -123,14 +128,17 @@ class RunProgress:
         self._model = ""
         self._takes_steps = False
         """Whether more steps follow the phase without a restart."""
-        self._newest: dict[str, Any] = {}
+        self._recent: list[JsonLine] = []
+        """The logged steps in the current tenth of the run, or in the one that has just ended."""
+        self._has_tenth_ended = False
+        self._previous_step = 0
         self._reward: float | None = None
         self._shown: dict[str, int] = {}
         """Last step that was shown for each loss. Empty until the workers start: earlier lines are of previous
         attempts."""
 
     def read_lines(self) -> list[str]:
-        """Returns the progress in one line. Logs evaluation results as they arrive."""
+        """Returns the progress in one line. Logs the mean loss after each tenth of the run, and each evaluation."""
         metrics = self._metrics.read()  # before the events, which have the first step of these metrics
         for event in [*self._start.read(), *self._events.read()]:
             if "warning" in event or not self._is_trial:
@@ -141,7 +149,7 @@ class RunProgress:
         for line in metrics:
             self._reward = line.get("train/reward", self._reward)
             if self._is_new(line, "train/loss"):
-                self._newest = line
+                self._add_step(line)
             if self._is_new(line, "eval/loss") and not self._is_trial:
                 _log_evaluation(line)
         return [self._format_progress()]
@@ -155,28 +163,35 @@ class RunProgress:
         self._ended = time.monotonic() if "model" in event else None  # the last event of a run
         if "workers" in event:
             self._shown = {"train/loss": event["step"], "eval/loss": event["step"] or -1}
+            self._recent = []
+            self._previous_step = event["step"]
+
+    def _add_step(self, line: JsonLine) -> None:
+        if self._has_tenth_ended:
+            self._recent = []
+        self._recent.append(line if self._reward is None else {**line, "train/reward": self._reward})
+        step = line["step"]
+        total = self._num_steps
+        self._has_tenth_ended = step * _NUM_LOSS_LINES // total > self._previous_step * _NUM_LOSS_LINES // total
+        self._previous_step = step
+        if self._has_tenth_ended and not self._is_trial:
+            logger.info("step %*d/%d  %s", len(str(total)), step, total, "  ".join(_format_means(self._recent)))
 
     def _format_progress(self) -> str:
-        elapsed = f"{format_duration((self._ended or time.monotonic()) - self._started)} elapsed"
-        phase = _format_export(self._export_percent) if self._phase == EXPORTING else self._phase
-        if not self._newest:
-            return f"{phase}  {elapsed}"
-        step = self._newest["step"]
-        values = {name: self._newest.get(f"train/{name}") for name in ("loss", "accuracy")}
-        if self._reward is not None:  # the loss of a policy gradient does not show progress
-            values = {"reward": self._reward}
-        parts = [f"step {step}/{self._num_steps}", *_format_values(values)]
-        if speed := self._newest.get("train/tokens_per_second"):
-            parts.append(f"{speed:,.0f} tokens/s")
-        parts.append(elapsed)
-        if not self._takes_steps:
-            parts.insert(0, phase)  # first, because a narrow terminal hides the end of the line
-            if self._model:
-                parts.append(f"model: {self._model}")
-            return "  ".join(parts)
-        parts.append(f"{format_duration((self._num_steps - step) * self._newest['train/step_s'])} left")
+        if not (self._recent and self._takes_steps):
+            phase = _format_export(self._export_percent) if self._phase == EXPORTING else self._phase
+            elapsed = format_duration((self._ended or time.monotonic()) - self._started)
+            model = f"  model: {self._model}" if self._model else ""
+            return f"{phase}  {elapsed} elapsed{model}"
+        recent = self._recent[-_RECENT_STEPS:]
+        step = recent[-1]["step"]
+        left_s = (self._num_steps - step) * fmean(line["train/step_s"] for line in recent)
+        parts = [f"step {step}/{self._num_steps}", _format_bar(step, self._num_steps), *_format_means(recent)]
+        parts.append(f"{format_duration(left_s)} left")
         if self._phase != "training":
             parts.append(f"({self._phase})")
+        elif speed := recent[-1].get("train/tokens_per_second"):
+            parts.append(f"{speed:,.0f} tokens/s")
         return "  ".join(parts)
 
     def _is_new(self, line: dict[str, Any], loss: str) -> bool:
@@ -184,6 +199,13 @@ class RunProgress:
             return False
         self._shown[loss] = line["step"]
         return True
+
+
+def _format_means(lines: Sequence[JsonLine]) -> list[str]:
+    """Formats the mean reward, or else the mean loss and accuracy. A policy gradient's loss doesn't show progress."""
+    names = ["reward"] if "train/reward" in lines[-1] else ["loss", "accuracy"]
+    columns = {name: [line[f"train/{name}"] for line in lines if f"train/{name}" in line] for name in names}
+    return _format_values({name: fmean(values) for name, values in columns.items() if values})
 
 
 def _log_evaluation(line: dict[str, Any]) -> None:
@@ -214,19 +236,17 @@ def _draw_on(terminal: TextIO) -> Callable[[Sequence[str], bool], None]:
     return show
 
 
-def _log_at_intervals(max_interval_s: float) -> Callable[[Sequence[str], bool], None]:
-    due = time.monotonic() + FIRST_INTERVAL_S
-    interval = FIRST_INTERVAL_S
+def _log_at_intervals(interval_s: float) -> Callable[[Sequence[str], bool], None]:
+    due = time.monotonic() + interval_s
     phases: list[str] = []
     logged: Sequence[str] = ()
 
     def show(lines: Sequence[str], is_last: bool) -> None:
-        nonlocal due, interval, phases, logged
+        nonlocal due, phases, logged
         previous_phases = phases
         phases = [re.sub(r"\d+", "", line.partition("  ")[0]) for line in lines[:1]]
         if phases != previous_phases or (is_last and lines != logged) or time.monotonic() >= due:
-            interval = min(2 * interval, max_interval_s)
-            due = time.monotonic() + interval
+            due = time.monotonic() + interval_s
             logged = lines
             for line in lines:
                 logger.info("%s", line)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from raylm.runs.metrics import EventsWriter
-from raylm.utils.display import InternalHandler
+from raylm.utils.display import InternalHandler, details
 from raylm.utils.ray_jobs import make_job_paths_relative
 
 logger = logging.getLogger(__name__)
@@ -26,12 +26,14 @@ _SEPARATE_LOGGERS = ("transformers",)
 @contextmanager
 def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None]:
     """Within the block, appends the warnings of this process to events.jsonl, and on rank 0 raylm's INFO messages.
+    Messages to `details` go nowhere else.
 
     is_driver: whether the worker runs in the driver, which prints them itself.
     """
     handler = _EventsHandler(run_dir, rank)
     separate = [log for log in map(logging.getLogger, _SEPARATE_LOGGERS) if not log.propagate]
-    loggers = [logging.root, *separate]
+    loggers = [logging.root, details, *separate]
+    details.propagate = False
     for log in loggers:
         log.addHandler(handler)
     if not is_driver:
@@ -43,6 +45,7 @@ def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None
     finally:
         for log in loggers:
             log.removeHandler(handler)
+        details.propagate = not any(isinstance(other, _EventsHandler) for other in details.handlers)
 
 
 def set_up_worker_logging() -> None:
@@ -73,7 +76,7 @@ class WorkerLog:
         """Logs a line of events.jsonl if it has a message of another process."""
         if event.get("process") == _get_process_name():
             return
-        if "info" in event:
+        if "info" in event and "is_detail" not in event:
             logger.info("%s%s", self._prefix, event["info"])
         rank = event.get("rank", 0)
         writer = event["process"] if "actor" in event else rank
@@ -95,7 +98,9 @@ class _EventsHandler(InternalHandler):
         if record.name == logger.name or not (is_warning or is_info):
             return
         with suppress(OSError, TypeError, ValueError):  # a full disk, or arguments that do not fit the message
-            message = {"warning" if is_warning else "info": self.format(record)}
+            message: dict[str, str | bool] = {"warning" if is_warning else "info": self.format(record)}
+            if record.name == details.name:
+                message["is_detail"] = True
             self._events.write_message(**message, **self._actor, rank=self._rank, process=_get_process_name())
 
 

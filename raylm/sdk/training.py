@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from raylm.training.replay import Replay
     from raylm.training.result import TrainResult
     from raylm.tuning.results import SweepResult
+
+logger = logging.getLogger(__name__)
 
 
 @shows_log
@@ -105,6 +108,7 @@ def plan(
     from raylm.data.sources.objects import load_with_objects
 
     loaded = load_with_objects(TrainConfig, config, overrides)
+    logger.info("reading the model and the data for the plan")
     from raylm.training.checks.run import check_planned_run
 
     loaded.check_without_rows(check_planned_run)
@@ -208,6 +212,7 @@ def export(
         # export_run checks this again, but importing it takes seconds, because it imports torch.
         check_run_format(run.store)
         find_checkpoint(run.checkpoints, "last" if step is None else step)
+        logger.info("preparing the export")
         from raylm.training.export import export_run
 
         return export_run(run, step, dtype, trust_remote_code=trust_remote_code)

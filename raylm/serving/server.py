@@ -94,6 +94,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
     SIGTERM exits the block and stops the application and all its processes. Serve stays up for any other applications.
     Raises ConfigError, ModelError, ClusterError or ServingError, including the reason if an engine fails to start.
     """
+    logger.info("preparing the server")
     has_own_ray = is_local(config.cluster_address)
     early_plan = None
     if has_own_ray:  # reports errors before Ray starts, which takes seconds

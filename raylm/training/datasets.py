@@ -44,7 +44,7 @@ from raylm.training.resolve import ResolvedRun
 from raylm.training.run_length import build_order, estimate_order, plan_order
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import format_path
-from raylm.utils.formatting import format_count
+from raylm.utils.formatting import format_count, format_labeled
 
 logger = logging.getLogger(__name__)
 
@@ -178,8 +178,8 @@ def prepare_data(
         max_bad_ratio=data_config.max_bad_ratio,
         is_partial=not data.is_fully_read,
     )
-    where = "data.train" if data.is_fully_read else f"data.train, window 1 of {len(dataset.windows):,}"
-    logger.info("%s: %s", where, data.report.describe())
+    part = "" if data.is_fully_read else f"window 1 of {len(dataset.windows):,}: "
+    logger.info("%s", format_labeled([("data", part + data.report.describe())]))
     if data_config.train_ratio < 1:
         if len(dataset.windows) == 1 and not len(data.table.lengths):
             raise DataError("data.train_ratio", "leaves no rows to train on.", "Raise it, or add data.")
@@ -190,7 +190,8 @@ def prepare_data(
         return _read_evaluation(resolved, folder, data)
     if data.is_fully_read and data.report.for_evaluation == data.report.used:
         raise DataError("data.eval_ratio", "leaves no rows to train on.", "Add data, or use data.eval.")
-    logger.info("data.eval_ratio: %s for evaluation", format_count(len(np.unique(eval_table.rows)), "row"))
+    num_rows = format_count(len(np.unique(eval_table.rows)), "row")
+    logger.info("%s", format_labeled([("validation", f"{num_rows}, held out from the data")]))
     if config.objective.spec.row_kind == SUPERVISED:
         _write_held_out(dataset, held_out, eval_table, folder / HELD_OUT_FILE)
     one_set = replace(eval_table.weights, sources=np.zeros_like(eval_table.weights.sources))
@@ -327,7 +328,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
     report.write_rejected(folder / REJECTED_EVAL_FILE)
     report.check("data.eval", on_bad_row=config.data.on_bad_row, max_bad_ratio=config.data.max_bad_ratio)
     report.check_kind("data.eval", config.objective)
-    logger.info("data.eval: %s", report.describe())
+    logger.info("%s", format_labeled([("validation", report.describe())]))
     write_atomically(folder / EVAL_SUMMARY_FILE, json.dumps(report.summarize(), indent=1))
     if config.objective.spec.row_kind == SUPERVISED:
         _warn_about_overlap(table.digests, data.table.digests, "sequences")

@@ -55,6 +55,7 @@ from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import store_model
 from raylm.runs.untrusted import replace_model_trust
+from raylm.runs.worker_log import log_to_events
 from raylm.training.callbacks.ema import read_trained_weight, restore_averages
 from raylm.training.fingerprint import fingerprint_export_inputs
 from raylm.utils.display import ReadableResult
@@ -121,7 +122,7 @@ def export_run(
         config = config.model_copy(
             update={"export": load_config(ExportConfig, {**dict(config.export), "dtype": dtype})}
         )
-    with watch_export(run.path):
+    with watch_export(run.path), log_to_events(run.path, rank=0, is_driver=True):
         return export_checkpoint(config, run, checkpoint)
 
 

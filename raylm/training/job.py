@@ -31,7 +31,7 @@ class Resources:
     engine_gpu_share: float = 1.0
     """Fraction of a GPU for each engine of online training. Below 1, it shares the GPU with a worker."""
     threads: int | None = None
-    """CPU threads per worker. Defaults to an equal share of the node's CPUs."""
+    """CPU threads per worker, such as the user's OMP_NUM_THREADS. Defaults to an equal share of the node's CPUs."""
     shares_nodes: bool = False
     """Whether other runs start on the same nodes at the same time, as the trials of a sweep do."""
 

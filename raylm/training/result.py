@@ -2,12 +2,14 @@
 
 import json
 import logging
+import shlex
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
 from raylm.models.download import MODEL_CONFIGS
 from raylm.models.export.probe import PROBE_FILE, parse_probe
+from raylm.models.folder import has_score_head, read_json
 from raylm.runs.attempts import find_first_comparable_step, read_attempts
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import (
@@ -20,10 +22,11 @@ from raylm.runs.metrics import (
 )
 from raylm.runs.reports.outcome import describe_outcome
 from raylm.runs.reports.run_report import sum_phase_seconds, write_run_report
-from raylm.runs.run_dir import SUMMARY_FILE, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, SUMMARY_FILE, RunDir
 from raylm.training.job import WorkerResult
-from raylm.utils.display import ReadableResult
-from raylm.utils.filesystem import format_path
+from raylm.training.resume import format_output
+from raylm.utils.display import ReadableResult, shorten_paths
+from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_labeled
 from raylm.utils.remote_path import AnyPath, delete_path, parse_path, retry, to_location
 from raylm.utils.urls import hide_secrets
@@ -71,6 +74,10 @@ class TrainResult(ReadableResult):
     """Fraction of the fine-tuning update preserved in the export, from 0 to 1. None if unknown."""
     outcome: dict[str, str] = field(default_factory=dict)
     """How the `loss`, `margin` or `reward` changed up to the exported step, as text, and a `note` if it looks wrong."""
+    output: str = ""
+    """The value of `output` that resumes this run."""
+    is_reward_model: bool = False
+    """Whether the exported model scores completions instead of writing them."""
 
     @property
     def metrics_dataframe(self) -> "pd.DataFrame":
@@ -79,22 +86,47 @@ class TrainResult(ReadableResult):
         return read_metrics_dataframe(parse_path(self.run_dir))
 
     def __str__(self) -> str:
-        rows = []
-        if self.stopped:
-            changes = {REQUESTED: "", TIME_LIMIT: "", NO_IMPROVEMENT: " and a higher training.early_stopping_patience"}
-            change = changes.get(self.stopped, " and different training.callbacks")
-            advice = f"Continue with training.resume=auto{change}."
-            rows.append(("stopped", f"after step {self.steps}: {self.stopped}. {advice}"))
-        rows += self.outcome.items()
+        return self.summarize()
+
+    def summarize(self, *, for_shell: bool = False) -> str:
+        """Returns what the run achieved and what to do next, as Python calls or as shell commands."""
+        folder = shorten_paths(hide_secrets(self.run_dir))
+        rows = [*self.outcome.items()]
         if rejected := self.data["rejected"]:
             reasons = ", ".join(f"{reason} {count}" for reason, count in rejected.items())
-            file = f"{format_path(self.run_dir)}/rejected.jsonl"
+            file = f"{format_path(folder)}/rejected.jsonl"
             rows.append(("rejected rows", f"{sum(rejected.values())} ({reasons}), listed in {file}"))
-        rows += [("run directory", hide_secrets(self.run_dir)), ("report", format_path(self.report))]
+        rows.append(("report", shorten_paths(format_path(self.report))))
         if self.export_dir:
-            best = "" if self.exported_step == self.steps else f" of {self.steps}: the best one (checkpoint.metric)"
-            rows += [("exported step", f"{self.exported_step}{best}"), ("model", hide_secrets(self.export_dir))]
+            rows.append(("model", shorten_paths(hide_secrets(self.export_dir))))
+            if self.exported_step != self.steps:
+                rows.append(("exported step", f"{self.exported_step} of {self.steps}: the best (checkpoint.metric)"))
+            rows.append(("try it", self._suggest_use(folder, for_shell)))
+        if self.stopped:
+            rows.append(("stopped", f"after step {self.steps}: {self.stopped}"))
+            rows.append(("to continue", self._suggest_resume(folder, for_shell)))
+            if self.stopped == NO_IMPROVEMENT:
+                rows.append(("", "with a higher training.early_stopping_patience"))
+            elif self.stopped not in (REQUESTED, TIME_LIMIT):
+                rows.append(("", "with different training.callbacks"))
         return format_labeled(rows)
+
+    def _suggest_use(self, folder: str, for_shell: bool) -> str:
+        if not for_shell:
+            if self.is_reward_model:
+                return f'raylm.score("{folder}", data="FILE", output="scores.jsonl")'
+            return f'raylm.chat("{folder}", "Hello")'
+        if self.is_reward_model:
+            return shlex.join(["raylm", "score", folder, "data=FILE", "output=scores.jsonl"])
+        return shlex.join(["raylm", "chat", folder])
+
+    def _suggest_resume(self, folder: str, for_shell: bool) -> str:
+        """config.yaml is no help if it's in object storage, or if the run had Python objects."""
+        if not for_shell:
+            return f'repeat the call with output="{self.output}", resume="auto"'
+        if get_scheme(folder):
+            return f"repeat the command with output={shlex.quote(self.output)} resume=auto"
+        return shlex.join(["raylm", "train", f"{folder}/{CONFIG_FILE}", "resume=auto"])
 
 
 def report_run(run: RunDir, result: WorkerResult, exported: "ExportResult | None") -> TrainResult:
@@ -151,12 +183,13 @@ def _read_result(run: RunDir) -> TrainResult:
     adapter = _find_model(run, run.adapter.name) if end["model"] else None
     probe = parse_probe((export / PROBE_FILE).read_bytes()) if export else None
     lines = read_metrics(run.path)
+    attempts = read_attempts(run.path)
     exported_step = probe.step if probe else None
     outcome = describe_outcome(
         lines,
         exported_step or end["steps"],
         is_complete=end.get("reason") not in (REQUESTED, TIME_LIMIT),
-        first_eval_step=find_first_comparable_step(read_attempts(run.path)),
+        first_eval_step=find_first_comparable_step(attempts),
     )
     return TrainResult(
         run_dir=to_location(run.store),
@@ -171,4 +204,6 @@ def _read_result(run: RunDir) -> TrainResult:
         exported_step=exported_step,
         kept_ratio=probe.kept_ratio if probe else None,
         outcome=outcome,
+        output=format_output(attempts[-1].settings),
+        is_reward_model=bool(export and has_score_head(read_json(export / "config.json").get("architectures"))),
     )

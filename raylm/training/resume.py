@@ -5,11 +5,15 @@ rollouts, so its settings are compared with the last attempt's instead.
 """
 
 import logging
-from collections.abc import Mapping
+import re
+import shlex
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 from raylm.config.train import TrainConfig
-from raylm.errors import CheckpointError, RunDirError
+from raylm.errors import CheckpointError, RaylmError, RunDirError
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import (
@@ -18,8 +22,9 @@ from raylm.runs.checkpoints.layout import (
     read_meta,
 )
 from raylm.runs.metrics import read_metrics
-from raylm.runs.run_dir import RunDir, describe_existing_result
+from raylm.runs.run_dir import RunDir, describe_existing_result, dump_stored_settings
 from raylm.runs.storage import restore_history
+from raylm.utils.display import shorten_paths
 from raylm.utils.filesystem import format_path
 from raylm.utils.remote_path import AnyPath, parse_path, to_location
 from raylm.utils.urls import hide_secrets
@@ -28,6 +33,7 @@ from raylm.version import __version__
 logger = logging.getLogger(__name__)
 
 _START_AGAIN = "Choose a new output, or start over from the base model: run.overwrite=true training.resume=null."
+_NEEDS_OUTPUT = re.compile(r"training\.resume=auto|run\.overwrite=true")
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +152,26 @@ def _find_unsaved(run: RunDir) -> Attempt | None:
     if attempts and (has_steps or has_rollouts):
         return attempts[-1]
     return None
+
+
+@contextmanager
+def name_output_in_advice(config: TrainConfig) -> Iterator[None]:
+    """Adds the run's `output` to the advice to resume or replace it, in errors raised in the block. The same command
+    might otherwise choose another folder."""
+    try:
+        yield
+    except RaylmError as error:
+        output = shlex.quote(format_output(dump_stored_settings(config)))
+        remedy = _NEEDS_OUTPUT.sub(lambda settings: f"output={output} {settings[0]}", error.remedy)
+        error.remedy = remedy
+        error.args = (error.where, error.problem, remedy)
+        raise
+
+
+def format_output(settings: Mapping[str, Any]) -> str:
+    """Returns the shortest `output` that selects the run with these stored settings."""
+    output: str = settings["run"]["output"]
+    return output if settings["run"]["storage_path"] else shorten_paths(output)
 
 
 def describe_resume(config: TrainConfig, step: int, num_steps: int, previous_num_steps: int | None) -> str:

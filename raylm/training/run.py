@@ -1,5 +1,6 @@
 """A training run from start to finish. `raylm train`, `raylm.train` and the files in jobs/ all end up here."""
 
+import logging
 import time
 from contextlib import ExitStack
 from dataclasses import replace
@@ -25,9 +26,13 @@ from raylm.training.launch.nodes import find_resources
 from raylm.training.launch.startup import start_ray_and_import
 from raylm.training.resolve import resolve
 from raylm.training.result import TrainResult, report_finished_run, report_run
+from raylm.training.resume import name_output_in_advice
 from raylm.training.run_length import note_small_dataset
 from raylm.training.start import begin_attempt, check_resume, is_finished
 from raylm.utils.locks import work_folder
+from raylm.utils.urls import hide_secrets
+
+logger = logging.getLogger(__name__)
 
 
 def run_training(
@@ -40,6 +45,7 @@ def run_training(
     """
     # Resolve: save Python datasets with the run, and pin paths, files and Hub commits.
     start_time = time.time()
+    logger.info("preparing to train %s", hide_secrets(loaded.config.model.path))
     loaded.check_without_rows(check_run)
     check_destination(loaded.config)
     resolved = resolve(copy_into_run(loaded))
@@ -50,6 +56,7 @@ def run_training(
         # Check the model, the run to resume, and the nodes.
         resolved = check_before_start(resolved)
         run = stack.enter_context(open_run_dir(config))
+        stack.enter_context(name_output_in_advice(config))
         EventsWriter(run.start).write_start(start_time)
         resume_point = check_resume(resolved, run)
         stack.enter_context(watch_run(run.path))

@@ -5,6 +5,7 @@ run directory change, so a refused attempt changes nothing.
 """
 
 import logging
+import re
 import shutil
 import time
 from collections.abc import Iterator, Mapping
@@ -32,6 +33,7 @@ from raylm.training.result import has_all_results, read_end_event
 from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
 from raylm.training.run_length import describe_steps, warn_about_run_length
 from raylm.training.score_name import name_score
+from raylm.utils.formatting import format_labeled
 from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
@@ -76,9 +78,10 @@ def begin_attempt(
 
     config = data.resolve_auto(data.config)
     if choice := describe_choice(resolved.config, config, has_auto_rate=resolved.has_auto_rate):
-        logger.info("auto: chose %s", choice)
+        short_names = re.sub(r"\b(training|optimizer)\.", "", choice)
+        logger.info("%s", format_labeled([("auto", short_names)]))
     resolved = replace(resolved, config=config)
-    logger.info("data.train: %s", describe_steps(data.order))
+    logger.info("%s", format_labeled([("steps", describe_steps(data.order))]))
     warn_about_run_length(config, data.order.num_steps)
     warn_about_idle_workers(config, data.table, data.order)
     earlier = read_attempts(run.path) if config.training.resume else []

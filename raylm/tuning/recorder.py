@@ -76,7 +76,7 @@ class TrialRecorder(JsonLoggerCallback):
     def interrupt(self) -> None:
         """Stops the sweep after its trials' current steps."""
         self.is_interrupted = True
-        logger.info("stopping the sweep; continue it with raylm sweep --resume %s", self.configs.sweep_dir)
+        logger.info("stopping the sweep once its trials have saved their checkpoints")
 
     def on_step_end(self, iteration: int, trials: list[TuneTrial], **info: object) -> None:
         """Stops the trials once the sweep is over. Tune would kill them after 10 s, even while they write a checkpoint.
@@ -88,7 +88,8 @@ class TrialRecorder(JsonLoggerCallback):
             self.stopper.is_set = True
         elif idle_s > self.cluster.start_timeout_s:
             problem = f"the cluster had no room for a trial within {self.cluster.start_timeout_s:.0f} s."
-            raise ClusterError("resources", problem, "See `ray status`, then continue with raylm sweep --resume.")
+            remedy = f"See `ray status`, then continue with raylm sweep --resume {self.configs.sweep_dir}."
+            raise ClusterError("resources", problem, remedy)
         for number in self._running:
             self._start_trackers(number)
             if self._is_over():

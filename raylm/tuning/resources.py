@@ -13,7 +13,7 @@ from raylm.errors import ClusterError, ConfigError
 from raylm.optim.registry import get_optimizer_spec
 from raylm.training.job import Resources
 from raylm.training.launch.nodes import list_rollout_demands, resolve_use_gpu
-from raylm.utils.cores import count_cores
+from raylm.utils.cores import count_cores, read_requested_threads
 from raylm.utils.formatting import format_count
 from raylm.utils.placement import Demand, Node, Placement, find_shortage, raise_or_wait, sum_resource
 
@@ -65,7 +65,8 @@ def plan_resources(
     gpus = resources_config.gpus_per_worker
     if gpus is None:
         gpus = float(resolve_use_gpu(cluster, nodes))
-    resources = Resources(workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=cpus)
+    threads = read_requested_threads() or cpus
+    resources = Resources(workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=threads)
     find_trial_shortage = partial(_find_trial_shortage, max(configs, key=_count_engine_gpus), resources, nodes)
     shortage = find_trial_shortage(1)
     counts = range(1, int(sum_resource(nodes, "CPU")) + 1)

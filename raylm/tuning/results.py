@@ -21,7 +21,7 @@ from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, describe_states, find_best, rank_trials
-from raylm.utils.display import ReadableResult
+from raylm.utils.display import ReadableResult, shorten_paths
 from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_labeled
 from raylm.utils.urls import hide_secrets
@@ -49,6 +49,7 @@ class SweepResult(ReadableResult):
     checkpoint: path of its best checkpoint.
     best_config: path of best.yaml, a training configuration with its hyperparameters.
     export_dir: folder of its exported model.
+    export_failed: whether `export_best` asked for that model, but it couldn't be written.
     states: number of trials by state.
     results: path of results.csv.
     interrupted: whether a signal stopped the sweep.
@@ -73,6 +74,7 @@ class SweepResult(ReadableResult):
     checkpoint: str | None = None
     best_config: str | None = None
     export_dir: str | None = None
+    export_failed: bool = False
 
     @property
     def result_grid(self) -> "ResultGrid":
@@ -93,7 +95,7 @@ class SweepResult(ReadableResult):
         return pd.read_csv(self.results, keep_default_na=False, na_values=[""])
 
     def __str__(self) -> str:
-        rows = [("sweep", self.sweep_dir), ("trials", describe_states(self.states)), ("results", self.results)]
+        rows = [("trials", describe_states(self.states)), ("results", self.results)]
         if self.best is not None:
             rows.append(("best", f"trial {self.best}: {self.metric} {self.value:.6g} at step {self.step}"))
             rows += [("", f"{key}={value}") for key, value in hide_secrets(self.settings).items()]
@@ -102,7 +104,7 @@ class SweepResult(ReadableResult):
             rows.append(("serve it", f"raylm serve {self.export_dir}"))
         if self.interrupted:
             rows.append(("resume it", f"raylm sweep --resume {self.sweep_dir}"))
-        return format_labeled(rows)
+        return format_labeled([(label, shorten_paths(text)) for label, text in rows])
 
 
 def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupted: bool) -> SweepResult:
@@ -149,14 +151,18 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     result = replace(
         result, best=trial.number, value=report.value, step=report.step, settings=trial.settings, best_config=str(path)
     )
+    needs_model = configs.config.export_best and not result.interrupted
     try:
         checkpoint = find_checkpoint(link.checkpoints, "best")
     except CheckpointError as error:
         logger.warning("%s", error)
-        return result
+        return replace(result, export_failed=needs_model)
     is_trusted = configs.merge(trial.settings).model.trust_remote_code
-    has_model = configs.config.export_best and not result.interrupted and _export_best(run_dir, is_trusted)
-    return replace(result, checkpoint=str(checkpoint), export_dir=str(link.export) if has_model else None)
+    has_model = needs_model and _export_best(run_dir, is_trusted)
+    export_dir = str(link.export) if has_model else None
+    return replace(
+        result, checkpoint=str(checkpoint), export_dir=export_dir, export_failed=needs_model and not has_model
+    )
 
 
 def _export_best(run_dir: Path, trust_remote_code: bool) -> bool:

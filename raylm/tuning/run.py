@@ -158,6 +158,7 @@ def _locate_new_sweep(config: SweepConfig) -> Path:
 
 def _check(config: SweepConfig, sweep_dir: Path, source: str) -> tuple[TrialConfigs, Samples]:
     """Makes all checks that need neither Ray nor the tokenized data."""
+    logger.info("checking the sweep's settings")
     with _name_file_in_errors(source):
         configs = TrialConfigs(config, sweep_dir)
         _check_urls(configs.config)
@@ -206,6 +207,7 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
         with _name_file_in_errors(source):
             resources, concurrency = plan_resources(runs, config.resources, config.max_concurrent_trials, list_nodes())
             check_trial_nodes(runs, resources, scratch)
+            logger.info("tokenizing")
             data = SweepData(samples, scratch)
             recorder = TrialRecorder(configs, cluster, data.scored_rows, retry_failed=retry_failed)
         tree = config.model_dump(mode="json", exclude_unset=True) | {"metric": configs.metric, "mode": config.mode}

@@ -101,7 +101,7 @@ def write_trial(sweep_dir: Path, trial: Trial) -> None:
         (folder / MARKER).touch()
         write_atomically(folder / TRIAL_FILE, _TRIAL.dump_json(trial, indent=1))
     except OSError as error:
-        remedy = "Fix this, then continue with raylm sweep --resume."
+        remedy = f"Fix this, then continue with raylm sweep --resume {sweep_dir}."
         raise RunDirError(str(folder), f"can't be written: {error.strerror}.", remedy) from None
 
 

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from raylm.errors import ClusterError, ClusterTokenError, first_line
 from raylm.utils.cores import count_cores
-from raylm.utils.formatting import format_count
 from raylm.utils.ray_internals import (
     fetch_session_name,
     has_started_ray,
@@ -155,11 +154,9 @@ def _connect(
             raise _make_connection_error(remote, error) from None
         logger.info("connected to the Ray cluster at %s", remote)
     else:
+        logger.info("starting a local Ray instance")
         with set_default_variables({**LOCAL_ENVIRONMENT, **(environment or {})}):
             _start_local(ray, num_cpus)
-        cores = count_cores()
-        machine = "" if num_cpus == cores else f" on a machine with {format_count(cores, 'core')}"
-        logger.info("started a local Ray instance with %s%s", format_count(num_cpus, "logical CPU"), machine)
     # Ray Data also reads _USAGE in this process, and would start an actor that collects usage statistics.
     variables = {_OWN_RAY: "0"} if remote else {_OWN_RAY: "1", _USAGE: "0"}  # a parent process may have a local Ray
     is_over = threading.Event()

@@ -4,9 +4,10 @@ Ray's own count is private, slow to import, and ignores CPU affinity.
 """
 
 import ctypes
+import json
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,6 +21,19 @@ def count_cores() -> int:
         return os.cpu_count() or 1  # noqa: TID251
     quotas = _read_quotas(Path("/proc/self/cgroup"), Path("/sys/fs/cgroup"))
     return min([_count_allowed_cores(), *quotas])
+
+
+def read_requested_threads() -> int | None:
+    """Returns OMP_NUM_THREADS if the user has set it. Call this on the driver.
+
+    Ray sets the variable in its workers, and jobs inherit it from one. There, only a job's runtime_env counts.
+    """
+    variables: Mapping[str, str] = os.environ
+    if "RAY_RAYLET_PID" in os.environ:  # Ray started this process or one of its ancestors
+        job = json.loads(os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}"))
+        variables = job.get("runtime_env", {}).get("env_vars", {})
+    outermost = variables.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
+    return int(outermost) if outermost.isdecimal() and int(outermost) > 0 else None
 
 
 def _count_allowed_cores() -> int:

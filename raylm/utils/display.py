@@ -3,14 +3,22 @@
 import dataclasses
 import functools
 import logging
+import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, ParamSpec, TypeVar
 
 from raylm.utils.formatting import align_columns
+from raylm.utils.ray_jobs import is_ray_job
 
 Arguments = ParamSpec("Arguments")
 ResultT = TypeVar("ResultT")
+
+details = logging.getLogger("raylm.details")
+"""For messages that need no attention. During a run, they only go to its events.jsonl (runs/worker_log.py)."""
+_NOTEBOOK_LOGS: list[list[str]] = []
+"""The log lines above each progress display that is still being updated in a notebook."""
 
 
 class ReadableResult:
@@ -52,8 +60,25 @@ def shows_log(function: Callable[Arguments, ResultT]) -> Callable[Arguments, Res
 def make_log_formatter() -> logging.Formatter:
     """Returns raylm's log formatter. Lines include a time and level unless the output is interactive."""
     if sys.stderr.isatty() or is_notebook():
-        return logging.Formatter("%(message)s")
-    return logging.Formatter("%(asctime)s %(levelname)s %(message)s", "%Y-%m-%d %H:%M:%S")
+        return _Formatter("%(message)s")
+    return _Formatter("%(asctime)s %(levelname)s %(message)s", "%Y-%m-%d %H:%M:%S")
+
+
+def shorten_paths(text: str) -> str:
+    """Returns a text whose paths inside the working directory are relative to it. They stay absolute in a Ray job,
+    which refuses relative outputs."""
+    if is_ray_job():
+        return text
+    try:
+        folder = os.getcwd()
+    except FileNotFoundError:  # it was deleted
+        return text
+    return re.sub(rf"(?<![\w./:~-]){re.escape(folder)}/(?=[\w.])", "", text)
+
+
+class _Formatter(logging.Formatter):
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return shorten_paths(super().formatMessage(record))
 
 
 class InternalHandler(logging.Handler):
@@ -68,6 +93,9 @@ class _DefaultHandler(InternalHandler):
         if not all(isinstance(handler, InternalHandler) for handler in handlers):
             return
         is_information = record.levelno < logging.WARNING
+        if is_information and _NOTEBOOK_LOGS:
+            _NOTEBOOK_LOGS[-1].append(self.format(record))
+            return
         stream = sys.stdout if is_information and is_notebook() else sys.stderr  # notebooks show stderr in red
         stream.write(f"{self.format(record)}\n")
         stream.flush()
@@ -80,14 +108,22 @@ def is_notebook() -> bool:
 
 
 def draw_in_notebook() -> Callable[[Sequence[str], bool], None]:
-    """Adds an output to the current cell. Returns a function that replaces its lines, even from another thread."""
+    """Adds an output to the current cell. Returns a function that replaces its lines, even from another thread.
+
+    Until the last call, raylm's log goes above these lines. Printed, it would appear below them.
+    """
     from IPython.display import display
 
     output = display({"text/plain": ""}, raw=True, display_id=True)
     shown: Sequence[str] = ()
+    logged: list[str] = []
+    _NOTEBOOK_LOGS.append(logged)
 
     def show(lines: Sequence[str], is_last: bool) -> None:
         nonlocal shown
+        if is_last:
+            _NOTEBOOK_LOGS[:] = [other for other in _NOTEBOOK_LOGS if other is not logged]
+        lines = [*logged, *lines]
         if lines != shown:
             output.update({"text/plain": "\n".join(lines)}, raw=True)
             shown = lines

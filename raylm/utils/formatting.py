@@ -1,8 +1,11 @@
 """Formats lists, counts, settings, times and tables for messages."""
 
+import textwrap
 from collections.abc import Sequence
 
 _MAX_NAMES = 20
+_LABEL_WIDTH = 16
+_TEXT_WIDTH = 80 - _LABEL_WIDTH
 
 
 def join_names(names: Sequence[str]) -> str:
@@ -55,5 +58,12 @@ def align_columns(rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 def format_labeled(rows: Sequence[tuple[str, str]]) -> str:
-    """Returns a line for each label and its text, as in the summaries that commands print."""
-    return "\n".join(f"{label:<16}{text}" for label, text in rows)
+    """Returns each label beside its text, as in the summaries that commands print. Texts wrap at 80 columns, except for
+    raylm's commands, which must survive being copied."""
+    lines = []
+    for label, text in rows:
+        parts = [text]
+        if not text.startswith(("raylm ", "raylm.")):
+            parts = textwrap.wrap(text, _TEXT_WIDTH, break_long_words=False, break_on_hyphens=False)
+        lines.append(f"{label:<{_LABEL_WIDTH}}" + f"\n{'':<{_LABEL_WIDTH}}".join(parts))
+    return "\n".join(lines)

@@ -144,6 +144,16 @@ def test_a_sweep_without_a_result_is_no_success(run_here: Run, monkeypatch: pyte
         assert "error: all trials failed. See results.csv for details." in done.stderr
 
 
+@pytest.mark.parametrize(("field", "code"), [("interrupted", 130), ("export_failed", 3), ("seconds", 0)])
+def test_an_incomplete_sweep_is_no_success(
+    field: str, code: int, run_here: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    result = SweepResult("sweep", "eval/loss", "min", {"finished": 2}, "results.csv", interrupted=False)
+    changes: dict[str, Any] = {field: True}
+    monkeypatch.setattr("raylm.sweep", lambda *_, **__: dataclasses.replace(result, **changes))
+    assert run_here("sweep", "s.yaml").returncode == code
+
+
 @pytest.mark.parametrize(
     ("command", "suggestion"),
     [

@@ -180,7 +180,7 @@ def test_train_dataset_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_p
     settings = [f"model.path={tiny_model_dir}", f"output={run_dir}", "training.max_steps=3"]
     job = submit("train_dataset", "tickets.csv", *settings)
     assert job.returncode == 0, job.stdout[-4000:]
-    assert re.search(r"strategy +deepspeed.*\n +workers +2 on CPU", job.stdout), job.stdout
+    assert re.search(r"workers +2 on CPU, \w+, strategy deepspeed", job.stdout), job.stdout
     assert json.loads((run_dir / "data.json").read_text())["used"] == 340
     assert [line["step"] for line in read_metrics(run_dir) if "train/loss" in line] == [1, 2, 3]
     assert (run_dir / "export/model.safetensors").is_file()
@@ -208,11 +208,12 @@ def test_train_runs_as_a_job(
     assert [line["step"] for line in read_metrics(run_dir) if "train/loss" in line] == [1, 2, 3, 4]
     assert (run_dir / "export" / "model.safetensors").is_file()
 
-    block = r"  strategy +single\n  workers +1 on CPU\n  precision +\w+\n  steps +4\n"
-    assert "attention implementation: segments" in job.stdout
-    assert re.search(f"{block}  run directory  {run_dir}\n", job.stdout), job.stdout
-    assert re.search(r"^[\d-]{10} [\d:]{8} INFO .*step 4/4  loss \S+  [\d,]+ tokens/s", job.stdout, re.MULTILINE)
-    assert "started a local Ray" not in job.stdout
+    assert re.search(r"workers +1 on CPU, \w+, strategy single\n", job.stdout), job.stdout
+    assert f"output          {run_dir}\n" in job.stdout
+    assert "attention implementation: segments" in (run_dir / "events.jsonl").read_text()
+    assert "attention implementation" not in job.stdout
+    assert re.search(r"^[\d-]{10} [\d:]{8} INFO step 4/4  loss \S+$", job.stdout, re.MULTILINE)
+    assert "starting a local Ray" not in job.stdout
     assert "core_worker.cc" not in job.stdout
 
     state = read_ray_train_state(run_dir)

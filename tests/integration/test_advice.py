@@ -57,6 +57,7 @@ def follow(error: RaylmError, config: TrainConfig, *changes: str) -> None:
     error names. Checks that it has all steps afterwards."""
     named = re.findall(r"(?:training\.resume|run\.overwrite)=\w+", error.remedy)
     assert named
+    assert f"output={config.run.output} {named[0]}" in error.remedy
     result = train(config, [*named, *changes])
     assert (result.steps, result.stopped) == (NUM_STEPS, None)
     steps = [line["step"] for line in read_metrics(Path(result.run_dir)) if "train/loss" in line]
@@ -139,8 +140,12 @@ def test_a_metric_that_the_evaluation_does_not_have(config: TrainConfig) -> None
 
 
 def test_a_time_limit(config: TrainConfig) -> None:
-    assert train(config, ["training.max_time_s=0.001"]).stopped == "training.max_time_s is over"
-    follow(RaylmError("the command line", "", "Continue with training.resume=auto."), config)
+    result = train(config, ["training.max_time_s=0.001"])
+    assert result.stopped == "training.max_time_s is over"
+    assert f'output="{result.run_dir}", resume="auto"' in " ".join(str(result).split())
+    stored = Path(result.run_dir, "config.yaml")
+    assert result.summarize(for_shell=True).endswith(f"to continue     raylm train {stored} resume=auto")
+    assert train(stored, ["training.resume=auto"]).steps > result.steps
 
 
 @pytest.mark.slow

@@ -53,6 +53,6 @@ def test_a_run_below_timeout_stops_with_a_checkpoint(training: subprocess.Popen[
     """`timeout` sends SIGTERM to its command and then to its process group, as Slurm and shells do."""
     training.send_signal(signal.SIGTERM)  # it passes the signal on as if the time were over
     said, _ = training.communicate(timeout=120)
-    assert "it was asked to stop. Continue with training.resume=auto." in said
+    assert f"it was asked to stop\nto continue     raylm train {tmp_path}/run/config.yaml resume=auto\n" in said
     assert training.returncode == 0, said
     assert find_newest_checkpoint(tmp_path / "run" / "checkpoints")

@@ -45,7 +45,7 @@ def _resume_then_kill_a_trial_and_interrupt(folder: Path) -> dict[str, Any]:
         output, _ = driver.communicate(timeout=300)
     finally:
         driver.kill()
-    assert driver.returncode == 0
+    assert driver.returncode == 130
     return dict(json.loads(output.splitlines()[-1]))
 
 

@@ -61,4 +61,5 @@ def test_a_run_changes_nothing_of_the_caller_and_reports_its_warnings(
     assert sorted(recorded) == [last, *["a warning of all ranks"] * 2]
     assert caplog.text.count("a warning of all ranks") == 1
     assert f"rank 1: {last}" in caplog.text
-    assert "parameters are trained" in caplog.text
+    assert "2 on CPU" in caplog.text
+    assert "parameters are trained" not in caplog.text

@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
-from raylm.runs.metrics import MetricsWriter, read_metrics, read_metrics_dataframe
+from raylm.runs.metrics import MetricsWriter, read_events, read_metrics, read_metrics_dataframe
 from raylm.runs.progress import show_phases, show_progress, watch_run
+from raylm.runs.worker_log import WorkerLog, log_to_events
+from raylm.utils.display import details
 from tests.terminal import Terminal, check_log_stands_above
 
 STEP = {"train/loss": 1.8734, "train/step_s": 2.0}
@@ -28,12 +30,12 @@ def write_lines(path: Path, *lines: dict[str, Any]) -> None:
 
 
 @pytest.mark.usefixtures("instant")
-def test_a_terminal_shows_step_loss_and_times_in_one_line(tmp_path: Path) -> None:
+def test_a_terminal_shows_step_loss_and_time_left_in_one_line(tmp_path: Path) -> None:
     terminal = Terminal()
     with watch_run(tmp_path, terminal):
         write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 8, "workers": 1})
         write_lines(tmp_path / "metrics.jsonl", {"step": 3, **STEP, "train/tokens_per_second": 12345.6})
-    assert "step 3/8  loss 1.873  12,346 tokens/s  0:00 elapsed  0:10 left" in terminal.getvalue()
+    assert "step 3/8  [###-------]  loss 1.873  0:10 left  12,346 tokens/s" in terminal.getvalue()
 
 
 def test_after_the_last_step_the_line_names_the_phase_and_then_the_model(
@@ -44,13 +46,43 @@ def test_after_the_last_step_the_line_names_the_phase_and_then_the_model(
         write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 4, "workers": 1})
         write_lines(tmp_path / "metrics.jsonl", {"step": 4, **STEP})
         write_lines(tmp_path / "events.jsonl", {"phase": "sending metrics to trackers"})
-        while not caplog.messages:
+        while len(caplog.messages) < 2:
             time.sleep(0.05)
-        write_lines(tmp_path / "events.jsonl", {"phase": "done", "model": "runs/a/export"})
-    steps = r"step 4/4  loss 1\.873  0:0\d elapsed"
-    first, last = caplog.messages
-    assert re.fullmatch(f"sending metrics to trackers  {steps}", first)
-    assert re.fullmatch(f"done  {steps}  model: runs/a/export", last)
+        write_lines(tmp_path / "events.jsonl", {"phase": "done", "model": f"{Path.cwd()}/runs/a/export"})
+    _, first, last = caplog.messages
+    assert re.fullmatch(r"sending metrics to trackers  0:0\d elapsed", first)
+    assert re.fullmatch(r"done  0:0\d elapsed  model: runs/a/export", last)
+
+
+@pytest.mark.usefixtures("instant")
+@pytest.mark.parametrize(
+    ("first_step", "interval", "expected"),
+    [
+        (0, 1, [(step, step - 1.5) for step in range(4, 41, 4)]),
+        (29, 1, [(32, 31), (36, 34.5), (40, 38.5)]),
+        (0, 20, [(20, 20), (40, 40)]),
+    ],
+)
+def test_each_tenth_of_a_run_leaves_a_line_with_its_mean_loss(
+    first_step: int, interval: int, expected: list[tuple[int, float]], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    with watch_run(tmp_path, Terminal()):
+        write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": first_step, "num_steps": 40, "workers": 1})
+        steps = range(interval, 41, interval)
+        write_lines(tmp_path / "metrics.jsonl", *({"step": step, **STEP, "train/loss": step} for step in steps))
+    assert caplog.messages == [f"step {step:2}/40  loss {loss}" for step, loss in expected]
+
+
+def test_details_only_go_to_the_log_of_a_run(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "raylm")
+    with log_to_events(tmp_path, rank=0, is_driver=True):
+        details.info("in a run")
+    details.info("outside")
+    (event,) = read_events(tmp_path)
+    WorkerLog().show({**event, "process": "a worker"})
+    assert event["info"] == "in a run"
+    assert caplog.messages == ["outside"]
 
 
 @pytest.mark.usefixtures("instant")
@@ -60,7 +92,7 @@ def test_the_export_has_a_progress_bar(tmp_path: Path) -> None:
         write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 4, "workers": 1})
         write_lines(tmp_path / "metrics.jsonl", {"step": 4, **STEP})
         write_lines(tmp_path / "events.jsonl", {"phase": "exporting"}, {"export_percent": 40})
-    assert "exporting  [########------------] 40%  step 4/4" in terminal.getvalue()
+    assert "exporting  [####------] 40%" in terminal.getvalue()
 
 
 @pytest.mark.usefixtures("instant")
@@ -77,8 +109,10 @@ def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
         with (tmp_path / "metrics.jsonl").open("a") as file:
             file.write('{"step": 5, "tra')
     assert caplog.messages == [
+        "step 2/4  loss 1.873",
         "step 2: validation loss 1.5, perplexity 4.482",
-        "saving  step 4/4  loss 1.873  0:00 elapsed",
+        "step 4/4  loss 1.873",
+        "saving  0:00 elapsed",
     ]
 
 
@@ -88,9 +122,11 @@ def test_a_log_has_rewards_and_lost_workers(tmp_path: Path, caplog: pytest.LogCa
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
         write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 4, "workers": 1})
         write_lines(tmp_path / "events.jsonl", {"phase": "restarting the workers", "warning": "rank 0: out of memory"})
+        write_lines(tmp_path / "metrics.jsonl", {"step": 1, "train/reward": 0.25}, {"step": 2, **STEP})
         write_lines(tmp_path / "metrics.jsonl", {"step": 2, "eval/loss": -0.5, "eval/reward": 0.5})
-    assert caplog.messages[:2] == [
+    assert caplog.messages[:3] == [
         "rank 0: out of memory",
+        "step 2/4  reward 0.25",
         "step 2: validation reward 0.5",
     ]
 

@@ -34,8 +34,10 @@ def read_output(cell: nbformat.NotebookNode, kind: str) -> str:
 @pytest.mark.integration
 def test_progress_replaces_one_output_and_an_error_is_one_line(tmp_path: Path) -> None:
     code = """
+import logging
 import threading
 from raylm.runs.progress import show_progress
+from raylm.utils.display import shows_log
 
 num_calls = 0
 is_shown = threading.Event()
@@ -48,13 +50,14 @@ def get_lines():
 
 with show_progress(get_lines):
     is_shown.wait()
+    shows_log(logging.getLogger("raylm").info)("a lasting line")
 num_calls
 """
     mistake = nbformat.v4.new_code_cell("import raylm\nraylm.train('no.yaml')", metadata={"tags": ["raises-exception"]})
     cell, failed = execute(nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(code), mistake]), tmp_path)
     num_calls = int(read_output(cell, "execute_result"))
     assert num_calls >= 2
-    assert read_output(cell, "display_data") == f"call {num_calls}\nsecond line"
+    assert read_output(cell, "display_data") == f"a lasting line\ncall {num_calls}\nsecond line"
     assert read_output(cell, "stream") == ""
     (line,) = failed.outputs[0].traceback
     assert line.startswith("ConfigError: no.yaml: there is no such file.")

@@ -219,7 +219,8 @@ def test_the_plan_and_the_log_show_the_saving(
     assert plan.computed_tokens == computed
     assert plan.flops == pytest.approx(sum(read_curve(config.run.output, "train/flops")), rel=0.01)
     assert f"saves {saving:.0%} of the tokens" in str(plan)
-    assert f"steps 1 to {plan.steps}: shared prefixes saved {saving:.0%}" in caplog.text
+    events = Path(config.run.output, "events.jsonl").read_text()
+    assert f"steps 1 to {plan.steps}: shared prefixes saved {saving:.0%}" in events
     assert "rewrites earlier turns" not in caplog.text
 
 

@@ -52,7 +52,7 @@ def test_the_command_starts_ray_only_for_data_that_needs_it(
         settings = [f"data.piece_bytes={piece_bytes}", f"output={run_dir}"]
         done = subprocess.run([*command, *settings], env=environment, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
-        assert ("started a local Ray" in done.stderr) == starts_ray
+        assert ("starting a local Ray" in done.stderr) == starts_ray
         assert "leaked" not in done.stderr
         losses.append([line["train/loss"] for line in read_metrics(run_dir)])
     assert losses[0] == losses[1] != []

@@ -1,11 +1,14 @@
+import logging
 import re
 import subprocess
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
-from raylm.utils.display import ReadableResult
+from raylm.utils.display import ReadableResult, make_log_formatter, shorten_paths
+from raylm.utils.formatting import format_labeled
 
 PROGRAM = """
 import logging
@@ -52,3 +55,19 @@ def test_a_result_has_a_line_for_each_field() -> None:
         kept_ratio: float
 
     assert str(Example("a.jsonl", 0.98765)) == "output      a.jsonl\nkept_ratio  0.9877"
+
+
+def test_only_paths_inside_the_working_directory_become_relative(monkeypatch: pytest.MonkeyPatch) -> None:
+    here = Path.cwd()
+    others = f"{here}-2/a /copy{here}/a file://{here}/a {here}/"
+    assert shorten_paths(f"{here}/runs/a, output={here}/b {others}") == f"runs/a, output=b {others}"
+    record = logging.makeLogRecord({"msg": "loading %s", "args": (here / "a",)})
+    assert make_log_formatter().format(record).endswith("loading a")
+    monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
+    assert shorten_paths(f"{here}/runs/a") == f"{here}/runs/a"
+
+
+def test_a_summary_wraps_its_text_but_not_its_commands() -> None:
+    command = f"raylm train {'a' * 60} resume=auto"
+    lines = format_labeled([("note", "word " * 14), ("try it", command)]).splitlines()
+    assert lines == [f"note{' ' * 11}{' word' * 13}", f"{' ' * 16}word", f"try it          {command}"]

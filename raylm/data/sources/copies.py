@@ -29,7 +29,6 @@ from raylm.utils.filesystem import (
     open_object,
     resolve_filesystem,
 )
-from raylm.utils.formatting import format_count
 from raylm.utils.locks import work_folder
 
 logger = logging.getLogger(__name__)
@@ -86,8 +85,6 @@ class CopyFolder:
                 if copy.is_new:
                     self.delete(name)
                 raise
-        num_rows = sum(chunk.num_rows for chunk in chunks)
-        logger.info("%s: %s in %s", data_object.where, format_count(num_rows, "row"), name)
         return copy
 
     def delete_copies(self, *, unless_named_in: str = "") -> None:

@@ -244,10 +244,10 @@ class DataReport:
 
     def describe(self) -> str:
         """Returns all counts in one line, and each dataset's fraction of the tokens if there are several."""
-        line = (
-            f"{format_count(self.rows, 'row')}, {self.used:,} used, rejected: {self.describe_rejected()}; "
-            f"{format_count(self.tokens, 'token')}"
-        )
+        line = format_count(self.rows, "row")
+        if self.used != self.rows or self.rejected_by_reason:
+            line += f" ({self.used:,} used, rejected: {self.describe_rejected()})"
+        line += f", {format_count(self.tokens, 'token')}"
         if self.loss_tokens:  # else they are prompts
             line += f", {self.loss_tokens:,} used in the loss"
         total = sum(source.tokens for source in self.sources)

@@ -22,6 +22,7 @@ from raylm.models.weight_files import (
     list_weight_files,
     read_headers,
 )
+from raylm.utils.display import details
 from raylm.utils.files import get_user_cache
 from raylm.utils.formatting import format_count
 
@@ -119,7 +120,7 @@ def report_differences(model: "PreTrainedModel", folder: Path) -> None:
         return
     base_folder = base.layout.files[0].parent
     if base_folder.resolve().is_relative_to(get_user_cache().resolve()):  # of quantized or GGUF files
-        logger.info("%s is compared with the converted form of its base, %s.", folder, base_folder)
+        details.info("%s is compared with the converted form of its base, %s.", folder, base_folder)
     written = read_headers(list_weight_files(folder))
     shared = [key for key in base.tensors if key in written]
     missing = sorted(base.tensors.keys() - written.keys() - set(base.omitted_keys))
@@ -130,16 +131,16 @@ def report_differences(model: "PreTrainedModel", folder: Path) -> None:
         level = logging.WARNING if base.layout.has_same_class else logging.INFO
         logger.log(level, "%s is missing the names of %s from its base.", folder, _describe(missing))
     if added:
-        logger.info("%s has %s that its base lacks.", folder, _describe(added))
+        details.info("%s has %s that its base lacks.", folder, _describe(added))
     if reshaped and _is_resized(model, base.layout):
-        logger.info("%s has a different vocabulary size from its base in %s.", folder, _describe(reshaped))
+        details.info("%s has a different vocabulary size from its base in %s.", folder, _describe(reshaped))
     elif reshaped:
         logger.warning("%s has a different shape from its base in %s.", folder, _describe(reshaped))
     if converted:
         dtypes = " or ".join(sorted({str(written[key].dtype).removeprefix("torch.") for key in converted}))
-        logger.info("%s uses %s instead of its base's data type in %s.", folder, dtypes, _describe(converted))
+        details.info("%s uses %s instead of its base's data type in %s.", folder, dtypes, _describe(converted))
     if not (base.omitted_keys or missing or added or reshaped or converted):
-        logger.info("%s has the same names, shapes and data types as its base.", folder)
+        details.info("%s has the same names, shapes and data types as its base.", folder)
 
 
 def _is_resized(model: "PreTrainedModel", layout: FileLayout) -> bool:

@@ -36,6 +36,7 @@ from raylm.models.load import load_for_sharding
 from raylm.models.lora.load import read_peft_config
 from raylm.models.vision import accepts_images
 from raylm.models.weight_files import get_fp32_names
+from raylm.utils.display import details
 from raylm.utils.dtypes import DTYPES
 from raylm.utils.formatting import format_percent
 
@@ -123,7 +124,7 @@ def export_and_read_back(
     size = f"{sum(file.stat().st_size for file in target.glob('*.safetensors')) / 1e6:,.1f} MB"
     if name != requested:
         message = "%s was written in %s (%s), because %s would keep only %s. To get %s anyway, set %s%s."
-        logger.info(
+        details.info(
             message, target, name, size, requested, _describe(fractions[requested]), requested, setting, requested
         )
     report_differences(trained.model, target)
@@ -336,13 +337,13 @@ def _log_kept_fraction(name: str, probe: Probe, remedy: str = "") -> None:
         error = compute_rms_distance(probe.written, probe.trained)
     numbers = f"differs from the trainer by {error:.2g} nats per token, and the base by {change:.2g}"
     if probe.kept_ratio is None:
-        details = f": it {numbers}" if probe.written else ""
-        logger.warning("%s: cannot measure how much of the fine-tuning update is kept%s.", name, details)
+        ending = f": it {numbers}" if probe.written else ""
+        logger.warning("%s: cannot measure how much of the fine-tuning update is kept%s.", name, ending)
     elif probe.kept_ratio < MIN_KEPT_RATIO:
         logger.warning("%s", f"{name} keeps only {_describe(probe.kept_ratio)}. {remedy}".strip())
     else:
-        details = f" It {numbers}." if probe.is_quantized else ""
-        logger.info("%s keeps %s.%s", name, _describe(probe.kept_ratio), details)
+        ending = f" It {numbers}." if probe.is_quantized else ""
+        details.info("%s keeps %s.%s", name, _describe(probe.kept_ratio), ending)
     if probe.written and not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):
         logger.warning("%s %s. Rounding cannot explain this, so `raylm verify` will reject it.", name, numbers)
 

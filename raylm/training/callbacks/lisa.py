@@ -4,7 +4,6 @@ Only trained parameters have gradients and optimizer state, which saves memory. 
 and the number of the interval. So all ranks select the same blocks, and a run can resume within an interval.
 """
 
-import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -15,12 +14,12 @@ from raylm.config.trainer import LisaConfig
 from raylm.errors import ConfigError
 from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks.base import Callback, Run
+from raylm.utils.display import details
 from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig
 
-logger = logging.getLogger(__name__)
 
 _STREAM = 2403  # separates these random numbers from others with the same seed
 
@@ -52,7 +51,7 @@ class Lisa(Callback):
         if interval != self._interval:
             self._interval = interval
             run.strategy.train_only(self.select_parameters(interval))
-            logger.info(
+            details.info(
                 "step %d: LISA trains blocks %s", run.step + 1, ", ".join(map(str, self.sample_layers(interval)))
             )
 

@@ -1,14 +1,11 @@
-"""Tells the user what prefix sharing saves, or what its absence costs."""
-
-import logging
+"""Records what prefix sharing saves, and tells the user what its absence costs."""
 
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable
 from raylm.models.structure import unwrap_model
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.passes import find_obstacle, get_pass_options, warn_about_small_passes, warn_about_split_turns
-
-logger = logging.getLogger(__name__)
+from raylm.utils.display import details
 
 
 class SharingLog(Callback):
@@ -48,4 +45,6 @@ class SharingLog(Callback):
 
 
 def _log_saving(steps: str, num_saved: int, num_tokens: int) -> None:
-    logger.info("%s: shared prefixes saved %.0f%% of %s tokens", steps, 100 * num_saved / num_tokens, f"{num_tokens:,}")
+    details.info(
+        "%s: shared prefixes saved %.0f%% of %s tokens", steps, 100 * num_saved / num_tokens, f"{num_tokens:,}"
+    )

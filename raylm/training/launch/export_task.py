@@ -24,6 +24,7 @@ from raylm.training.launch.failures import describe_loss, explain_in_phase, reco
 from raylm.training.launch.file_sync import send_small_files, start_receiver
 from raylm.training.launch.nodes import count_cpus, wait_for_results
 from raylm.utils.cluster import WORKER_ENVIRONMENT, get_results, is_on_cluster
+from raylm.utils.cores import read_requested_threads
 from raylm.utils.placement import Node, Placement, list_nodes
 from raylm.utils.remote_path import AnyPath, retry
 
@@ -103,11 +104,14 @@ def _export_on_cluster(
     environment = {"env_vars": {**WORKER_ENVIRONMENT, "CUDA_VISIBLE_DEVICES": ""}}
     remote = ray.remote(num_cpus=0, max_retries=0, max_calls=1, runtime_env=environment)(_export_in_task)
     driver = start_receiver(run) if run.uri else None
+    threads = read_requested_threads()
     lost: list[str] = []
     while True:
         node = choose_export_node(list_nodes(), config.cluster.placement, node_id, lost)
         on_node = NodeAffinitySchedulingStrategy(node, soft=False)
-        task = remote.options(scheduling_strategy=on_node).remote(config, run, checkpoint, check_digests, driver)
+        task = remote.options(scheduling_strategy=on_node).remote(
+            config, run, checkpoint, check_digests, driver, threads
+        )
         try:
             exported: ExportResult = get_results([task])[0]
             return exported
@@ -130,12 +134,17 @@ def _export_on_cluster(
 
 
 def _export_in_task(
-    config: TrainConfig, run: RunDir, checkpoint: AnyPath, check_digests: bool, driver: "ActorHandle | None"
+    config: TrainConfig,
+    run: RunDir,
+    checkpoint: AnyPath,
+    check_digests: bool,
+    driver: "ActorHandle | None",
+    threads: int | None,
 ) -> "ExportResult":
     """Runs in the Ray task. driver: receives the progress and the log if this node has its own run directory."""
     import torch
 
-    torch.set_num_threads(count_cpus())  # Ray's default is one thread
+    torch.set_num_threads(threads or count_cpus())  # Ray's default is one thread
     try:
         with send_small_files(run, driver) if driver and not run.attempt_marker.is_file() else nullcontext():
             return _export_here(config, run, checkpoint, check_digests, is_driver=False)

@@ -15,7 +15,7 @@ from raylm.errors import ClusterError, first_line
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import Resources
 from raylm.utils.cluster import is_connected, uses_local_ray
-from raylm.utils.cores import count_cores
+from raylm.utils.cores import count_cores, read_requested_threads
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.placement import (
     Demand,
@@ -44,10 +44,11 @@ _PORTS: list[socket.socket] = []
 def find_resources(config: TrainConfig) -> Resources:
     """Plans the workers' resources on the connected cluster. Without Ray, this process is the only worker. Raises
     ClusterError if the workers don't fit."""
+    threads = read_requested_threads()
     if not is_connected():
-        return Resources()
+        return Resources(threads=threads)
     nodes = list_nodes()
-    resources = plan_resources(config, nodes)
+    resources = replace(plan_resources(config, nodes), threads=threads)
     if uses_local_ray() and config.cluster.cpus_per_worker is None:
         # Its threads still use all cores. A worker that reserved them would make a concurrent run wait.
         resources = replace(resources, cpus_per_worker=1)

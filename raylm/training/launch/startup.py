@@ -2,7 +2,6 @@
 
 import atexit
 import gc
-import logging
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,9 +11,6 @@ from importlib import import_module
 from raylm.config.train import TrainConfig
 from raylm.utils.cluster import connect_when_needed, require_ray
 from raylm.utils.cores import count_cores
-from raylm.utils.urls import hide_secrets
-
-logger = logging.getLogger(__name__)
 
 
 @contextmanager
@@ -23,7 +19,6 @@ def start_ray_and_import(config: TrainConfig, *, in_process: bool, owns_process:
 
     A run that trains in this process starts Ray only for rollouts, or once its data turns out to need Ray Data.
     """
-    logger.info("preparing to train %s", hide_secrets(config.model.path))
     cluster = config.cluster
     needed_cpus = cluster.max_workers * (cluster.cpus_per_worker or 1) + 1
     with connect_when_needed(cluster.address, num_cpus=max(count_cores(), needed_cpus)):

@@ -5,7 +5,6 @@ It doesn't import Ray, and it doesn't know whether Ray Train (launch/ray_train.p
 """
 
 import itertools
-import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -49,12 +48,11 @@ from raylm.training.worker.loop import train_loop
 from raylm.training.worker.memory import choose_experts_folder
 from raylm.training.worker.overview import log_overview
 from raylm.utils.device import avoid_fragmentation, resolve_precision
+from raylm.utils.display import details
 from raylm.utils.files import write_atomically
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
-
-logger = logging.getLogger(__name__)
 
 
 def train_worker(
@@ -87,7 +85,7 @@ def train_worker(
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
     start_step = job.read_start_step()
-    log_overview(job, device, precision, start_step=start_step, rank=rank, world_size=world_size)
+    log_overview(job, device, precision, rank=rank, world_size=world_size)
     convert_models(config, device, world_size)
     config = resolve_checkpointing(config, device)
     job = replace(job, config=config)
@@ -219,7 +217,7 @@ def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter)
     checkpointing = config.training.gradient_checkpointing  # for the advice after an error about memory
     events.write("placing the model", parameters=total, trainable_parameters=trained, checkpointing=checkpointing)
     if config.training.method == "lisa":
-        logger.info("LISA trains %s of %s parameters, a few layers at a time", f"{trained:,}", f"{total:,}")
+        details.info("LISA trains %s of %s parameters, a few layers at a time", f"{trained:,}", f"{total:,}")
     else:
-        logger.info("%s of %s parameters are trained (%.3g%%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
-    logger.info("attention implementation: %s", get_attention(module.model).removeprefix("raylm_"))
+        details.info("%s of %s parameters are trained (%.3g%%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
+    details.info("attention implementation: %s", get_attention(module.model).removeprefix("raylm_"))

@@ -1,4 +1,4 @@
-"""Logs a summary of the run at startup. Only the workers know its devices and precision."""
+"""Logs the rest of a run's header. Only the workers know its devices and precision."""
 
 import logging
 from collections import Counter
@@ -9,32 +9,27 @@ import torch.distributed as dist
 from raylm.config.train import TrainConfig
 from raylm.training.job import WorkerJob
 from raylm.utils.filesystem import format_path
-from raylm.utils.formatting import align_columns, format_count
+from raylm.utils.formatting import format_count, format_labeled
 
 logger = logging.getLogger(__name__)
 
 
-def log_overview(
-    job: WorkerJob, device: torch.device, precision: str, *, start_step: int, rank: int, world_size: int
-) -> None:
-    """Logs the summary on rank 0, which forwards it to the driver (runs/worker_log.py). All ranks must call it."""
+def log_overview(job: WorkerJob, device: torch.device, precision: str, *, rank: int, world_size: int) -> None:
+    """Logs the method, the workers and the run directory on rank 0. All ranks must call it."""
     device_names = [_name_device(device)] * world_size
     if world_size > 1:
         dist.all_gather_object(device_names, device_names[0])
     if rank:
         return
     config = job.config
-    facts = {
-        "model": format_path(config.model.path),
-        "method": f"{_describe_method(config)}, objective {config.objective.name}",
-        "strategy": _describe_strategy(config),
-        "workers": ", ".join(f"{count} on {name}" for name, count in Counter(device_names).items()),
-        "precision": precision,
-        "steps": _describe_steps(job.num_steps, start_step),
-        "run directory": format_path(str(job.run.store)),
-    }
-    lines = align_columns([[f"  {name}", value] for name, value in facts.items()])
-    logger.info("workers started:\n%s", "\n".join(lines))
+    workers = ", ".join(f"{count} on {name}" for name, count in Counter(device_names).items())
+    rows = [
+        ("method", f"{_describe_method(config)}, objective {config.objective.name}"),
+        ("workers", f"{workers}, {precision}, strategy {_describe_strategy(config)}"),
+        ("output", format_path(str(job.run.store))),
+    ]
+    for row in rows:
+        logger.info("%s", format_labeled([row]))
 
 
 def _name_device(device: torch.device) -> str:
@@ -56,7 +51,3 @@ def _describe_strategy(config: TrainConfig) -> str:
     if config.strategy == "deepspeed":
         return f"deepspeed (ZeRO-{config.deepspeed.stage})"
     return config.strategy
-
-
-def _describe_steps(num_steps: int, start_step: int) -> str:
-    return f"{num_steps}, continuing after step {start_step}" if start_step else str(num_steps)

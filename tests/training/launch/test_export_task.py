@@ -1,6 +1,7 @@
 """The export after the workers have ended: where it runs, which checkpoint it reads, and how it fails."""
 
 import logging
+import os
 import shutil
 import signal
 import threading
@@ -152,8 +153,8 @@ def test_a_task_exports_after_the_workers_have_released_their_resources(
         result = raylm.train(make_config(tiny_model_dir, run.path, *settings, "export.enabled=true"))
     assert (result.export_dir, result.exported_step) == (str(run.export), 1)
     assert_has_weights(run.export, find_checkpoint(run.checkpoints, 1))
-    [record] = [record for record in caplog.records if "of the fine-tuning update" in record.message]
-    assert record.name == "raylm.runs.worker_log", "it came from another process"
+    [event] = [event for event in read_events(run.path) if "of the fine-tuning update" in str(event)]
+    assert not event["process"].endswith(f":{os.getpid()}"), "it came from another process"
 
 
 @pytest.mark.slow

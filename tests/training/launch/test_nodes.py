@@ -13,7 +13,7 @@ from raylm.errors import ClusterError
 from raylm.runs.run_dir import RunDir
 from raylm.training.checks.cluster import check_cluster, find_missing, list_worker_inputs
 from raylm.training.job import Resources
-from raylm.training.launch.nodes import check_connections, choose_interface, open_port, plan_resources
+from raylm.training.launch.nodes import check_connections, choose_interface, find_resources, open_port, plan_resources
 from raylm.utils.device import check_gpu
 from raylm.utils.placement import NODE_GROUP, Node
 
@@ -280,3 +280,27 @@ def test_workers_of_concurrent_runs_get_a_part_of_the_host_memory() -> None:
     assert Resources(1, 2, True, gpus_per_worker=0.5).compute_host_share(node) == 1
     assert Resources(1, 2, True, gpus_per_worker=0.25, shares_nodes=True).compute_host_share(node) == 1 / 16
     assert Resources(1, 2, False, shares_nodes=True).compute_host_share(node) == 1 / 8
+
+
+_IN_RAY = {"OMP_NUM_THREADS": "1", "RAY_RAYLET_PID": "7"}
+
+
+@pytest.mark.parametrize(
+    ("variables", "threads"),
+    [
+        ({}, None),
+        ({"OMP_NUM_THREADS": "3"}, 3),
+        ({"OMP_NUM_THREADS": "4,2"}, 4),
+        ({"OMP_NUM_THREADS": "0"}, None),
+        (_IN_RAY, None),
+        ({**_IN_RAY, "RAY_JOB_CONFIG_JSON_ENV_VAR": '{"runtime_env": {}}'}, None),
+        ({**_IN_RAY, "RAY_JOB_CONFIG_JSON_ENV_VAR": '{"runtime_env": {"env_vars": {"OMP_NUM_THREADS": "1"}}}'}, 1),
+    ],
+)
+def test_workers_get_the_users_thread_count_but_not_rays(
+    variables: dict[str, str], threads: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert find_resources(_config()).threads == threads

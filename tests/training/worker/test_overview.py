@@ -16,14 +16,10 @@ from tests.training.support import make_config
 def test_the_block_names_lisa_and_the_stage_of_zero(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raylm")
     config = make_config(Path("org/model"), Path("r"), "training.method=lisa", "training.strategy=deepspeed")
-    job: Any = SimpleNamespace(config=config, run=RunDir(Path("/r"), uri="s3://bucket/r?region=a"), num_steps=20)
-    log_overview(job, torch.device("cpu"), "bf16", start_step=5, rank=0, world_size=1)
-    assert caplog.messages[-1].splitlines()[1:] == [
-        "  model          org/model",
-        "  method         lisa (2 active layers for 20 steps each), objective sft",
-        "  strategy       deepspeed (ZeRO-3)",
-        "  workers        1 on CPU",
-        "  precision      bf16",
-        "  steps          20, continuing after step 5",
-        "  run directory  s3://bucket/r",
+    job: Any = SimpleNamespace(config=config, run=RunDir(Path("/r"), uri="s3://bucket/r?region=a"))
+    log_overview(job, torch.device("cpu"), "bf16", rank=0, world_size=1)
+    assert caplog.messages == [
+        "method          lisa (2 active layers for 20 steps each), objective sft",
+        "workers         1 on CPU, bf16, strategy deepspeed (ZeRO-3)",
+        "output          s3://bucket/r",
     ]
