@@ -112,9 +112,9 @@ def report_differences(model: "PreTrainedModel", folder: Path) -> None:
     """
     base = read_base_files(model)
     if base.omitted_keys:
-        level = logging.INFO if base.tensors else logging.WARNING
+        log = details.info if base.tensors else logger.warning
         omitted = _describe(base.omitted_keys)
-        logger.log(level, "%s omits %s from its base, because %s.", folder, omitted, base.omission_reason)
+        log("%s omits %s from its base, because %s.", folder, omitted, base.omission_reason)
     if not base.tensors:
         logger.warning("%s cannot be compared with its base, whose files are not on this machine.", folder)
         return
@@ -128,8 +128,8 @@ def report_differences(model: "PreTrainedModel", folder: Path) -> None:
     reshaped = [key for key in shared if written[key].shape != base.tensors[key].shape]
     converted = [key for key in shared if written[key].dtype != base.tensors[key].dtype]
     if missing:
-        level = logging.WARNING if base.layout.has_same_class else logging.INFO
-        logger.log(level, "%s is missing the names of %s from its base.", folder, _describe(missing))
+        log = logger.warning if base.layout.has_same_class else details.info
+        log("%s is missing the names of %s from its base.", folder, _describe(missing))
     if added:
         details.info("%s has %s that its base lacks.", folder, _describe(added))
     if reshaped and _is_resized(model, base.layout):
