@@ -178,7 +178,7 @@ class WindowReader:
         found = self._read_cached(parts)
         missing = [part for part in parts if part not in found]
         if parts and not missing and number == 0 and dataset.cache:
-            logger.info("%s: reading tokenized rows from the cache %s", self._name, dataset.cache.where)
+            logger.debug("%s: reading tokenized rows from the cache %s", self._name, dataset.cache.where)
         for tokens in self._tokenize(missing, number):
             self._store(tokens)
             found[tokens.part] = _select_part(tokens.encoded, tokens.part)

@@ -139,8 +139,10 @@ def test_auto_writes_the_smallest_type_that_keeps_the_change(
     caplog.set_level(logging.INFO, "raylm")
     train_and_export(base, tmp_path, *FULL, f"optimizer.learning_rate={rate:.9f}")
     assert read(tmp_path / "export", "config.json")["dtype"] == dtype
-    assert ("MB), because bf16 would keep only" in caplog.text) == (dtype != "bfloat16")
-    assert "% of the fine-tuning update" in caplog.text
+    events = (tmp_path / "events.jsonl").read_text()
+    assert ("MB), because bf16 would keep only" in events) == (dtype != "bfloat16")
+    assert "% of the fine-tuning update" in events
+    assert "of the fine-tuning update" not in caplog.text
 
 
 def test_an_explicit_type_warns_and_the_file_has_trainer_base_and_files(
