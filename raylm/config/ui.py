@@ -40,7 +40,7 @@ class UiConfig(BaseConfig):
     read_only: bool = False
     """Block uploads, and don't let users start or stop runs, exports, evaluations or chat servers."""
     models: Annotated[tuple[Location, ...], BeforeValidator(wrap_in_list)] = ()
-    """Models that users may train, as Hub IDs or folders. Default: the recipes' models and SmolLM2-135M-Instruct."""
+    """The only models that users may train, as Hub IDs or folders. Default: any model on the Hugging Face Hub."""
     servers: Annotated[tuple[Annotated[str, AfterValidator(_check_server)], ...], BeforeValidator(wrap_in_list)] = ()
     """URLs of running servers to chat with, such as http://127.0.0.1:8000. If none of them serves a run, the web UI
     starts its own."""

@@ -35,12 +35,14 @@ class RunOverview:
     """The header of a run's page.
 
     latest: the newest value of each metric.
+    initial_eval_loss: the validation loss before training, once there is a later one to compare it with.
     num_steps: None before the workers start.
     remaining_s: None unless it is taking steps.
     """
 
     state: RunState
     latest: dict[str, float]
+    initial_eval_loss: float | None
     step: int
     num_steps: int | None
     remaining_s: float | None
@@ -57,7 +59,9 @@ def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
     remaining_s = None
     if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
         remaining_s = (num_steps - step) * float(np.median(series["train/step_s"].values[-20:]))
-    return RunOverview(state, select_latest(series), step, num_steps, remaining_s)
+    losses = series.get("eval/loss")
+    initial_eval_loss = float(losses.values[0]) if losses and losses.steps[0] == 0 < losses.steps[-1] else None
+    return RunOverview(state, select_latest(series), initial_eval_loss, step, num_steps, remaining_s)
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:

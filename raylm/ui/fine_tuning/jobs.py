@@ -115,7 +115,7 @@ def choose_run_dir(config: UiConfig, request: JobRequest) -> Path:
     wanted = re.sub(r"[^A-Za-z0-9_-]+", "-", request.suffix or "").strip("-_")
     wanted = wanted or re.sub(r"[^a-z0-9]+", "-", f"{derive_model_name(request.model)}-{request.objective}".lower())
     taken = {folder.read_record().run_name for folder in _list_folders(config)}
-    taken |= {*_RESERVED_NAMES, EVALUATIONS_FOLDER, *map(derive_model_name, list_models(config))}
+    taken |= {*_RESERVED_NAMES, EVALUATIONS_FOLDER, *map(derive_model_name, (request.model, *list_models(config)))}
     names = itertools.chain([wanted], (f"{wanted}-{number}" for number in itertools.count(2)))
     paths = (Path(config.folder) / name for name in names if name not in taken)
     return next(path for path in paths if not path.exists() and not path.is_symlink())

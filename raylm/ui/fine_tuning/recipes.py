@@ -28,19 +28,20 @@ MODEL_RECIPES: dict[str, RecipeName] = {
     "Qwen/Qwen3.5-27B": "qlora",
 }
 """Model in examples/recipes -> the recipe that fits it on one GPU."""
+DEFAULT_RECIPE: RecipeName = "lora"
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MAX_SEQ_LEN = 2048
 """The length with which `MODEL_RECIPES` fit their GPUs."""
 
 
 def list_models(config: UiConfig) -> tuple[str, ...]:
-    """Returns the models that may be trained."""
+    """Returns the models that the form offers. Unless `models` is set, any other Hub model may be trained too."""
     return config.models or (SMALL_MODEL, *MODEL_RECIPES)
 
 
 def get_default_recipe(model: str) -> RecipeName:
     """Returns the recipe to use when a job doesn't specify one."""
-    return MODEL_RECIPES.get(model, "lora")
+    return MODEL_RECIPES.get(model, DEFAULT_RECIPE)
 
 
 def build_recipe_settings(model: str, recipe: RecipeName | None) -> dict[str, JsonValue]:

@@ -1,5 +1,7 @@
 """Turns a job request into a `raylm train` YAML file and validates it against every uploaded row."""
 
+import os
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +19,8 @@ from raylm.utils.cores import count_cores
 
 Settings = dict[str, JsonValue]
 """Settings of `raylm train` by dotted key."""
+_HUB_ID = re.compile(r"(?!runs/|.*(\.\.|--))\w([\w.-]{0,94}\w)?/\w([\w.-]{0,94}\w)?(?<!\.gguf)(?<!\.git)", re.ASCII)
+"""ORGANIZATION/NAME as the Hub allows it, except for the forms that raylm takes for a path."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,13 +68,22 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
 
 
 def _check_limits(config: UiConfig, request: JobRequest) -> None:
-    models = list_models(config)
-    if request.model not in models:
-        problem = f"{request.model!r} isn't available on this server."
-        raise ConfigError("model", problem, suggest_name(request.model, models))
+    _check_model(config, request.model)
     num_cores = count_cores()
     if config.cluster_address is None and request.num_workers > num_cores:
         raise ConfigError("cluster.num_workers", "exceeds this machine's core count.", f"Use at most {num_cores}.")
+
+
+def _check_model(config: UiConfig, model: str) -> None:
+    """Raises ConfigError unless the model is listed or, if `models` isn't set, can only come from the Hub."""
+    if model in list_models(config):
+        return
+    if config.models:
+        raise ConfigError("model", f"{model!r} isn't available on this server.", suggest_name(model, config.models))
+    # A folder of this name would take precedence over the Hub. Chat and Evaluate run in /.
+    if not _HUB_ID.fullmatch(model) or os.path.lexists(model) or os.path.lexists(f"/{model}"):
+        remedy = "Use the form ORGANIZATION/NAME, such as Qwen/Qwen3-8B. Paths and URLs aren't accepted."
+        raise ConfigError("model", f"{model!r} isn't a Hugging Face Hub ID.", remedy)
 
 
 def _translate(request: JobRequest, paths: list[Path]) -> Settings:

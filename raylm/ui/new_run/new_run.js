@@ -11,6 +11,7 @@ class NewRunForm extends HTMLElement {
     this.form = this.querySelector("form")
     this.fields = this.form.elements
     this.form.addEventListener("input", event => this.#handleInput(event.target))
+    this.fields.hub_id?.addEventListener("change", () => this.#scheduleUpdate())
     this.form.addEventListener("submit", event => event.preventDefault())
     this.fields.start.addEventListener("click", () => this.#start())
     this.#disableUnused()
@@ -42,7 +43,8 @@ class NewRunForm extends HTMLElement {
   }
 
   async #handleInput(control) {
-    const {training_file, validation_file, model, recipe} = this.fields
+    const {training_file, validation_file, model, hub_id, recipe} = this.fields
+    if (control === hub_id) return  // until it's complete, because each check downloads a model's tokenizer
     const field = control.type === "file" ? this.fields[control.dataset.for] : control
     if (field === model) recipe.value = model.selectedOptions[0].dataset.recipe
     if (field === training_file || "column" in field.dataset) this.#clonedColumns = null
@@ -51,9 +53,10 @@ class NewRunForm extends HTMLElement {
     this.#scheduleUpdate()
   }
 
-  // Disabled numbers are hidden and left out of the request.
+  // Disabled inputs are hidden and left out of the request.
   #disableUnused() {
-    const {lora_rank, recipe, beta, method, eval_ratio, validation_file} = this.fields
+    const {model, hub_id, lora_rank, recipe, beta, method, eval_ratio, validation_file} = this.fields
+    if (hub_id) hub_id.disabled = model.value !== ""
     lora_rank.disabled = !("lora" in recipe.selectedOptions[0].dataset)
     beta.disabled = method.value !== "dpo"
     eval_ratio.disabled = validation_file.value !== ""
@@ -114,12 +117,13 @@ class NewRunForm extends HTMLElement {
     const plan = this.#part("plan")
     const json = this.#buildRequest()
     if (!preview.querySelector(".yaml")) this.#showNote("preview", "Checking all rows…")
-    await showFragment(preview, "views/new/preview", {json, signal})
+    if (json.model) await showFragment(preview, "views/new/preview", {json, signal})
+    else this.#showNote("preview", "Type the model's Hub ID, then press Enter.")
     if (signal.aborted) return
     preview.ariaBusy = plan.ariaBusy = false
     const isValid = preview.querySelector(".yaml") !== null
     this.fields.start.disabled = !isValid
-    if (!isValid) return this.#showNote("plan", "Fix the error in the preview first.")
+    if (!isValid) return this.#showNote("plan", json.model ? "Fix the error in the preview first." : "Choose a model first.")
     this.#showNote("plan", "Estimating steps, time and memory…")
     const memory = this.fields.gpu_memory_gib.value
     await showFragment(plan, memory ? `views/new/plan?gpu_memory_gib=${memory}` : "views/new/plan", {json, signal})
@@ -146,7 +150,8 @@ class NewRunForm extends HTMLElement {
     }))
     const type = this.fields.method.value
     return {
-      ...read("training_file", "validation_file", "model", "recipe", "system", "suffix", "seed"),
+      model: this.fields.model.value || this.fields.hub_id.value.trim(),
+      ...read("training_file", "validation_file", "recipe", "system", "suffix", "seed"),
       ...read("learning_rate", "lora_rank", "eval_ratio", "max_seq_len", "max_steps", "num_workers"),
       method: {type, [type]: {hyperparameters: read("n_epochs", "batch_size", "beta")}},
       columns: this.#clonedColumns ?? this.#readColumns(),

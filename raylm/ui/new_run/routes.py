@@ -13,7 +13,7 @@ from raylm.pages.render import render
 from raylm.ui.fine_tuning.advice import adapt_for_page
 from raylm.ui.fine_tuning.fields import LABELS
 from raylm.ui.fine_tuning.jobs import choose_run_dir, find_job
-from raylm.ui.fine_tuning.recipes import LORA_RECIPES, RECIPES, get_default_recipe, list_models
+from raylm.ui.fine_tuning.recipes import DEFAULT_RECIPE, LORA_RECIPES, RECIPES, get_default_recipe, list_models
 from raylm.ui.fine_tuning.request import ColumnKey, JobRequest
 from raylm.ui.fine_tuning.settings import check_job
 from raylm.ui.fine_tuning.uploads import SUFFIXES, UploadStore
@@ -42,6 +42,7 @@ def create_router(config: UiConfig) -> APIRouter:
             suffixes=SUFFIXES,
             models={model: get_default_recipe(model) for model in list_models(config)},
             recipes=RECIPES,
+            default_recipe=DEFAULT_RECIPE,
             lora_recipes=LORA_RECIPES,
             labels=LABELS,
             original=job.record.run_name if job else None,

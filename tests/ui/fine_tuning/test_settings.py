@@ -11,10 +11,12 @@ import openai
 import pytest
 from PIL import Image
 
+from raylm.config.ui import UiConfig
+from raylm.errors import ConfigError
 from raylm.serving.middleware.asgi import DISCONNECT, Message
 from raylm.ui.fine_tuning.request import JobRequest
 from raylm.ui.fine_tuning.settings import CheckedJob, check_job
-from tests.ui.api import Api, make_chats, make_pairs, open_api
+from tests.ui.api import Api, connect, make_chats, make_pairs, open_api
 
 
 @pytest.fixture(scope="module")
@@ -96,6 +98,20 @@ def test_openais_pairs_weights_and_hyperparameters(api: Api) -> None:
 )
 def test_refused_requests(api: Api, fields: dict[str, Any], message: str) -> None:
     assert message in refuse(api, api.upload(make_chats(2)), **fields)
+
+
+def test_without_a_list_of_models_only_hub_ids_are_accepted(
+    api: Api, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = UiConfig(folder=api.config.folder)
+    file_id = api.upload(make_chats(2))
+    monkeypatch.chdir(tiny_model_dir.parent.parent)
+    local = [str(tiny_model_dir), f"{tiny_model_dir.parent.name}/{tiny_model_dir.name}", "usr/lib", "~/m", "../m"]
+    for model in [*local, "", "name", "a/b/c", "a/b\n", "$HOME/m", "s3://a/b", "runs/a", "a/b.gguf", "a/b--c"]:
+        with pytest.raises(ConfigError, match="isn't a Hugging Face Hub ID"):
+            check_job(config, JobRequest(model=model, training_file=file_id))
+    with pytest.raises(openai.BadRequestError, match=r"no-org/no-model: cannot be loaded.*Check model\."):
+        connect(config).client.fine_tuning.jobs.create(model="no-org/no-model", training_file=file_id)
 
 
 @pytest.mark.integration

@@ -1,4 +1,4 @@
-"""Cloning a run in Chromium. The server doesn't offer the run's model, so nothing is loaded or planned."""
+"""Cloning a run in Chromium. The run's model isn't on the Hub, so nothing is loaded or planned."""
 
 from pathlib import Path
 
@@ -49,6 +49,11 @@ def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> N
         with page.expect_request(lambda sent: "validation_file" in (sent.post_data or "")) as sent:
             page.get_by_label("Upload a validation set").set_input_files(tmp_path / "valid.csv")
         changed = sent.value.post_data_json
+        page.get_by_label("Hub ID").fill("../other")
+        page.get_by_label("Hub ID").press("Enter")
+        page.get_by_text("'../other' isn't a Hugging Face Hub ID").wait_for()
+        page.locator("[name=model]").select_option("Qwen/Qwen3.5-27B")
+        assert page.get_by_label("Hub ID").is_hidden()
     assert request.keys() - changed.keys() == {"lora_rank", "eval_ratio"}
     assert changed["columns"] == {"system": ["title"], "response": ["body"], "prompt": "reply"}
     assert changed["training_file"] == file_id != changed["validation_file"]

@@ -9,9 +9,10 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.config.ui import UiConfig
 from raylm.ui.fine_tuning.jobs import find_job
 from tests.pages.parsing import NASTY, Page
-from tests.ui.api import Api, make_chats, make_pairs, occupy_machine, open_api
+from tests.ui.api import Api, connect, make_chats, make_pairs, occupy_machine, open_api
 from tests.ui.folders import write_job
 
 TICKETS = "ticket_id,customer_message,agent_reply\n" + "".join(
@@ -83,6 +84,11 @@ def test_a_clone_keeps_api_values_and_says_what_is_gone(api: Api) -> None:
     for text in (NASTY, "training file was deleted", "validation file was deleted", "no longer available"):
         assert text in page.text
     assert not page.find("img")
+    assert "Hub ID" not in page.text
+    unrestricted = connect(UiConfig(folder=api.config.folder))
+    page = Page(unrestricted.http.get(f"/views/new?clone={job.path.name}").text)
+    assert [control["value"] for control in page.find("input") if control.get("name") == "hub_id"] == ["org/base"]
+    assert "no longer available" not in page.text
 
 
 def test_the_preview_has_the_mask_and_a_yaml_file_in_which_texts_stay_texts(api: Api, tmp_path: Path) -> None:

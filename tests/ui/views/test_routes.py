@@ -16,6 +16,7 @@ from raylm.ui.app import create_app
 from raylm.utils.locks import lock_file
 from tests.evaluation.support import store_duplicates
 from tests.pages.parsing import NASTY, Page
+from tests.ui.commands.support import write_exported_run
 from tests.ui.folders import write_run
 
 
@@ -59,6 +60,17 @@ def test_the_list_follows_a_run_until_its_process_ends(client: TestClient, folde
     (run / "failure.txt").write_text(NASTY)
     assert list_runs(client)["second"][0] == "failed"
     assert NASTY in show(client, "run", name="second").text
+
+
+def test_a_finished_run_shows_its_progress_and_suggests_a_chat(client: TestClient, folder: Path) -> None:
+    run = write_exported_run(folder / "run")
+    metrics = MetricsWriter(run, start_step=0)
+    for step, loss in enumerate([3.5, 2.5, 1.5]):
+        metrics.write(step, {"eval/loss": loss})
+    metrics.close()
+    page = show(client, "run", name="run")
+    assert page.rows()["validation loss"] == ["3.5 → 1.5"]
+    assert [button["data-post"] for button in page.find("button") if button.get("class")] == ["chat/load?run=run"]
 
 
 def test_a_refused_start_does_not_change_the_state_of_a_run(client: TestClient, folder: Path) -> None:
