@@ -8,6 +8,7 @@ from raylm.config.base import BaseConfig, LocalPath, Location
 from raylm.config.data import EvalSourceConfig, EvalSources, wrap_in_list, wrap_path_in_section
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.rollout import RewardSources
+from raylm.config.shared import RopeConfig
 
 HARNESS = "lm_eval:"
 """Name prefix for lm-evaluation-harness tasks."""
@@ -153,6 +154,12 @@ class EvaluateConfig(ActorPlacementConfig):
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
     """Maximum tokens per row. Longer plain text is scored in pieces; other long rows are skipped and counted. Default:
     the model's or server's limit."""
+    rope: RopeConfig | None = None
+    """Extends the context length of both `model` and `against` with RoPE scaling; see `model.rope`. Default: each
+    model's own scaling. A server needs it at startup instead."""
+    trust_remote_code: bool = False
+    """Run Python code from the repositories of `model`, `against` and `tokenizer`. Enable it only for authors you
+    trust."""
     precision: Literal["auto", "bf16", "fp32"] = "auto"
     """Compute precision; see `training.precision`."""
     num_replicas: int = Field(default=1, ge=1)
@@ -176,6 +183,12 @@ class EvaluateConfig(ActorPlacementConfig):
             raise ValueError("rewards need a dataset to generate completions for. Set data")
         if self.scores_answers and (self.rewards or (not self.data and (self.tasks or self.suite))):
             raise ValueError("exact_match, chrf and finished apply only to data without rewards. Remove metrics")
+        return self
+
+    @model_validator(mode="after")
+    def check_rope(self) -> Self:
+        if self.rope and self.rope.type == "dynamic":  # Transformers keeps the frequencies of the longest row so far
+            raise ValueError("rope.type=dynamic would make a row's score depend on other rows. Use yarn or ntk instead")
         return self
 
     @property

@@ -7,6 +7,7 @@ from pydantic import BeforeValidator, Field, model_validator
 from raylm.config.base import Location
 from raylm.config.data import Sources, wrap_in_list
 from raylm.config.placement import ActorPlacementConfig
+from raylm.config.shared import RopeConfig
 
 STRUCTURES = ("json", "regex", "choice", "grammar")
 
@@ -79,6 +80,8 @@ class GenerateConfig(ActorPlacementConfig):
 
     max_model_len: Annotated[int, Field(ge=8)] | None = None
     """Context length in tokens (prompt plus completion). Default: the model's own, or as much as fits in memory."""
+    rope: RopeConfig | None = None
+    """Extends the context length with RoPE scaling; see `model.rope`. Default: the model's own scaling."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
     """Data type of the engine. `auto`: the model's own, or float32 on a CPU without bfloat16 arithmetic."""
     kv_cache_gib: float = Field(default=1.0, gt=0)

@@ -13,6 +13,7 @@ from raylm.config.base import BaseConfig, LocalPath, Location, ValueT
 from raylm.config.data import wrap_in_list
 from raylm.config.load import Overrides, load_config
 from raylm.config.placement import ActorPlacementConfig
+from raylm.config.shared import RopeConfig
 from raylm.config.speculative import SpeculationConfig
 from raylm.utils.placement import Placement, PlacementStrategy
 
@@ -91,6 +92,11 @@ class ModelArgs(ActorPlacementConfig):
     """Other names that clients can use. Responses always use `name`."""
     max_model_len: Annotated[int, Field(ge=8)] | None = None
     """Context length in tokens (prompt plus completion). Default: the model's own, or as much as fits in memory."""
+    rope: RopeConfig | None = None
+    """Extends the context length with RoPE scaling; see `model.rope`. Default: the model's own scaling."""
+    template: str = "auto"
+    """Chat template, which also sets the tokens that end a reply: a preset, a YAML file or one line, as in
+    `data.template`. `auto` keeps the model's own. For a Jinja file, set `engine.chat_template` instead."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
     """The engine's data type. `auto` uses the model's own on a GPU. On a CPU, it uses bfloat16 if that's natively
     supported (AMX, AVX512-BF16) and preserves the fine-tuning updates, and float32 otherwise."""
@@ -144,8 +150,15 @@ class ModelArgs(ActorPlacementConfig):
     def read_none(cls, value: ValueT) -> ValueT | None:
         return None if value == "none" else value
 
+    @field_validator("template")
+    @classmethod
+    def make_template_absolute(cls, template: str) -> str:
+        return _make_absolute(template) if template.endswith((".yaml", ".yml")) else template
+
     @model_validator(mode="after")
     def check_model(self) -> Self:
+        if self.template != "auto" and "chat_template" in self.engine:
+            raise ValueError("template can't be combined with engine.chat_template. Remove one of them")
         if self.tool_call_parser != "auto" and "tool_call_parser" in self.engine:
             raise ValueError("tool_call_parser can't be combined with engine.tool_call_parser. Remove one of them")
         if self.adapter is not None and self.adapters is not None:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raylm.engines.vllm_errors import make_validation_error
+from raylm.models.generation_config import list_eos_token_ids
 
 if TYPE_CHECKING:
     from vllm import PromptType, RequestOutput, SamplingParams
@@ -95,6 +96,16 @@ def refuse_failed_structured_outputs(engine: "AsyncLLM") -> None:
         return check_outputs(outputs)
 
     wrap_generate(engine, generate_and_check)
+
+
+def add_overridden_end_tokens(engine: "AsyncLLM") -> None:
+    """Ends completions at the `eos_token_id` in `override_generation_config`, as well as at the model's own.
+
+    vLLM takes only sampling settings from that argument, and has no other one for end tokens.
+    """
+    if added := list_eos_token_ids(engine.model_config.override_generation_config.get("eos_token_id")):
+        fields = engine.input_processor.generation_config_fields
+        fields["eos_token_id"] = [*added, *list_eos_token_ids(fields.get("eos_token_id"))]
 
 
 def refuse_tokens_without_embedding(engine: "AsyncLLM") -> None:

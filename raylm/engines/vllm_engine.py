@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.generate import GenerateConfig
-from raylm.config.shared import ModelConfig
+from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.engines.defaults import prepare_engine
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import needs_more_than_bf16
@@ -20,12 +20,14 @@ from raylm.models.download import ONLY_PICKLE
 from raylm.models.folder import read_config_json
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import build_rope_overrides
+from raylm.models.tokenizer import load_tokenizer
 from raylm.models.versions import explain_unknown_type
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.sockets import shorten_for_socket
 from raylm.utils.urls import HUB_TIMEOUT_S
 
 if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerFast
     from vllm import LLM, SamplingParams
 
     from raylm.engines.vllm_types import AsyncLLM, LoRARequest
@@ -147,18 +149,43 @@ def make_model_options(config: ModelConfig, options: Mapping[str, Any]) -> dict[
 
     options: the other arguments. Raises ConfigError if vLLM does not support `model.rope`.
     """
+    source = {"trust_remote_code": config.trust_remote_code, "revision": config.revision}
+    arguments = {**source, **options, "revision": config.revision}
+    return add_hf_overrides(arguments, load_rope_overrides(config.path, config.rope, source))
+
+
+def load_rope_overrides(model: str, rope: RopeConfig | None, engine: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the `hf_overrides` that scale a model's positions as training does. Empty without `rope`.
+
+    engine: vLLM's arguments, for the revision and the permission to run the model's code.
+    Raises ModelError if the model can't be scaled, and ConfigError if vLLM doesn't support the type.
+    """
+    if rope is None:
+        return {}
     from raylm.models.load import load_model_config
 
-    arguments = {"trust_remote_code": config.trust_remote_code, **options, "revision": config.revision}
-    if config.rope is not None:
-        overrides = dict(options.get("hf_overrides") or {})
-        for key, value in build_rope_overrides(load_model_config(config)).items():
-            if key == "text_config":
-                overrides[key] = {**overrides.get(key, {}), **value}
-            else:
-                overrides[key] = value
-        arguments["hf_overrides"] = overrides
-    return arguments
+    is_trusted = bool(engine.get("trust_remote_code"))
+    config = ModelConfig(path=model, revision=engine.get("revision"), trust_remote_code=is_trusted, rope=rope)
+    return build_rope_overrides(load_model_config(config))
+
+
+def add_hf_overrides(engine: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns vLLM's arguments with more `hf_overrides`, which replace existing ones of the same name."""
+    if not overrides:
+        return dict(engine)
+    merged = dict(engine.get("hf_overrides") or {})
+    for key, value in overrides.items():
+        merged[key] = {**merged.get(key, {}), **value} if key == "text_config" else value
+    return {**engine, "hf_overrides": merged}
+
+
+def load_engine_tokenizer(folder: str, engine: Mapping[str, Any]) -> "PreTrainedTokenizerFast":
+    """Returns the tokenizer that an engine with these vLLM arguments uses. Raises ModelError."""
+    return load_tokenizer(
+        str(engine.get("tokenizer") or folder),
+        revision=engine.get("tokenizer_revision") or engine.get("revision"),
+        trust_remote_code=bool(engine.get("trust_remote_code")),
+    )
 
 
 def load_engine(

@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING
 import torch
 
 from raylm.config.evaluation import EvaluateConfig
-from raylm.config.shared import ModelConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
-from raylm.evaluation.local_scorer import LocalScorer, choose_precision
+from raylm.evaluation.local_scorer import LocalScorer, choose_precision, make_model_config
 from raylm.evaluation.run import BATCH_ROWS
 from raylm.evaluation.tasks import read_source_rows
 from raylm.models.layerwise import upcast_weights
@@ -60,7 +59,7 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     is_limited = limit < len(rows)
     if is_limited:
         rows = read_source_rows(files, limit)
-    model_config = ModelConfig(path=str(folder))
+    model_config = make_model_config(config, str(folder))
     device = torch.device("cpu")
     precision = choose_precision(config.precision, str(folder), device)
     scorer = LocalScorer(config, files)

@@ -146,6 +146,8 @@ def _generate(
         stop=task.stop,
         token_ids=True if task.rewards else None,
         max_model_len=config.max_seq_len,
+        rope=config.rope,
+        engine={"trust_remote_code": config.trust_remote_code},
         dtype="float32" if config.precision == "fp32" else "auto",
         num_replicas=config.num_replicas,
         cluster_address=config.cluster_address,
@@ -170,7 +172,9 @@ def _load_reasoning_markers(config: EvaluateConfig, model: str) -> tuple[Reasoni
     """Returns the markers of thinking in the templates of a model. The template of a server is unknown."""
     if is_server_url(model):
         return ()
-    tokenizer = load_tokenizer(resolve_model_folder(find_exported_model(model)))
+    tokenizer = load_tokenizer(
+        resolve_model_folder(find_exported_model(model)), trust_remote_code=config.trust_remote_code
+    )
     return find_reasoning_markers(config.template, tokenizer, model, config.chat_template_kwargs)
 
 

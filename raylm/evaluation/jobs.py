@@ -116,7 +116,7 @@ def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
             raise ConfigError("data", f"two tasks or datasets are named {name}.", "Set a dataset's `name`.")
 
 
-def digest_rows(job: Job, folders: Sequence[str]) -> dict[int, str]:
+def digest_rows(job: Job, folders: Sequence[str], *, trust_remote_code: bool) -> dict[int, str]:
     """Returns a digest of each row by its id. Two results are compared only if they have the same digest.
 
     folders: the models' tokenizer folders. A pretokenized row is identified by the tokens that its ids stand for.
@@ -131,7 +131,7 @@ def digest_rows(job: Job, folders: Sequence[str]) -> dict[int, str]:
         text = read_row_text(row.raw, file, {})
         readings = set()
         if text and text.is_tokens:
-            vocabularies = vocabularies or [_load_vocabulary(folder) for folder in folders]
+            vocabularies = vocabularies or [_load_vocabulary(folder, trust_remote_code) for folder in folders]
             ids = f"{text.prompt} {text.completion}".split()
             readings = {tuple(map(vocabulary.get, ids)) for vocabulary in vocabularies}
         if len(readings) > 1:
@@ -167,6 +167,7 @@ def _build_generative_job(
     return Job(source.metric_name, files, build_dataset_questions(config, files, rows), task, rows)
 
 
-def _load_vocabulary(folder: str) -> dict[str, str]:
+def _load_vocabulary(folder: str, trust_remote_code: bool) -> dict[str, str]:
     """Returns the token for each id, which is written as in `RowText`."""
-    return {str(token_id): token for token, token_id in load_tokenizer(folder).get_vocab().items()}
+    tokenizer = load_tokenizer(folder, trust_remote_code=trust_remote_code)
+    return {str(token_id): token for token, token_id in tokenizer.get_vocab().items()}

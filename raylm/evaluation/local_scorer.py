@@ -66,7 +66,7 @@ class LocalScorer(LoglikelihoodScorer):
 
         if self._needs_gpu:
             check_gpu("raylm evaluate")
-        model_config = ModelConfig(path=folder)
+        model_config = make_model_config(self._config, folder)
         self._is_reward_model = has_score_head(read_config_json(folder).get("architectures"))
         self.load_tokenizer(model_config, needs_chat)
         precision = choose_precision(self._config.precision, folder, self._device)
@@ -144,6 +144,11 @@ class LocalScorer(LoglikelihoodScorer):
             Likelihood(float(values.sum()), bool(best.all()))
             for values, best in zip(log_probs.split(counts), is_best.split(counts), strict=True)
         ]
+
+
+def make_model_config(config: EvaluateConfig, folder: str) -> ModelConfig:
+    """Returns how to load `model` or `against`. folder: its folder or Hub ID."""
+    return ModelConfig(path=folder, trust_remote_code=config.trust_remote_code, rope=config.rope)
 
 
 def choose_precision(setting: str, folder: str, device: "torch.device") -> str:

@@ -19,9 +19,8 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.base import BaseConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
-from raylm.config.shared import ModelConfig
 from raylm.data.sources.resolve import list_files
-from raylm.engines.vllm_engine import check_cpu_kernels
+from raylm.engines.vllm_engine import check_cpu_kernels, load_rope_overrides
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
 from raylm.evaluation.api_client import is_server_url, strip_url_secrets
 from raylm.evaluation.duplicates import (
@@ -37,7 +36,7 @@ from raylm.evaluation.generative import (
     run_generative_task,
 )
 from raylm.evaluation.jobs import Job, check_jobs, digest_rows, read_dataset_jobs, read_task_jobs
-from raylm.evaluation.local_scorer import LocalScorer
+from raylm.evaluation.local_scorer import LocalScorer, make_model_config
 from raylm.evaluation.page import write_evaluation_report
 from raylm.evaluation.report import (
     TaskResult,
@@ -195,7 +194,10 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
             _check_server(config, model, jobs)
         else:
             _check_local_model(config, find_exported_model(model), jobs)
-    digests = {job.name: digest_rows(job, [folder for folder in model_files if folder]) for job in jobs}
+    tokenizer_folders = [folder for folder in model_files if folder]
+    digests = {
+        job.name: digest_rows(job, tokenizer_folders, trust_remote_code=config.trust_remote_code) for job in jobs
+    }
     server_scorers = {url: _open_server_scorer(configs[url], model, jobs) for url, model in served.items()}
     folders = {name: Path(config.output).expanduser() / name for name in names}
     with ExitStack() as stack:
@@ -291,13 +293,15 @@ def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[Job]) 
         raise ModelError(model, "is a reward model, which has no output layer.", remedy)
     if is_embedding_model(folder):
         raise ModelError(model, "is an embedding model, which predicts no tokens.", "Use a language model.")
-    if any(job.is_generative for job in jobs) and _runs_on_this_cpu(config):
-        check_cpu_kernels(model, folder)
+    if any(job.is_generative for job in jobs):
+        load_rope_overrides(folder, config.rope, {"trust_remote_code": config.trust_remote_code})  # for its errors
+        if _runs_on_this_cpu(config):
+            check_cpu_kernels(model, folder)
     if not all(job.is_generative for job in jobs):
         from raylm.objectives.load import check_model_use
         from raylm.objectives.roles import make_command_model_use
 
-        check_model_use(make_command_model_use(ModelConfig(path=folder), config.max_seq_len, scores=scores))
+        check_model_use(make_command_model_use(make_model_config(config, folder), config.max_seq_len, scores=scores))
 
 
 def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
@@ -314,6 +318,8 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job)
         "chat_template_kwargs",
         "role_map",
         "max_seq_len",
+        "rope",
+        "trust_remote_code",
         "precision",
         "sample_completions",
     }

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_LOCAL_SETTINGS = ("precision", "num_replicas")
+_LOCAL_SETTINGS = ("precision", "num_replicas", "rope")
 """Settings that a server decides itself."""
 _PROMPT_SETTINGS = ("template", "max_seq_len")
 """Settings that a server decides itself if it gets messages instead of token ids, as in generative tasks."""

@@ -32,7 +32,13 @@ from raylm.data.templates.resolve import (
 )
 from raylm.engines.defaults import log_context_length
 from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
-from raylm.engines.vllm_engine import RESERVED, check_hub_weights, make_engine_environment
+from raylm.engines.vllm_engine import (
+    RESERVED,
+    check_hub_weights,
+    load_engine_tokenizer,
+    load_rope_overrides,
+    make_engine_environment,
+)
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.inference.batches import (
     READ_CPUS,
@@ -50,7 +56,6 @@ from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support, locate_adapter
 from raylm.models.rope import check_lengths
 from raylm.models.template_defaults import read_default_system
-from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
@@ -128,7 +133,8 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
         warn_if_adapter_is_lost(str(config.adapter), find_probe(str(config.adapter)), config.dtype)
         if config.system is None and config.template != PLAIN:  # the base model's template doesn't add it
             config = config.model_copy(update={"system": read_default_system(str(config.adapter))})
-    check_lengths(folder, config.max_model_len, config.engine, max_tokens=config.max_tokens)
+    rope_overrides = load_rope_overrides(folder, config.rope, config.engine)
+    check_lengths(folder, config.max_model_len, config.engine, rope_overrides, max_tokens=config.max_tokens)
     return CheckedGeneration(config, folder, files)
 
 
@@ -172,7 +178,7 @@ def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile
 
 def _check_template(config: GenerateConfig, folder: str) -> None:
     """Raises DataError for an unknown template, and ModelError if the model has no template and no end token."""
-    tokenizer = load_tokenizer(folder)
+    tokenizer = load_engine_tokenizer(folder, make_engine_paths_absolute(config.engine))
     if config.template == AUTO and not tokenizer.chat_template:
         load_chat_template(AUTO, tokenizer, config.model)
         log_fallback_template(config.model)

@@ -26,12 +26,17 @@ from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.engine_loop import EngineLoop, RequestRefusedError
 from raylm.engines.speculative import make_speculation_options
-from raylm.engines.vllm_engine import load_engine, make_sampling_params
+from raylm.engines.vllm_engine import (
+    add_hf_overrides,
+    load_engine,
+    load_engine_tokenizer,
+    load_rope_overrides,
+    make_sampling_params,
+)
 from raylm.errors import ConfigError, ModelError, RaylmError, first_line
 from raylm.inference.batches import decode_batches, encode_batches
 from raylm.models.download import fetch_model
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
-from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.filesystem import format_path, get_basename
 
 if TYPE_CHECKING:
@@ -99,10 +104,11 @@ class GenerateStage:
                 options={
                     **lora,
                     **make_speculation_options(None, folder, use_gpu=use_gpu, engine=config.engine),
-                    **config.engine,
+                    **add_hf_overrides(config.engine, load_rope_overrides(folder, config.rope, config.engine)),
                 },
             )
-            self._generator = BatchGenerator(EngineLoop(llm.llm_engine, adapter), config, load_tokenizer(folder), files)
+            tokenizer = load_engine_tokenizer(folder, config.engine)
+            self._generator = BatchGenerator(EngineLoop(llm.llm_engine, adapter), config, tokenizer, files)
         except RaylmError as error:
             self._error = error
 

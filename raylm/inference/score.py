@@ -100,10 +100,9 @@ def _check_model(config: ScoreConfig) -> int:
     from raylm.objectives.load import check_model_use
     from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
 
-    model_config = check_model_use(
-        make_command_model_use(ModelConfig(path=config.model), config.max_seq_len, scores=True)
-    )
-    return config.max_seq_len or get_max_positions(model_config) or MAX_FORWARD_TOKENS
+    model_config = ModelConfig(path=config.model, trust_remote_code=config.trust_remote_code)
+    hf_config = check_model_use(make_command_model_use(model_config, config.max_seq_len, scores=True))
+    return config.max_seq_len or get_max_positions(hf_config) or MAX_FORWARD_TOKENS
 
 
 def _score_all(
@@ -154,7 +153,7 @@ class ScoreStage:
 
         if not use_gpu:
             torch.set_num_threads(config.num_cpus)
-        source = TokenizerSource(folder, config.model)
+        source = TokenizerSource(folder, config.model, trust_remote_code=config.trust_remote_code)
         tokenizer = source.load()
         warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
         data_config = DataConfig(
@@ -169,7 +168,8 @@ class ScoreStage:
             files, data_config, source, tokenizer, text_only=True, allow_fallback=False
         )
         self._encoder = BoundedEncoder(tokenizer, max_seq_len)
-        use = make_command_model_use(ModelConfig(path=folder), config.max_seq_len, scores=True)
+        model_config = ModelConfig(path=folder, trust_remote_code=config.trust_remote_code)
+        use = make_command_model_use(model_config, config.max_seq_len, scores=True)
         self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
 
     def __call__(self, table: pa.Table) -> pa.Table:

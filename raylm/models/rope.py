@@ -31,19 +31,19 @@ def scale_rope(hf_config: "PreTrainedConfig", rope: RopeConfig, name: str) -> No
     text_config = hf_config.get_text_config()
     previous = getattr(text_config, "rope_parameters", None)
     if not previous:
-        raise ModelError(name, "has no rotary embeddings to scale.", "Remove model.rope.")
+        raise ModelError(name, "has no rotary embeddings to scale.", "Remove the rope setting.")
     if "rope_theta" not in previous:
-        raise ModelError(name, "has different rotary embeddings for each layer type.", "Remove model.rope.")
+        raise ModelError(name, "has different rotary embeddings for each layer type.", "Remove the rope setting.")
     original = rope.original_max_position_embeddings or get_original_positions(text_config)
     kept = {key: previous[key] for key in _KEPT if key in previous}
     extended = round(original * rope.factor)
     current = get_max_positions(text_config) or 0
     if extended < current:
         raise ModelError(
-            "model.rope.factor",
+            "rope.factor",
             f"{rope.factor:g} times the original {original} positions is {extended}, fewer than the "
             f"{current} of {name}.",
-            f"Set a factor of {current / original:g} or more, or remove model.rope to keep the model's scaling.",
+            f"Set a factor of {current / original:g} or more, or remove rope to keep the model's scaling.",
         )
     text_config.max_position_embeddings = original if rope.type in _SCALED_BY_READERS else extended
     if rope.type == "ntk":
@@ -67,8 +67,8 @@ def build_rope_overrides(hf_config: "PreTrainedConfig") -> dict[str, Any]:
     """
     text_config = hf_config.get_text_config()
     if text_config.rope_parameters["rope_type"] == "dynamic":
-        problem = "cannot be used for generation: vLLM's frequencies would differ from the ones used in training."
-        raise ConfigError("model.rope.type=dynamic", problem, "Set model.rope.type=yarn.")
+        problem = "cannot be used for generation: vLLM's frequencies would differ from those of Transformers."
+        raise ConfigError("rope.type=dynamic", problem, "Use yarn or ntk instead.")
     overrides = {
         "rope_parameters": text_config.rope_parameters,
         "max_position_embeddings": text_config.max_position_embeddings,
@@ -95,16 +95,25 @@ def get_max_positions(hf_config: "PreTrainedConfig | Mapping[str, Any]") -> int 
     return limit
 
 
-def check_lengths(model: str, max_model_len: int | None, engine: Mapping[str, Any], *, max_tokens: int = 0) -> None:
+def check_lengths(
+    model: str,
+    max_model_len: int | None,
+    engine: Mapping[str, Any],
+    rope_overrides: Mapping[str, Any],
+    *,
+    max_tokens: int = 0,
+) -> None:
     """Raises ConfigError if requests are too long for a model, or if `max_tokens` leaves no space for a prompt.
 
     model: folder or Hub ID.
     max_model_len: limit of prompt and completion together, by default the model's.
     engine: vLLM's arguments as set by the user.
+    rope_overrides: from `build_rope_overrides`; empty if the model keeps its own scaling.
     """
-    limit = None if "hf_overrides" in engine else get_max_positions(read_config_json(model))
+    limit = None if "hf_overrides" in engine else get_max_positions(rope_overrides or read_config_json(model))
     if limit and max_model_len and max_model_len > limit:
-        raise ConfigError("max_model_len", f"{max_model_len} is above the model's limit of {limit} tokens.")
+        problem = f"{max_model_len} is above the model's limit of {limit} tokens."
+        raise ConfigError("max_model_len", problem, "Lower it, or extend the context with rope (docs/long-context.md).")
     longest = max_model_len or limit
     if longest and max_tokens >= longest:
         problem = f"{max_tokens} leaves no room for a prompt: prompt plus completion is limited to {longest} tokens."

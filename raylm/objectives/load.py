@@ -78,7 +78,9 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
     check_conversion(config)
     _check_head(use, model_config)
     if use.max_seq_len:
-        alternative = "extend the context with model.rope" if use.role is POLICY else "use another model"
+        alternative = (
+            f"extend the context with {use.role.rope_setting}" if use.role.rope_setting else "use another model"
+        )
         check_max_seq_len(config, model_config, use.max_seq_len, use.role.length_setting, alternative)
     check_chunked_attention(model_config, use.forward_tokens)
     check_attention_support(config, model_config)
@@ -138,7 +140,7 @@ def _load_config(use: ModelUse) -> "PretrainedConfig":
         return load_model_config(use.config)
     except ModelError as error:
         remedy = error.remedy.replace("model.path", use.role.path_setting)
-        if "custom code" in error.problem and use.role.trust_setting:
+        if "custom code" in error.problem:
             remedy = f"If you trust its authors, set {use.role.trust_setting}."
         raise ModelError(error.where, error.problem, remedy) from None
 

@@ -20,18 +20,24 @@ MAX_FORWARD_TOKENS = 4096
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """The settings that error messages name for a model. trust_setting: allows remote code; empty if there is none."""
+    """The settings that error messages name for a model.
+
+    trust_setting: allows remote code. rope_setting: extends the context; empty if there is none.
+    """
 
     path_setting: str
     length_setting: str
-    trust_setting: str = ""
+    trust_setting: str
+    rope_setting: str = ""
 
 
-POLICY = Role("model.path", "data.max_seq_len", "model.trust_remote_code=true")
+POLICY = Role("model.path", "data.max_seq_len", "model.trust_remote_code=true", "model.rope")
 TEACHER = Role("objective.teacher", "data.max_seq_len", "objective.teacher_trust_remote_code=true")
 REWARD_MODEL = Role("the reward model's path", "data.max_seq_len", "trust_remote_code=true next to its path in rewards")
-COMMAND_MODEL = Role("the model name", "max_seq_len")
-"""The model run by `raylm score` or `raylm evaluate`."""
+COMMAND_MODEL = Role("the model name", "max_seq_len", "trust_remote_code=true", "rope")
+"""The language model run by `raylm evaluate`."""
+COMMAND_REWARD_MODEL = replace(COMMAND_MODEL, rope_setting="")
+"""The reward model run by `raylm evaluate` or by `raylm score`, which has no `rope`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +119,8 @@ def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) 
 def make_command_model_use(model_config: ModelConfig, max_seq_len: int | None, *, scores: bool) -> ModelUse:
     """Returns the ModelUse for `raylm score` (scores=True) or `raylm evaluate`."""
     forward_tokens = max(MAX_FORWARD_TOKENS, max_seq_len or 0)
-    return ModelUse(COMMAND_MODEL, model_config, max_seq_len, forward_tokens, scores=scores, shares_prefixes=not scores)
+    role = COMMAND_REWARD_MODEL if scores else COMMAND_MODEL
+    return ModelUse(role, model_config, max_seq_len, forward_tokens, scores=scores, shares_prefixes=not scores)
 
 
 def _make_row_selector(config: TrainConfig) -> Callable[[torch.Size], slice]:

@@ -13,7 +13,6 @@ from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.folder import is_adapter, read_config_json
-from raylm.models.rope import check_lengths
 from raylm.serving.engine_check import describe_template_mismatch
 from raylm.utils.placement import Demand, Node, find_shortage, raise_or_wait
 from raylm.utils.sockets import bind_port
@@ -22,13 +21,9 @@ logger = logging.getLogger(__name__)
 
 
 def check_servable_model(args: ModelArgs, folder: str) -> None:
-    """Raises ModelError for an adapter, and ConfigError for a `max_model_len` above the model's limit.
-
-    folder: the model's folder or Hub ID.
-    """
+    """Raises ModelError for an adapter. folder: the model's folder or Hub ID."""
     if is_adapter(folder):
         raise ModelError(args.model, "contains a LoRA adapter, not a full model.", "Serve the base model or an export.")
-    check_lengths(folder, args.max_model_len, args.engine)
 
 
 _PURPOSES = {
@@ -57,7 +52,7 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
     if lacks_chat_template(folder, args.engine):
         logger.warning(
             "%s: the tokenizer has no chat template, so /v1/chat/completions responds with 400. /v1/completions works. "
-            "To chat, set engine.chat_template to a Jinja file.",
+            "To chat, set template to a preset (`raylm data templates` lists them).",
             args.model,
         )
     if not args.verify:

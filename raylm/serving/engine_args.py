@@ -7,11 +7,13 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.config.serving import ModelArgs
+from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.engines.precision import needs_more_than_bf16
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.tool_parsers import make_tool_options
-from raylm.engines.vllm_engine import resolve_cpu_dtype
+from raylm.engines.vllm_engine import load_engine_tokenizer, resolve_cpu_dtype
 from raylm.models.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
+from raylm.models.generation_config import list_eos_token_ids
 from raylm.serving.lora.checks import make_lora_options
 
 RESERVED = {
@@ -43,6 +45,27 @@ def is_pooling(args: ModelArgs) -> bool:
 def get_served_name(args: ModelArgs) -> str:
     """Returns the name that clients send as `model`: `name` if set, otherwise the folder, file or run name."""
     return args.name or derive_model_name(args.model)
+
+
+def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:
+    """Replaces `template` with vLLM's arguments for the Jinja and the end tokens that an export would have.
+
+    folder: the model's folder or Hub ID. Raises RaylmError if the template is invalid or doesn't fit the tokenizer.
+    """
+    if args.template == AUTO:
+        return args
+    tokenizer = load_engine_tokenizer(folder, args.engine)
+    template = load_chat_template(args.template, tokenizer, args.model)
+    config = read_config_json(folder, args.engine.get("revision"))
+    generation = dict(args.engine.get("override_generation_config") or {})
+    end_ids = [
+        *map(tokenizer.convert_tokens_to_ids, template.get_end_tokens()),
+        *list_eos_token_ids((config.get("text_config") or config).get("eos_token_id")),
+        *list_eos_token_ids(generation.get("eos_token_id")),
+    ]
+    generation["eos_token_id"] = list(dict.fromkeys(end_ids))  # see `add_overridden_end_tokens`
+    engine = {**args.engine, "chat_template": template.to_jinja(), "override_generation_config": generation}
+    return args.model_copy(update={"template": AUTO, "engine": engine})
 
 
 def build_vllm_argv(

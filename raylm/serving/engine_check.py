@@ -135,6 +135,8 @@ class EngineCheck:
 
     def _find_expected_cause(self, probe: Probe, *, is_adapter: bool) -> str | None:
         """Returns why this engine computes other log-probabilities also with the right files, or None."""
+        if self._args.rope:
+            return "rope is set"
         if option := _find_changing_option(self._args.engine):
             return f"engine.{option} is set"
         if bool(self._engine.model_config.quantization) != probe.is_quantized:
@@ -160,7 +162,7 @@ def describe_template_mismatch(args: ModelArgs, probe: Probe | None, where: str)
     if args.verify and probe.template and digest_template(served_template) != probe.template:
         return (
             f"{where} was trained with a different chat template from the server's, so its prompts may not match. "
-            "Set engine.chat_template to the chat_template.jinja exported by the run."
+            "Set template to the run's data.template, or engine.chat_template to its exported chat_template.jinja."
         )
     served_system = find_default_system(served_template)
     if served_system and read_config_json(folder).get("model_type") == "gpt_oss":

@@ -22,10 +22,11 @@ from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.precision import warn_if_change_is_lost
 from raylm.engines.speculative import check_speculation_conflicts, make_draft_path_absolute, make_speculative_config
 from raylm.engines.tool_parsers import find_tokenizer_folder
-from raylm.engines.vllm_engine import check_hub_weights, resolve_cpu_dtype
+from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, load_rope_overrides, resolve_cpu_dtype
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
 from raylm.models.lora.files import check_cpu_lora_support
+from raylm.models.rope import check_lengths, get_max_positions
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files
 from raylm.serving.checks import (
     check_cluster,
@@ -35,7 +36,7 @@ from raylm.serving.checks import (
     check_tls,
     warn_about_model,
 )
-from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name
+from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name, resolve_template
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.utils.cluster import count_usable_gpus
@@ -62,9 +63,10 @@ class PlannedModel(BaseConfig):
     """One model, ready for deployment."""
 
     args: ModelArgs
-    """Replica arguments, with absolute paths and with `name` and `max_lora_rank` set."""
+    """Replica arguments, with absolute paths and `name` and `max_lora_rank` set. `engine` includes vLLM's arguments for
+    `rope` and `template`, so replicas need no template file."""
     requested: ModelArgs
-    """`args` without the values derived from the adapters. Upgrades compare these."""
+    """`args` without the values derived from the adapters, `rope` and `template`. Upgrades compare these."""
     deployment: str
     """Name of its Serve deployment."""
     num_gpus: float
@@ -233,7 +235,11 @@ def _plan_model(
     folder = resolve_model_folder(entry.model)
     check_hub_weights(folder, entry.engine)
     check_servable_model(entry, folder)
-    warn_about_model(entry, folder)
+    rope_overrides = load_rope_overrides(folder, entry.rope, entry.engine)
+    check_lengths(folder, entry.max_model_len, entry.engine, rope_overrides)
+    args = resolve_template(entry, folder)
+    args = args.model_copy(update={"engine": add_hf_overrides(args.engine, rope_overrides)})
+    warn_about_model(args, folder)
     if entry.num_gpus != "auto":
         num_gpus = float(entry.num_gpus)
     elif should_use_gpus(entry.placement, nodes, noun="replica", setting="num_gpus"):
@@ -249,9 +255,10 @@ def _plan_model(
             check_cpu_lora_support(folder)
     check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
     if entry.speculation:
-        make_speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=entry.max_model_len)
+        max_model_len = entry.max_model_len or get_max_positions(rope_overrides)
+        make_speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=max_model_len)
     adapters = resolve_adapters(entry)
-    args = entry.model_copy(update=adapters.settings)
+    args = args.model_copy(update=adapters.settings)
     uses_all_cores = is_alone and args.max_replicas == 1 and not num_gpus
     return PlannedModel(
         args=args,

@@ -19,6 +19,7 @@ from fastapi import FastAPI
 from raylm.config.serving import ModelArgs
 from raylm.engines.defaults import prepare_engine
 from raylm.engines.engine_hooks import (
+    add_overridden_end_tokens,
     export_engine_metrics,
     refuse_failed_structured_outputs,
     refuse_tokens_without_embedding,
@@ -135,6 +136,7 @@ class Replica:
             tokenizer_arguments=list_tokenizer_arguments(app),
             load_adapter=load_adapter,
         )
+        add_overridden_end_tokens(self._engine)
         refuse_failed_structured_outputs(self._engine)
         refuse_tokens_without_embedding(self._engine)
         track_engine_requests(self._engine, share_prefix_cache=self._args.share_prefix_cache)

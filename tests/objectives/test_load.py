@@ -10,15 +10,19 @@ import pytest
 import torch
 import transformers
 
+import raylm
+from raylm.config.load import load_config
 from raylm.config.rollout import RewardConfig
+from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError, ModelError
+from raylm.inference.score import ScoreStage, check_scoring
 from raylm.models.load import load_model
 from raylm.objectives.load import freeze_model, load_checked
 from raylm.objectives.roles import make_policy_use
 from raylm.rollouts.rewards import ModelScorer, RolloutGroup
 from raylm.training.checks.run import check_run
-from tests.conftest import PAIRS
+from tests.conftest import PAIRS, write_conversations
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import CPU, PairRows, Rows, make_config, run_in_process
 
@@ -205,6 +209,21 @@ def test_each_model_needs_its_own_permission_to_run_code(
     check("reward", f"[{{path: {reward}, trust_remote_code: true}}]")
     scorer = ModelScorer(RewardConfig(path=str(reward), trust_remote_code=True), use_gpu=False)
     assert scorer.score(RolloutGroup(PROMPT, ["yes"]), None)[0].reward == 0
+
+
+def test_evaluate_and_score_run_a_models_code_only_with_permission(
+    custom_model: Callable[[str], Path], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    data = str(write_conversations(tmp_path / "chats.json", [("hello", "yes")]))
+    settings = {"model": str(custom_model("policy")), "against": str(tiny_model_dir), "sample_completions": 0}
+    settings |= {"data": data, "output": str(tmp_path / "evals")}
+    with pytest.raises(ModelError, match="set trust_remote_code=true"):
+        raylm.evaluate(settings)
+    base, custom = raylm.evaluate(settings, {"trust_remote_code": True}).rows_dataframe["nats"]
+    assert custom == pytest.approx(base)
+    config = load_config(ScoreConfig, {"model": str(custom_model("reward")), "data": data, "trust_remote_code": True})
+    check_scoring(config)
+    ScoreStage(config, config.model, 64, [], use_gpu=False)
 
 
 def test_teacher_and_reward_model_have_their_own_revisions(

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from raylm.config.serving import ModelArgs
+from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError, ServingError
 from raylm.models.export.probe import digest_probe, read_probe
 from raylm.serving.lora.routes import check_base_models
@@ -38,7 +39,8 @@ async def main(run):
         with pytest.raises(ServingError, match="adapter adapter: was trained on a model other than"):
             await check_base_models(check, with_adapters, {"adapter": digest_probe(read_probe(run / "adapter"))})
         await check_base_models(check, with_adapters, {"adapter": digest_probe(replace(probe, base=probe.trained))})
-        for settings in ({"verify": False}, {"engine": {"kv_cache_dtype": "fp8"}}):
+        rope = RopeConfig(type="ntk", factor=2)
+        for settings in ({"verify": False}, {"rope": rope}, {"engine": {"kv_cache_dtype": "fp8"}}):
             await EngineCheck(replica._engine, args.model_copy(update=settings)).check_model(of_base)
         await check.check_model(replace(of_base, written=[]))
 
@@ -46,7 +48,13 @@ async def main(run):
 if __name__ == "__main__":
     asyncio.run(main(Path(sys.argv[1])))
 """
-MESSAGES = ("agree within", "because verify=false", "engine.kv_cache_dtype is set", "no log-probabilities")
+MESSAGES = (
+    "agree within",
+    "because verify=false",
+    "rope is set",
+    "engine.kv_cache_dtype is set",
+    "no log-probabilities",
+)
 
 
 def test_a_replica_refuses_other_weights_or_says_why_it_does_not_check(vllm: VllmPrograms, tmp_path: Path) -> None:

@@ -34,6 +34,7 @@ NOT_RUN = {
 TESTED_ELSEWHERE = {
     "run_chatbot.sh": "serving/test_server.py::test_chatting_in_the_terminal",
     "chatbot_gradio.py": "serving/test_observed_options.py::test_an_adapter_chats_with_the_template_from_a_file",
+    "position interpolation at inference": "inference/test_rope.py::test_generation_has_the_scaled_positions",
     "speculative_decoding": "serving/test_speculation.py::test_greedy_completions_are_those_without_speculation",
 }
 """Commands that would each start another server, and the test that runs their feature on a shared one."""
