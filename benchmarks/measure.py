@@ -51,6 +51,7 @@ RUNS = {
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
     "tokenizing": "--rounds 3 --rows 80000",
     "first_step": "--rounds 3",
+    "first_reply": "--rounds 3",
     "serve_overhead": "--rounds 3 --concurrencies 16 --waves 6",
     "defaults": "--data DATA",  # only collects the cases that have been run
     "grpo_losses": "",

@@ -21,6 +21,7 @@ from raylm.errors import (
     TrainingError,
 )
 from raylm.models.versions import turn_off_hub_kernels
+from raylm.sdk.chat import chat
 from raylm.sdk.inference import compare, evaluate, generate, judge, score
 from raylm.sdk.serving import deploy, serve, serve_ui, verify
 from raylm.sdk.training import connect, explain, export, plan, replay, sweep, train
@@ -28,6 +29,7 @@ from raylm.sdk.weights import export_gguf, extend_vocabulary, merge_adapter, pus
 from raylm.version import __version__
 
 if TYPE_CHECKING:
+    from raylm.config.chat import ChatConfig
     from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
     from raylm.config.evaluation import EvaluateConfig, JudgeConfig, PeriodicEvaluationConfig
     from raylm.config.generate import GenerateConfig
@@ -78,6 +80,7 @@ if TYPE_CHECKING:
 __all__ = [
     "BudgetConfig",
     "Callback",
+    "ChatConfig",
     "CheckpointConfig",
     "CheckpointError",
     "ClusterConfig",
@@ -149,6 +152,7 @@ __all__ = [
     "VocabularyResult",
     "WandbConfig",
     "__version__",
+    "chat",
     "compare",
     "connect",
     "deploy",
@@ -173,6 +177,7 @@ __all__ = [
 ]
 
 _CLASSES = {
+    "raylm.config.chat": ["ChatConfig"],
     "raylm.config.data": ["DataConfig", "EvalSourceConfig", "SourceConfig"],
     "raylm.config.evaluation": ["EvaluateConfig", "JudgeConfig", "PeriodicEvaluationConfig"],
     "raylm.config.generate": ["GenerateConfig"],

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 
 import raylm
-from raylm.cli import data, evaluation, inference, runs, serving, training, ui, weights
+from raylm.cli import chat, data, evaluation, inference, runs, serving, training, ui, weights
 from raylm.cli.arguments import find_class
 from raylm.errors import RaylmError, suggest_name
 from raylm.utils.display import make_log_formatter
@@ -24,6 +24,7 @@ from raylm.utils.display import make_log_formatter
 # In the order of `raylm --help`.
 _COMMANDS = (
     training.add,
+    chat.add,
     serving.add,
     ui.add,
     inference.add,

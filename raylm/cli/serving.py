@@ -1,4 +1,4 @@
-"""`raylm serve`, `deploy`, `verify` and `chat`."""
+"""`raylm serve`, `deploy` and `verify`."""
 
 import dataclasses
 import json
@@ -7,14 +7,13 @@ from argparse import Namespace
 from typing import Any
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_overrides, is_setting
-from raylm.errors import ConfigError, ModelError
+from raylm.cli.arguments import Commands, add_command, add_overrides
+from raylm.errors import ConfigError
 from raylm.utils.formatting import join_names
-from raylm.utils.urls import to_local_path
 
 
 def add(commands: Commands) -> None:
-    """Declares serve, deploy, verify and chat."""
+    """Declares serve, deploy and verify."""
     serve = add_command(commands, "serve", _serve, "serve a model with an OpenAI-compatible API")
     serve.add_argument("model", help="Hub ID, folder, run directory, URI, GGUF file, or YAML configuration")
     serve.add_argument("--adapter", metavar="DIR", help="LoRA adapter to serve with the model")
@@ -40,17 +39,6 @@ def add(commands: Commands) -> None:
     verify.add_argument("url", metavar="URL", help="server URL; append #NAME to pick one of its models")
     verify.add_argument("model", metavar="RUN_OR_MODEL", help="run directory, or an exported model or adapter folder")
     verify.add_argument("--api-key-file", help="file containing the server's API key")
-    chat = add_command(commands, "chat", _chat, "chat with a model or a running server")
-    chat.add_argument("target", metavar="MODEL_OR_URL", help="Hub ID, folder, run directory, GGUF file, or server URL")
-    chat.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use (with a URL: its name on the server)")
-    chat.add_argument("--system", help="system prompt (default for a local model or adapter: its data.system)")
-    chat.add_argument("--image", action="append", metavar="FILE", help="image for the first message (repeatable)")
-    chat.add_argument("--max-tokens", type=int, metavar="N", help="maximum tokens per response")
-    chat.add_argument("--api-key-file", help="file containing the server's API key")
-    chat.add_argument(
-        "prompts", nargs="*", help="one prompt to answer and exit, and any settings", metavar="PROMPT|key=value"
-    )
-    chat.set_defaults(config_class="raylm.config.serving:ServeConfig")
 
 
 def _serve(options: Namespace) -> None:
@@ -129,57 +117,3 @@ def _verify(options: Namespace) -> int:
     text = f"Is {result.model} the trained model from {options.model}? {result.verdict}: {result.text}."
     print(json.dumps(dataclasses.asdict(result)) if options.json else text)
     return {"yes": 0, "no": 3, "cannot tell": 4}[result.verdict]
-
-
-def _chat(options: Namespace) -> None:
-    from raylm.cli.chat import chat_in_terminal
-    from raylm.serving.middleware.api_keys import read_api_key
-
-    settings = [item for item in options.prompts if is_setting(item, "raylm.config.serving:ServeConfig")]
-    prompt, *others = [item for item in options.prompts if item not in settings] or [None]
-    if others:
-        raise ConfigError(others[0], "is not a setting (key=value).", "Put the prompt in quotes.")
-    chat_options = {
-        "api_key": read_api_key(options.api_key_file),
-        "system": options.system,
-        "max_tokens": options.max_tokens,
-        "images": _read_images(options.image or []),  # before a model loads
-        "once": prompt,
-    }
-    if options.target.startswith(("http://", "https://")):
-        if settings:
-            raise ConfigError(settings[0], "is a server setting, but this server is already running.")
-        chat_in_terminal(options.target, model=options.adapter, **chat_options)
-        return
-    from raylm.engines.llama_cpp import needs_llama_cpp, serve_gguf
-
-    if needs_llama_cpp(options.target):
-        with serve_gguf(to_local_path(options.target)) as url:
-            chat_in_terminal(url, **chat_options)
-        return
-    from raylm.config.serving import load_serve_config
-    from raylm.engines.tool_parsers import lacks_chat_template
-    from raylm.models.folder import resolve_model_folder
-    from raylm.models.template_defaults import read_default_system
-    from raylm.serving.plan import split_models
-
-    options.overrides = settings
-    config = load_serve_config(options.target, _list_overrides(options))
-    args = split_models(config)[0]
-    if lacks_chat_template(resolve_model_folder(args.model), args.engine):  # before the model loads
-        raise ModelError(args.model, "has no chat template.", "Set engine.chat_template to a Jinja file.")
-    if options.system is None:  # the server doesn't add it for an adapter or gpt-oss
-        chat_options["system"] = read_default_system(args.adapter or args.model)
-    with raylm.serve(config) as server:
-        chat_in_terminal(server.url, model=server.adapter, **chat_options)
-
-
-def _read_images(paths: list[str]) -> list[str]:
-    """Returns the images of --image as data: URLs. Raises ConfigError."""
-    from raylm.data.formats.images import as_data_url
-    from raylm.data.schema import RowProblem
-
-    try:
-        return [as_data_url(path) for path in paths]
-    except RowProblem as problem:
-        raise ConfigError("--image", problem.problem, problem.remedy) from None

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel
 
 from raylm.config.base import BaseConfig
+from raylm.config.chat import ChatConfig
 from raylm.config.evaluation import EvaluateConfig, JudgeConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import find_section_class
@@ -30,6 +31,7 @@ COMMAND_CONFIGS: dict[str, type[BaseConfig]] = {
     "train": TrainConfig,
     "sweep": SweepConfig,
     "serve": ServeConfig,
+    "chat": ChatConfig,
     "ui": UiConfig,
     "generate": GenerateConfig,
     "score": ScoreConfig,

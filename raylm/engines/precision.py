@@ -7,12 +7,16 @@ warning, because float32 doubles the memory of the weights and of the KV cache.
 
 import logging
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from raylm.models.export.comparison import compute_rms_distance
 from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
 from raylm.models.folder import fetch_model_files, read_config_json
 from raylm.utils.formatting import format_percent
 from raylm.utils.remote_path import parse_path
+
+if TYPE_CHECKING:
+    import torch
 
 logger = logging.getLogger(__name__)
 
@@ -29,6 +33,21 @@ def needs_more_than_bf16(model: str) -> bool:
     """Returns whether bf16 would lose an update that the model's files preserve. model: folder or Hub ID."""
     probe = find_probe(model)
     return probe is not None and probe.loses_change_in("bf16")
+
+
+def choose_precision(setting: str, folder: str, device: "torch.device") -> str:
+    """Returns the precision for inference with Transformers. `auto` avoids rounding away the fine-tuning updates."""
+    from raylm.utils.device import resolve_precision
+
+    precision = resolve_precision(setting, device)
+    probe = find_probe(folder)
+    if not (probe and probe.loses_change_in(precision)):
+        return precision
+    if setting == "auto":  # the files have this type, so their weights need no more memory
+        return "fp16" if device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
+    percent = format_percent(probe.dtype_ratios[precision])
+    logger.warning("%s: bf16 keeps only %s of the fine-tuning update. Set precision=auto.", folder, percent)
+    return precision
 
 
 def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:

@@ -14,8 +14,9 @@ import torch
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.sources.resolve import list_files
+from raylm.engines.precision import choose_precision
 from raylm.errors import DataError
-from raylm.evaluation.local_scorer import LocalScorer, choose_precision
+from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.run import BATCH_ROWS
 from raylm.evaluation.tasks import read_source_rows
 from raylm.models.layerwise import upcast_weights

@@ -4,7 +4,6 @@ Sequences are packed without padding, as in training. Shared prefixes, such as f
 its choices, are computed once. Only scored tokens reach the output layer.
 """
 
-import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -16,12 +15,11 @@ from raylm.config.shared import ModelConfig
 from raylm.data.batching.passes import Pass
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
-from raylm.engines.precision import find_probe
+from raylm.engines.precision import choose_precision
 from raylm.errors import ModelError
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.models.folder import has_score_head, read_config_json
 from raylm.utils.cores import count_cores
-from raylm.utils.formatting import format_percent
 
 if TYPE_CHECKING:
     import torch
@@ -30,8 +28,6 @@ if TYPE_CHECKING:
 
     from raylm.data.batching.batch import PackedBatch
     from raylm.objectives.module import LossModule
-
-logger = logging.getLogger(__name__)
 
 CHUNK_TOKENS = 512
 """Number of tokens whose logits are in memory at once."""
@@ -144,21 +140,6 @@ class LocalScorer(LoglikelihoodScorer):
             Likelihood(float(values.sum()), bool(best.all()))
             for values, best in zip(log_probs.split(counts), is_best.split(counts), strict=True)
         ]
-
-
-def choose_precision(setting: str, folder: str, device: "torch.device") -> str:
-    """Returns the precision to score a model in. `auto` avoids rounding away the fine-tuning updates."""
-    from raylm.utils.device import resolve_precision
-
-    precision = resolve_precision(setting, device)
-    probe = find_probe(folder)
-    if not (probe and probe.loses_change_in(precision)):
-        return precision
-    if setting == "auto":  # the files have this type, so their weights need no more memory
-        return "fp16" if device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
-    percent = format_percent(probe.dtype_ratios[precision])
-    logger.warning("%s: bf16 keeps only %s of the fine-tuning update. Set precision=auto.", folder, percent)
-    return precision
 
 
 def _score_tokens(model: "PreTrainedModel", hidden: "Tensor", batch: "PackedBatch") -> tuple["Tensor", "Tensor"]:

@@ -329,6 +329,16 @@ def load_as_stored(config: ModelConfig, **options: Any) -> "PreTrainedModel":
     return _load_language_model(config, load_model_config(config), dtype=read_stored_dtype(config), **options)
 
 
+def load_for_generation(config: ModelConfig, device: torch.device, dtype: torch.dtype) -> "PreTrainedModel":
+    """Loads a causal language model with Transformers' default attention and no generation settings, so that `generate`
+    uses only the caller's. Raises ModelError."""
+    from transformers import GenerationConfig
+
+    model = _load_language_model(config, load_model_config(config), dtype=dtype, device_map={"": device})
+    model.generation_config = GenerationConfig()
+    return model
+
+
 def _get_auto_class(hf_config: "PreTrainedConfig") -> "type[AutoModelForCausalLM | AutoModelForImageTextToText]":
     """Returns the class of Transformers that creates a language model from this configuration.
 

@@ -12,12 +12,16 @@ from typing import Any
 import pytest
 from PIL import Image
 
+import raylm
 from raylm.cli import main
 from raylm.cli.chat import chat_in_terminal
+from raylm.config.chat import ChatConfig
 from raylm.config.serving import ServeConfig
 from raylm.data.formats.images import as_data_url
-from raylm.errors import ServingError
+from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.template_defaults import set_default_system
+from raylm.serving.chat.remote import configure_chat_server
+from raylm.serving.chat.session import open_chat
 from raylm.serving.client import connect_to_server
 from tests.http_server import serve_http
 from tests.tiny import CHATML
@@ -54,14 +58,18 @@ def listing(*models: str, status: int = 200) -> Iterator[str]:
         yield url
 
 
-def test_sampling_is_left_to_the_server(caplog: pytest.LogCaptureFixture) -> None:
+def test_sampling_is_left_to_the_server_unless_it_is_set(caplog: pytest.LogCaptureFixture) -> None:
     """The server uses the model's generation_config.json. No request is logged between the answers."""
     caplog.set_level("INFO")
-    lines = iter(["hello", "/quit"])
+    request = {"model": "support", "messages": [{"role": "user", "content": "hello"}], "stream": True}
+    settings: dict[str, Any] = {"temperature": 0, "top_k": 5, "stop": ["."], "chat_template_kwargs": {"a": 1}}
     with listing("support") as url:
-        chat_in_terminal(url, read=lambda _: next(lines), write=lambda _: None)
-    [request] = ASKED
-    assert request == {"model": "support", "messages": [{"role": "user", "content": "hello"}], "stream": True}
+        assert raylm.chat(url, "hello") == "2"
+        assert ASKED.pop() == request
+        raylm.chat(url, "hello", **settings)
+        assert ASKED.pop() == request | settings
+        with pytest.raises(ConfigError, match="dtype: can't be changed on a server that's already running"):
+            raylm.chat(url, "hello", dtype="float32")
     assert caplog.messages == []
 
 
@@ -93,42 +101,48 @@ def test_a_question_on_the_command_line(tmp_path: Path, capsys: pytest.CaptureFi
     assert [{"model": "eyes", "messages": messages, "stream": True}] == ASKED
 
 
-def test_a_chat_needs_a_template_before_a_model_loads(
-    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    started: list[ServeConfig] = []
+def test_a_chats_own_server_gets_a_free_port_and_needs_a_template(tiny_model_dir: Path, tmp_path: Path) -> None:
+    def configure(model: Path, **settings: Any) -> ServeConfig:
+        return configure_chat_server(ChatConfig(model=str(model), temperature=0, **settings))
 
-    @contextmanager
-    def serve(config: ServeConfig) -> Iterator[Any]:
-        started.append(config)
-        with listing("tiny") as url:
-            yield SimpleNamespace(url=url, adapter=None)
-
-    monkeypatch.setattr("raylm.serve", serve)
+    server = configure(tiny_model_dir, speculation={"method": "ngram"})
+    assert server.model_fields_set == {"model", "speculation", "port"}
+    assert server.port != 8000
+    assert configure(tiny_model_dir, port=8000).port == 8000
     mute = shutil.copytree(tiny_model_dir, tmp_path / "mute")
     (mute / "chat_template.jinja").unlink()
-    assert main(["chat", str(mute), "hello"]) == 2
-    assert capsys.readouterr().err.endswith("has no chat template. Set engine.chat_template to a Jinja file.\n")
-    assert started == []
-    (tmp_path / "t.jinja").write_text(CHATML)
-    assert main(["chat", str(mute), "hello", f"engine.chat_template={tmp_path}/t.jinja"]) == 0
-    assert main(["chat", str(tiny_model_dir), "hello"]) == 0
-    assert [config.engine for config in started] == [{"chat_template": f"{tmp_path}/t.jinja"}, {}]
+    with pytest.raises(ModelError, match=r"has no chat template\. Set template"):
+        configure(mute)
+    assert configure(mute, engine={"chat_template": CHATML}).engine == {"chat_template": CHATML}
 
 
 def test_a_chat_sends_an_adapters_system_prompt_unless_another_is_given(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def chat(*options: str) -> list[str]:
-        assert main(["chat", str(tiny_model_dir), "hello", *options]) == 0
+        assert main(["chat", str(tiny_model_dir), "hello", "port=8000", *options]) == 0
         return [message["content"] for message in ASKED.pop()["messages"][:-1]]
 
     (tmp_path / "chat_template.jinja").write_text(set_default_system(CHATML, "42"))
     with listing("tiny") as url:
-        monkeypatch.setattr("raylm.serve", lambda _: nullcontext(SimpleNamespace(url=url, adapter=None)))
+        endpoint = SimpleNamespace(url=url, adapter=None)
+        monkeypatch.setattr("raylm.serving.server.run_server", lambda _: nullcontext(endpoint))
         assert chat("--adapter", str(tmp_path)) == ["42"]
         assert chat("--adapter", str(tmp_path), "--system", "Be brief.") == ["Be brief."]
         assert chat() == []
+
+
+def test_ctrl_c_stops_a_reply_but_not_the_chat() -> None:
+    def interrupt(text: str) -> None:
+        if text == "2":
+            raise KeyboardInterrupt
+
+    lines = iter(["one", "two", "/reset", "three", "/quit"])
+    ASKED.clear()
+    with listing("tiny") as url, open_chat(ChatConfig(model=url)) as chat:
+        chat_in_terminal(chat, read=lambda _: next(lines), write=interrupt)
+    contents = [[message["content"] for message in request["messages"]] for request in ASKED]
+    assert contents == [["one"], ["one", "2", "two"], ["three"]]
 
 
 def test_images_belong_to_one_message(tmp_path: Path) -> None:
@@ -139,8 +153,8 @@ def test_images_belong_to_one_message(tmp_path: Path) -> None:
     lines = iter([f"/image {tmp_path}/a.png", "/image absent.png", "what?", "and now?", "/quit"])
     written: list[str] = []
     ASKED.clear()
-    with listing("eyes") as address:
-        chat_in_terminal(address, images=[url], read=lambda _: next(lines), write=written.append)
+    with listing("eyes") as address, open_chat(ChatConfig(model=address)) as chat:
+        chat_in_terminal(chat, images=[url], read=lambda _: next(lines), write=written.append)
     first, second = (request["messages"] for request in ASKED)
     image = {"type": "image_url", "image_url": {"url": url}}
     assert first == [{"role": "user", "content": [image, image, {"type": "text", "text": "what?"}]}]

@@ -25,8 +25,8 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
 PAGE = ROOT / "docs/getting-started.md"
-NOT_RUN = ("raylm evaluate", "raylm chat")
-"""Each would take minutes to start an engine, which other tests already do."""
+NOT_RUN = ("raylm evaluate",)
+"""It would take minutes to start an engine, which other tests already do."""
 
 
 @pytest.fixture(scope="module")

@@ -34,6 +34,7 @@ TAKE_URIS = {
     "data.train.path data.eval.path data.cache output",  # output has its own error, which names run.storage_path
     "serve": "model adapter adapters speculation.model "
     "models.model models.adapter models.adapters models.speculation.model",
+    "chat": "model adapter adapters speculation.model",
     "generate": "model adapter data.path output",
     "score": "model data.path output",
     "evaluate": "model against tokenizer data.path rewards.path",

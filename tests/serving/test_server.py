@@ -16,12 +16,14 @@ import pytest
 from openai import OpenAI
 
 from raylm.cli.chat import HELP, chat_in_terminal
+from raylm.config.chat import ChatConfig
 from raylm.config.serving import ServeConfig
 from raylm.data.schema import RowProblem
 from raylm.data.templates.presets import PRESETS
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.errors import ServingError
+from raylm.serving.chat.session import open_chat
 from raylm.serving.server import run_server
 from tests.conftest import command_line, is_running
 from tests.data.support import bot, call, chat, result
@@ -183,7 +185,7 @@ def test_a_prompt_over_the_context_is_400_and_the_next_request_works(server: Run
     assert server.get("/v1/completions", "POST", json={**body, "prompt": [5] * 3}).status_code == 200
 
 
-def test_chatting_in_the_terminal(server: Running) -> None:
+def test_chatting_in_the_terminal(server: Running, tmp_path: Path) -> None:
     """A first turn, a reset, a second turn, and /quit. The completions of the tiny model are random text."""
     lines = iter(["hello", "/reset", "", "/what", "hello", "/quit"])
     shown: list[str] = []
@@ -193,17 +195,21 @@ def test_chatting_in_the_terminal(server: Running) -> None:
         prompts.append(prompt)
         return next(lines)
 
-    options: dict[str, Any] = {"system": "Be brief.", "max_tokens": 8, "read": read, "write": shown.append}
-    chat_in_terminal(server.url, api_key=KEY, **options)
+    def talk(url: str, **settings: Any) -> None:
+        with open_chat(ChatConfig(model=url, system="Be brief.", max_tokens=8, **settings)) as chat:
+            chat_in_terminal(chat, read=read, write=shown.append)
+
+    (tmp_path / "key").write_text(KEY)
+    talk(server.url, api_key_file=str(tmp_path / "key"), top_k=1, min_p=0.1, repetition_penalty=1.1, seed=1)
     assert prompts == ["> "] * 6
     text = "".join(shown)
     assert text.startswith("tiny-llama at http://127.0.0.1:")
     before, after = text.split("Started over.\n")
-    assert before.splitlines()[1:] == after.split(HELP + "\n")[1].splitlines()  # nothing of the first turn is left
+    assert before.split(HELP)[1] == after.split(HELP)[1]  # nothing of the first turn is left
     with pytest.raises(ServingError, match="requires an API key"):
-        chat_in_terminal(server.url, **options)
+        talk(server.url)
     with pytest.raises(ServingError, match="is not responding"):
-        chat_in_terminal(f"http://127.0.0.1:{free_port()}", **options)
+        talk(f"http://127.0.0.1:{free_port()}")
 
 
 def test_a_port_in_use_is_refused_before_anything_starts(server: Running, served_model_dir: Path) -> None:

@@ -196,6 +196,14 @@ class CompletionReader:
                     text = text.rpartition(stop)[0]
         return split_reasoning(opening + text, self._markers)
 
+    def is_incomplete(self, token_ids: Sequence[int], stops: Sequence[str] = ()) -> bool:
+        """Returns whether an unfinished completion may end partway through a character, a marker or a stop string. A
+        stream has to wait for more tokens before it shows that text."""
+        end = self._decode(token_ids[-_PROMPT_END_TOKENS:])
+        markers = [text for each in _iterate_candidates("<think>", self._markers) for text in astuple(each)]
+        starts = [text[:length] for text in (*markers, *stops) for length in range(1, len(text))]
+        return end.endswith(("\N{REPLACEMENT CHARACTER}", *starts))
+
     def _decode(self, ids: Sequence[int]) -> str:
         return str(self._tokenizer.decode(list(ids), skip_special_tokens=False, clean_up_tokenization_spaces=False))
 

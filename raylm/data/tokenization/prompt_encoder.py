@@ -51,10 +51,14 @@ class PromptEncoder:
 
         Raises RowProblem if the template rejects the conversation, or the tokenizer cannot keep the names as text.
         """
+        escaped, replaced = self._escaper.replace_tokens(dict(conversation))
+        return self._encode(self.render_conversation(escaped), replaced)
+
+    def render_conversation(self, conversation: Mapping[str, Any]) -> str:
+        """Returns the text of the prompt for the next assistant turn, for an image processor. Raises RowProblem."""
         if self._template is None:
             raise RowProblem("is a conversation, but template=none is for plain text.", "Set template.")
-        escaped, replaced = self._escaper.replace_tokens(dict(conversation))
-        return self._encode(self._template.render_prompt(escaped), replaced)
+        return self._template.render_prompt(conversation)
 
     def is_rendered(self, text: str) -> bool:
         """Returns whether a prompt already has the template applied."""

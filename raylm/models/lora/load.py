@@ -134,6 +134,12 @@ def load_base_with_adapter(
     if peft_config.is_prompt_learning:
         raise ModelError(str(folder), f"is of PEFT type {peft_config.peft_type.value}, which changes no weights.")
     model = load_model(config, torch.device("cpu"), scores=peft_config.task_type == "SEQ_CLS")
+    return attach_adapter(model, folder, tokenizer)
+
+
+def attach_adapter(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrainedTokenizerBase | None") -> "PeftModel":
+    """Loads an adapter into a base model that's already loaded. Arguments and errors: see `load_base_with_adapter`."""
+    peft_config = read_peft_config(folder)
     _resize_for_adapter(model, folder, peft_config, tokenizer)
     return load_peft_adapter(model, folder, peft_config)
 

@@ -18,8 +18,10 @@ import pytest
 
 import raylm
 from raylm.cli.chat import chat_in_terminal
+from raylm.config.chat import ChatConfig
 from raylm.errors import ConfigError, ServingError
 from raylm.models.template_defaults import set_default_system
+from raylm.serving.chat.session import open_chat
 from raylm.weights.merge import run_merge
 from tests.serving.admission_support import logged
 from tests.serving.lora.support import build_adapter, greedy, is_greedy, merged_model, replace_adapter
@@ -258,13 +260,15 @@ def test_usage_of_an_adapter_comes_once_at_the_end(server: Running) -> None:
     assert not any(chunk.usage for chunk in server.client().chat.completions.create(**request, stream=True))
 
 
-def test_the_terminal_talks_to_an_adapter(server: Running) -> None:
+def test_the_terminal_talks_to_an_adapter(server: Running, tmp_path: Path) -> None:
+    (tmp_path / "key").write_text(KEY)
+
     def said(model: str | None) -> str:
         lines = iter(["why", "/quit"])
         out = io.StringIO()
-        chat_in_terminal(
-            server.url, api_key=KEY, max_tokens=8, model=model, read=lambda _: next(lines), write=out.write
-        )
+        config = ChatConfig(model=server.url, api_key_file=str(tmp_path / "key"), max_tokens=8, adapter=model)
+        with open_chat(config) as chat:
+            chat_in_terminal(chat, read=lambda _: next(lines), write=out.write)
         return out.getvalue()
 
     messages: Any = [{"role": "user", "content": "why"}]
