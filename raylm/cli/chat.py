@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
+import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.errors import ConfigError, RaylmError
 
@@ -18,8 +19,9 @@ HELP = "/image FILE adds an image, /reset starts over, /quit exits, Ctrl-C stops
 
 def add(commands: Commands) -> None:
     """Declares chat."""
-    chat = add_command(commands, "chat", _chat, "chat with a model or a running server")
-    add_settings(chat, "raylm.config.chat:ChatConfig", takes_prompts=True)
+    chat = add_command(commands, "chat", _chat, "chat with a model or a running server", "runs/mine")
+    first = ("MODEL", "run, Hub ID, folder, URI, GGUF file or server URL; or a YAML file with settings")
+    add_settings(chat, "raylm.config.chat:ChatConfig", raylm.chat, first=first, takes_prompts=True)
     chat.add_argument("--image", action="append", metavar="FILE", help="image for the first message (repeatable)")
 
 

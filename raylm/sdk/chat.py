@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from raylm.errors import ConfigError
-from raylm.sdk.keywords import DEFAULT, drop_defaults
+from raylm.sdk.keywords import DEFAULT, Model, drop_defaults
 from raylm.utils.display import shows_log
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @overload
 def chat(
-    model: str | os.PathLike[str] | Mapping[str, Any] | ChatConfig,
+    model: Model | Mapping[str, Any] | ChatConfig,
     prompt: str | Sequence[Mapping[str, Any]],
     *,
     stream: Literal[False] = False,
@@ -37,7 +37,7 @@ def chat(
 
 @overload
 def chat(
-    model: str | os.PathLike[str] | Mapping[str, Any] | ChatConfig,
+    model: Model | Mapping[str, Any] | ChatConfig,
     prompt: str | Sequence[Mapping[str, Any]],
     *,
     stream: Literal[True],
@@ -58,7 +58,7 @@ def chat(
 
 @shows_log
 def chat(
-    model: str | os.PathLike[str] | Mapping[str, Any] | ChatConfig,
+    model: Model | Mapping[str, Any] | ChatConfig,
     prompt: str | Sequence[Mapping[str, Any]],
     *,
     stream: bool = False,
