@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.sdk.calls import api_function
 from raylm.sdk.keywords import DEFAULT, Data, Model, Source, drop_defaults
-from raylm.utils.display import shows_log
 from raylm.utils.ray_jobs import check_outlasts_job
 from raylm.utils.urls import to_local_path
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raylm.inference.score import ScoreResult
 
 
-@shows_log
+@api_function
 def generate(
     config: Source | GenerateConfig = None,
     prompts: str | Sequence[str] = DEFAULT,
@@ -111,7 +111,7 @@ def generate(
         return run_generation(copied)
 
 
-@shows_log
+@api_function
 def score(
     config: Source | ScoreConfig = None,
     overrides: Overrides = (),
@@ -173,7 +173,7 @@ def score(
         return run_scoring(copied)
 
 
-@shows_log
+@api_function
 def evaluate(
     config: Source | EvaluateConfig = None,
     overrides: Overrides = (),
@@ -278,7 +278,7 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> Ev
     return compare_folders({names[0]: to_local_path(old), names[1]: to_local_path(new)}, metrics)
 
 
-@shows_log
+@api_function
 def judge(
     config: Source | JudgeConfig = None,
     overrides: Overrides = (),

@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from raylm.sdk.calls import api_function
 from raylm.sdk.keywords import DEFAULT, Model, Source, drop_defaults
-from raylm.utils.display import shows_log
 
 if TYPE_CHECKING:
     from raylm.config.load import Overrides
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raylm.ui.server.run import UiEndpoint
 
 
-@shows_log
+@api_function
 def serve(
     config: Source | ServeConfig = None,
     overrides: Overrides = (),
@@ -95,7 +95,7 @@ def serve(
     return run_server(resolved)
 
 
-@shows_log
+@api_function
 def deploy(
     config: Source | ServeConfig = None,
     overrides: Overrides = (),
@@ -152,7 +152,7 @@ def deploy(
     return deploy_app(resolved)
 
 
-@shows_log
+@api_function
 def serve_ui(
     config: Source | UiConfig = None,
     overrides: Overrides = (),

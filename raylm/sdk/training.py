@@ -8,9 +8,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from raylm.sdk.calls import api_function
 from raylm.sdk.keywords import DEFAULT, Auto, Data, Model, Source, drop_defaults
 from raylm.utils.cores import count_cores
-from raylm.utils.display import shows_log
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raylm.tuning.results import SweepResult
 
 
-@shows_log
+@api_function
 def train(
     config: Source | TrainConfig = None,
     overrides: Overrides = (),
@@ -120,7 +120,7 @@ def train(
     return run_training(loaded)
 
 
-@shows_log
+@api_function
 def plan(
     config: Source | TrainConfig = None,
     overrides: Overrides = (),
@@ -183,7 +183,7 @@ def plan(
         )
 
 
-@shows_log
+@api_function
 def sweep(
     config: Source | SweepConfig = None,
     overrides: Overrides = (),
@@ -273,7 +273,7 @@ def sweep(
         return run_sweep(copied, source)
 
 
-@shows_log
+@api_function
 def export(
     run_dir: Model, step: int | str | None = None, *, dtype: str | None = None, trust_remote_code: bool = False
 ) -> ExportResult:
@@ -342,7 +342,7 @@ def explain(
     return explain_run(os.fspath(run_dir), step=step, row=row, count=count, trust_remote_code=trust_remote_code)
 
 
-@shows_log
+@api_function
 def replay(run_dir: Model, step: int, overrides: Overrides = (), *, trust_remote_code: bool = False) -> Replay:
     """Reruns a training step from the nearest earlier checkpoint and compares its metrics with the original.
 
@@ -368,7 +368,7 @@ def replay(run_dir: Model, step: int, overrides: Overrides = (), *, trust_remote
     return replay_step(os.fspath(run_dir), step, overrides, trust_remote_code=trust_remote_code)
 
 
-@shows_log
+@api_function
 def connect(address: str | None = None, num_cpus: int | None = None) -> AbstractContextManager[ModuleType]:
     """Keeps Ray connected for several calls. Otherwise, each call opens and closes its own connection.
 

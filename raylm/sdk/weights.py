@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.sdk.calls import api_function
 from raylm.sdk.keywords import DEFAULT, Data, Model, Source, drop_defaults
-from raylm.utils.display import shows_log
 from raylm.utils.urls import to_local_path
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raylm.weights.vocabulary.extend import VocabularyResult
 
 
-@shows_log
+@api_function
 def merge_adapter(
     adapter: str | Path, output: str | Path, *, base: Model | None = None, dtype: str = "auto"
 ) -> MergeResult:
@@ -48,7 +48,7 @@ def merge_adapter(
     return run_merge(adapter, to_local_path(output), os.fspath(base) if base else None, dtype)
 
 
-@shows_log
+@api_function
 def quantize(model: Model, output: str | Path, type: str = "int4", data: str | Path | None = None) -> QuantizeResult:
     """Quantizes a model for vLLM (docs/exports.md#quantization).
 
@@ -75,7 +75,7 @@ def quantize(model: Model, output: str | Path, type: str = "int4", data: str | P
     return run_quantization(os.fspath(model), to_local_path(output).resolve(), type, os.fspath(data) if data else None)
 
 
-@shows_log
+@api_function
 def export_gguf(model: Model, file: str | Path, type: str = "auto") -> GgufResult:
     """Writes a model to a GGUF file, for llama.cpp, Ollama and LM Studio (docs/exports.md).
 
@@ -98,7 +98,7 @@ def export_gguf(model: Model, file: str | Path, type: str = "auto") -> GgufResul
     return run_gguf_export(os.fspath(model), to_local_path(file), type)
 
 
-@shows_log
+@api_function
 def push_to_hub(model: Model, repository: str) -> str:
     """Uploads a model to the Hugging Face Hub.
 
@@ -122,7 +122,7 @@ def push_to_hub(model: Model, repository: str) -> str:
     return upload_model(os.fspath(model), repository)
 
 
-@shows_log
+@api_function
 def extend_vocabulary(
     config: Source | VocabularyConfig = None,
     overrides: Overrides = (),

@@ -1,0 +1,20 @@
+"""What every function of the Python API does before its own work."""
+
+import functools
+from collections.abc import Callable
+
+from raylm.utils.display import Arguments, ResultT, shows_log
+
+
+def api_function(function: Callable[Arguments, ResultT]) -> Callable[Arguments, ResultT]:
+    """Makes a function show raylm's log, and first free the model that `raylm.chat` keeps loaded. Ray doesn't know
+    about that model, so it would hand the same GPU memory to a worker or an engine."""
+
+    @functools.wraps(function)
+    def call(*arguments: Arguments.args, **options: Arguments.kwargs) -> ResultT:
+        from raylm.serving.chat.session import free_chat_model
+
+        free_chat_model()
+        return function(*arguments, **options)
+
+    return shows_log(call)
