@@ -180,6 +180,7 @@ def _stream_tokens(generate: Callable[[StoppingCriteria], None]) -> Generator[in
 
     thread = threading.Thread(target=run, name="raylm-chat", daemon=True)
     thread.start()
+    is_finalizing = sys.is_finalizing  # at exit, this module's globals are cleared before an abandoned stream closes
     try:
         while (result := handover.results.get()) is not None:
             if isinstance(result, BaseException):
@@ -187,6 +188,6 @@ def _stream_tokens(generate: Callable[[StoppingCriteria], None]) -> Generator[in
             yield result
             handover.should_stop.put(False)
     finally:
-        if not sys.is_finalizing():  # by then, the thread can't run anymore
+        if not is_finalizing():  # by then, the thread can't run anymore
             handover.should_stop.put(True)
             thread.join()
