@@ -56,7 +56,7 @@ def load_config(
         where = os.fspath(source)
         settings = read_yaml(to_local_path(where))
     elif isinstance(source, str | os.PathLike):
-        overrides = ({config_class.ARGUMENTS[0]: source}, *overrides)
+        overrides = (_name_first_argument(config_class, os.fspath(source), overrides), *overrides)
     elif isinstance(source, BaseModel):
         settings = source.model_dump(exclude_unset=True)
     elif isinstance(source, Mapping):
@@ -156,6 +156,16 @@ def read_yaml(path: Path) -> dict[str, Any]:
     return tree
 
 
+def _name_first_argument(config_class: type[BaseConfig], path: str, overrides: Sequence[Overrides]) -> dict[str, str]:
+    """Returns the setting that a first argument stands for. Raises ConfigError if an override would replace it."""
+    name = config_class.ARGUMENTS[0]
+    key = qualify_name(config_class, name, path)
+    if any(key in changes for layer in overrides for changes in _list_changes(config_class, layer)):
+        remedy = "Remove one of them, or write data=… if it's a dataset."
+        raise ConfigError(hide_secrets(path), f"as the first argument it sets {name}, which is set again.", remedy)
+    return {key: path}
+
+
 def _list_changes(config_class: type[BaseConfig], overrides: Overrides) -> list[Mapping[str, Any]]:
     """Returns overrides as mappings of dotted keys, in the order in which they apply."""
     if isinstance(overrides, str):
@@ -164,10 +174,13 @@ def _list_changes(config_class: type[BaseConfig], overrides: Overrides) -> list[
         pairs = list(overrides.items())
     else:
         pairs = [_parse_override(item, config_class) for item in overrides]
-    changes = [{qualify_name(config_class, str(name), value): value} for name, value in pairs]
-    if config_class.PASSES_ON:  # they end up in a mapping, which wouldn't merge sections
-        return [flatten_sections(config_class, change) for change in changes]
-    return list(changes)
+    changes: list[Mapping[str, Any]] = []
+    for name, value in pairs:
+        key = qualify_name(config_class, str(name), value)
+        is_passed_on = config_class.PASSES_ON and key.startswith(f"{config_class.PASSES_ON[0]}.")
+        # What's passed on ends up in a mapping, which wouldn't merge sections.
+        changes.append(flatten_sections(config_class, {key: value}) if is_passed_on else {key: value})
+    return changes
 
 
 def _parse_override(item: str, config_class: type[BaseConfig]) -> tuple[str, Any]:
@@ -241,7 +254,8 @@ def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig
         if fault["type"] == "extra_forbidden":
             names = [part for part in path if isinstance(part, str)]
             known = list(section_class.model_fields) if section_class else []
-            unknown.setdefault(suggest_setting(config_class, names, known), []).append(key)
+            hint = suggest_setting(config_class, names, known) or f"Known keys: {', '.join(known)}."
+            unknown.setdefault(hint, []).append(key)
         elif fault["type"] == "missing":
             faults[f"{key} is missing. Add {key}=…"] = []
         elif fault["type"] == "value_error":
