@@ -24,7 +24,7 @@ from raylm.errors import DataError, ModelError, first_line
 from raylm.models.load import check_max_seq_len
 from raylm.models.rope import get_max_positions
 from raylm.models.vision import accepts_images
-from raylm.serving.chat.weights import ChatModel
+from raylm.serving.chat.weights import LocalModel
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ _UNLIMITED_CONTEXT = 2**20
 class LocalReplier:
     """Replies to conversations with one model, chat template and set of sampling settings."""
 
-    def __init__(self, model: ChatModel, config: ChatConfig) -> None:
+    def __init__(self, model: LocalModel, config: ChatConfig) -> None:
         """Loads the weights, after checking the settings. Raises DataError and ModelError."""
         self._model = model
         self._config = config

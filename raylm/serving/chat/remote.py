@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class ChatServer:
+class ServerConnection:
     """A connection to a server. model: the served name. options: the other fields of each request."""
 
     client: "OpenAI"
@@ -31,7 +31,7 @@ class ChatServer:
 
 
 @contextmanager
-def connect_for_chat(config: ChatConfig) -> Iterator[ChatServer]:
+def connect_for_chat(config: ChatConfig) -> Iterator[ServerConnection]:
     """Connects to the server at `model`, or runs one for the duration of the block. Raises RaylmError."""
     api_key = read_api_key(config.api_key_file)
     options = config.dump_sampling()
@@ -55,7 +55,7 @@ def connect_for_chat(config: ChatConfig) -> Iterator[ChatServer]:
             url = endpoint.url
             name = endpoint.adapter
         client, model = connect_to_server(url, api_key, name)
-        yield ChatServer(stack.enter_context(client), url, model, options)
+        yield ServerConnection(stack.enter_context(client), url, model, options)
 
 
 def configure_chat_server(config: ChatConfig) -> ServeConfig:
@@ -71,7 +71,7 @@ def configure_chat_server(config: ChatConfig) -> ServeConfig:
     return load_config(ServeConfig, settings)
 
 
-def stream_from_server(server: ChatServer, messages: Sequence[Mapping[str, Any]]) -> Generator[str, None, None]:
+def stream_from_server(server: ServerConnection, messages: Sequence[Mapping[str, Any]]) -> Generator[str, None, None]:
     """Yields the parts of the reply, without any thinking that the server separates from it. Raises ServingError."""
     import openai
 

@@ -17,14 +17,14 @@ from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.urls import hide_secrets, to_local_path
 
 if TYPE_CHECKING:
-    from raylm.serving.chat.weights import ChatModel
+    from raylm.serving.chat.weights import LocalModel
 
 logger = logging.getLogger(__name__)
 
 Messages = Sequence[Mapping[str, Any]]
 """A conversation in OpenAI's format."""
 
-_kept: dict[str, "ChatModel"] = {}
+_kept: dict[str, "LocalModel"] = {}
 """The loaded model, if any, under the result of `_identify_model`."""
 
 
@@ -97,7 +97,7 @@ def read_images(paths: Sequence[str], where: str) -> list[str]:
         raise ConfigError(where, problem.problem, problem.remedy) from None
 
 
-def _find_or_open_model(config: ChatConfig, name: str) -> "ChatModel | None":
+def _find_or_open_model(config: ChatConfig, name: str) -> "LocalModel | None":
     """Returns the kept model if it's still the right one, and otherwise replaces it. None if it needs a server."""
     key = _identify_model(config)
     if key not in _kept:

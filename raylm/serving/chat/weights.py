@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def open_chat_model(config: ChatConfig) -> "ChatModel | None":
+def open_chat_model(config: ChatConfig) -> "LocalModel | None":
     """Returns a model whose weights load on first use, or None if it needs a server. Raises ModelError."""
     folder = resolve_model_folder(config.model)
     source = ModelConfig(
@@ -56,7 +56,7 @@ def open_chat_model(config: ChatConfig) -> "ChatModel | None":
     if reason := explain_need_for_vllm(read_config_json(folder, source.revision), has_gpu=has_usable_gpu()):
         logger.info("%s %s, so it runs on a vLLM server", config.model, reason)
         return None
-    return ChatModel(source, config)
+    return LocalModel(source, config)
 
 
 def explain_need_for_vllm(config_json: Mapping[str, Any], *, has_gpu: bool) -> str:
@@ -76,7 +76,7 @@ def explain_need_for_vllm(config_json: Mapping[str, Any], *, has_gpu: bool) -> s
     return "is quantized" if has_gpu or not is_readable else ""
 
 
-class ChatModel:
+class LocalModel:
     """A language model and its tokenizer. Only the constructor's checks run until `network` is used."""
 
     def __init__(self, source: ModelConfig, config: ChatConfig) -> None:
