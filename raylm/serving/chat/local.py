@@ -58,8 +58,8 @@ class LocalReplier:
         """Yields the parts of the reply, without the model's thinking. Raises DataError and ModelError."""
         try:
             inputs = self._encode(messages)
-        except RowProblem as problem:
-            raise DataError("the conversation", problem.problem, problem.remedy) from None
+        except RowProblem as error:
+            raise DataError("the conversation", error.problem, error.remedy) from None
         prompt_ids = inputs["input_ids"][0].tolist()
         if len(prompt_ids) >= self._context:
             problem = f"has {len(prompt_ids)} tokens, which leaves no room for a reply: the limit is {self._context}."

@@ -1,13 +1,16 @@
 """Loads a chat's model, adapter and tokenizer into this process, on one GPU or on the CPU."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
+from transformers import CONFIG_MAPPING
+from transformers.utils import logging as transformers_logging
 
 from raylm.config.chat import ChatConfig
 from raylm.config.shared import ModelConfig
@@ -44,6 +47,18 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
+@contextmanager
+def _hide_transformers_warnings() -> Iterator[None]:
+    """They're about harmless quirks in a model's files. raylm's loader raises errors for the real problems."""
+    verbosity = transformers_logging.get_verbosity()
+    transformers_logging.set_verbosity_error()
+    try:
+        yield
+    finally:
+        transformers_logging.set_verbosity(verbosity)
+
+
+@_hide_transformers_warnings()
 def open_chat_model(config: ChatConfig) -> "LocalModel | None":
     """Returns a model whose weights load on first use, or None if it needs a server. Raises ModelError."""
     folder = resolve_model_folder(config.model)
@@ -61,8 +76,6 @@ def open_chat_model(config: ChatConfig) -> "LocalModel | None":
 
 def explain_need_for_vllm(config_json: Mapping[str, Any], *, has_gpu: bool) -> str:
     """Returns why a model should run on vLLM rather than Transformers, or an empty string. config_json: the model's."""
-    from transformers import CONFIG_MAPPING
-
     if explain_missing_vllm():  # Transformers is the only chance, and says what it lacks
         return ""
     model_type = config_json.get("model_type")
@@ -114,6 +127,7 @@ class LocalModel:
         return {*ids, *list_eos_token_ids(self.tokenizer.eos_token_id)}
 
     @cached_property
+    @_hide_transformers_warnings()
     def processor(self) -> "ProcessorMixin":
         """The processor of a vision-language model."""
         source = self.source
@@ -123,6 +137,7 @@ class LocalModel:
         return processor
 
     @cached_property
+    @_hide_transformers_warnings()
     def network(self) -> "PreTrainedModel | PeftModel":
         """The model with its weights and adapter. Raises ModelError."""
         torch.set_num_threads(min(torch.get_num_threads(), count_cores()))  # PyTorch ignores a container's quota

@@ -166,6 +166,13 @@ def test_rope_extends_the_context(model: Path) -> None:
     assert get_kept_network().model.rotary_emb.inv_freq[0] == 0.5
 
 
+def test_a_quantized_export_replies_like_its_original(served_model_dir: Path, tmp_path: Path) -> None:
+    pytest.importorskip("compressed_tensors")
+    raylm.quantize(served_model_dir, tmp_path / "int8", "int8")
+    settings = GREEDY | {"max_tokens": 1}
+    assert raylm.chat(tmp_path / "int8", "hello", **settings) == raylm.chat(served_model_dir, "hello", **settings)
+
+
 def test_a_reward_model_is_refused(model: Path) -> None:
     edit_json(model / "config.json", architectures=["LlamaForSequenceClassification"])
     with pytest.raises(raylm.ModelError, match=r"is a reward model.*raylm score"):
@@ -206,6 +213,7 @@ def test_vllm_gets_the_models_that_transformers_cannot_run(
 
 @pytest.mark.slow
 def test_the_command_imports_neither_ray_nor_vllm_and_is_quiet(model: Path) -> None:
+    edit_json(model / "config.json", bos_token_id=10**6)  # Transformers warns about it
     script = """
 import sys, raylm
 from raylm.cli import main
