@@ -8,7 +8,6 @@ import sys
 import threading
 from argparse import Namespace
 from collections.abc import Iterator
-from pathlib import Path
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
