@@ -7,7 +7,6 @@ from pydantic import BeforeValidator, Field, model_validator
 from raylm.config.base import Location
 from raylm.config.data import wrap_in_list
 from raylm.config.serving import AbsolutePath, Count, ModelArgs
-from raylm.config.shared import RopeConfig
 
 SAMPLING_KEYS = frozenset(
     {"max_tokens", "temperature", "top_p", "top_k", "min_p", "repetition_penalty", "seed", "stop"}
@@ -34,10 +33,6 @@ class ChatConfig(ModelArgs):
     """PEFT folder or URI of a LoRA adapter to apply. With a server's URL, the adapter's name on that server."""
     system: str | None = None
     """System prompt. Default: the `data.system` exported with the model or adapter."""
-    template: str = "auto"
-    """Chat template; see `data.template`."""
-    rope: RopeConfig | None = None
-    """Extends the context length with RoPE scaling. Default: the model's own scaling."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Chat template variables, such as {enable_thinking: false}."""
 
