@@ -32,8 +32,7 @@ def main() -> None:
         serve_and_ask("What is your name?")
     except MissingVllmError as error:
         print(f"Skipped. {error}")
-    else:
-        print(f"\nTo chat with it: .venv/bin/raylm chat {RUN_DIR}")
+    print(f"\nTo chat with it: .venv/bin/raylm chat {RUN_DIR}")
 
 
 def train() -> None:

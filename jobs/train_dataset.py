@@ -2,7 +2,7 @@
 
     ray job submit --working-dir . -- python -m jobs.train_dataset examples/tickets.csv output=/shared/runs/tickets
 
-Extra arguments override settings, such as `training.method=lisa` or `cluster.num_workers=8`. To follow a batch from
+Extra arguments override settings, such as `method=lisa` or `--num-workers 8`. To follow a batch from
 here, read `run_training` in raylm/training/run.py.
 """
 
@@ -11,6 +11,7 @@ import sys
 import ray
 
 import raylm
+from raylm.cli import parse
 
 
 def to_chat(ticket: dict[str, str]) -> dict[str, list[dict[str, str]]]:
@@ -21,9 +22,9 @@ def to_chat(ticket: dict[str, str]) -> dict[str, list[dict[str, str]]]:
 
 
 if __name__ == "__main__":
-    tickets_csv, *overrides = sys.argv[1:]
+    options = parse(["train", *sys.argv[1:]])  # here, the first argument is the CSV file
     with raylm.connect():
-        chats = ray.data.read_csv(tickets_csv).map(to_chat)
+        chats = ray.data.read_csv(options.config).map(to_chat)
         config = {
             "model": {"path": "HuggingFaceTB/SmolLM2-135M-Instruct"},
             "data": {"train": chats, "eval_ratio": 0.1},
@@ -31,4 +32,4 @@ if __name__ == "__main__":
             "deepspeed": {"stage": 3},
             "cluster": {"num_workers": 2},
         }
-        print(raylm.train(config, overrides))
+        print(raylm.train(config, options.overrides))

@@ -36,8 +36,6 @@ if "RAYLM_DATA_CACHE" not in os.environ:  # never the user's own
 # Known to Ray's workers too, which start with this environment, and never the user's own.
 os.environ |= {"AWS_ACCESS_KEY_ID": "raylm-test", "AWS_SECRET_ACCESS_KEY": "raylm-test-secret"}
 os.environ |= {"AWS_DEFAULT_REGION": "us-east-1", "AWS_EC2_METADATA_DISABLED": "true"}
-# Tiny models compute no faster on several cores, and threads that wait for work spin.
-os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # for engines, which raylm gives a thread for each core
 os.environ |= {"RAY_metrics_report_interval_ms": "4000"}  # a test waits for exported metrics; the default is 10 s
 os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
@@ -49,6 +47,7 @@ _VISIBLE_GPUS = "RAYLM_TEST_VISIBLE_GPUS"
 def pytest_configure(config: pytest.Config) -> None:
     """Sets the variables that do not apply to benchmarks, which import this file."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # tiny models are no faster on several cores, and idle threads spin
     if config.option.markexpr == "fast":  # the same results with any number of GPUs
         os.environ.setdefault(_VISIBLE_GPUS, os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
         os.environ["CUDA_VISIBLE_DEVICES"] = ""

@@ -5,6 +5,7 @@ in any order. argparse only sees the command's own options, such as `--json`.
 """
 
 import argparse
+import difflib
 import inspect
 import json
 import re
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Literal, TypeAlias, get_args, get_origin
 
 from raylm.errors import ConfigError
 from raylm.sdk.keywords import DEFAULT
+from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
     from raylm.config.base import BaseConfig
@@ -25,6 +27,7 @@ Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 MODEL_HELP = "Hub ID, folder, URI, GGUF file or run; or a YAML file with settings"
 _ASSIGNMENT = re.compile(r"(?P<name>[A-Za-z_][\w.-]*)=(?P<value>.*)", re.DOTALL)
 _OPTION = re.compile(r"--(?P<name>[A-Za-z][\w.-]*)(=(?P<value>.*))?", re.DOTALL)
+_ENGINE_SWITCH = re.compile(r"engine\.(trust_remote_code|enforce_eager|(enable|disable)_\w+)")
 _BOOLEANS = ("true", "false")
 
 
@@ -130,7 +133,7 @@ def read_settings(options: argparse.Namespace, words: Sequence[str], literal_wor
         if own_name in own_options:
             respelled += _respell_option(own_name, value, remaining, is_switch=own_options[own_name])
         elif name == "config":
-            arguments.insert(0, _take_value(name, remaining) if value is None else value)
+            arguments.insert(0, _check_config_file(_take_value(name, remaining) if value is None else value))
         else:
             _check_name(options, name)
             value = _take_setting_value(config_class, name, remaining) if value is None else value
@@ -147,12 +150,14 @@ def _list_own_options(options: argparse.Namespace) -> dict[str, bool]:
 
 
 def _is_sentence(options: argparse.Namespace, word: str, name: str) -> bool:
-    """Tells the prompt "x=2, so what's 3x?" from the setting "system=Be brief."."""
+    """Tells the prompt "x=2, so what's 3x?" from the setting "system=Be brief.", even if that's misspelled."""
     from raylm.config.names import is_setting
 
-    has_spaces = len(word.split()) > 1 and not word.startswith("-")
-    is_known = name.replace("-", "_") in _list_own_options(options)
-    return options.takes_prompts and has_spaces and not (is_known or is_setting(find_class(options.config_class), name))
+    if not options.takes_prompts or len(word.split()) == 1 or word.startswith("-"):
+        return False
+    config_class = find_class(options.config_class)
+    is_close = "_" in name or difflib.get_close_matches(name, config_class.model_fields, cutoff=0.8)
+    return not (is_close or name in _list_own_options(options) or is_setting(config_class, name))
 
 
 def _check_name(options: argparse.Namespace, name: str) -> None:
@@ -166,6 +171,14 @@ def _check_name(options: argparse.Namespace, name: str) -> None:
     if options.takes_prompts:
         remedy += " If it's a prompt, put -- before it."
     raise ConfigError(name, f"is not a setting of {options.command.prog}.", remedy)
+
+
+def _check_config_file(path: str) -> str:
+    from raylm.config.load import is_yaml_file
+
+    if not is_yaml_file(path):
+        raise ConfigError("config", "must be a YAML file.", "For DeepSpeed's JSON file, write deepspeed=FILE.")
+    return path
 
 
 def _respell_option(name: str, value: str | None, remaining: deque[str], *, is_switch: bool) -> list[str]:
@@ -186,17 +199,19 @@ def _take_value(name: str, remaining: deque[str]) -> str:
 def _take_setting_value(config_class: "type[BaseConfig]", name: str, remaining: deque[str]) -> str:
     """Returns the word after `--name`, or `true` if the setting is used as a switch."""
     from raylm.config.base import collect_types
+    from raylm.config.load import is_yaml_file
     from raylm.config.names import find_field, qualify_name
 
-    field = find_field(config_class, qualify_name(config_class, name, ""))
+    key = qualify_name(config_class, name, "")
+    field = find_field(config_class, key)
     types = collect_types(field.annotation) if field else {bool}
     following = remaining[0] if remaining else ""
     has_value = bool(remaining) and not (_OPTION.fullmatch(following) or _ASSIGNMENT.fullmatch(following))
     if name.endswith("resume"):
-        return remaining.popleft() if has_value else "auto"
+        return remaining.popleft() if has_value and not is_yaml_file(following) else "auto"
     if bool not in types:
         return _take_value(name, remaining)
-    if field and field.annotation in (bool, bool | None):
+    if (field and field.annotation in (bool, bool | None)) or _ENGINE_SWITCH.fullmatch(key):
         has_value = following.lower() in (*_BOOLEANS, "yes", "no", "on", "off", "0", "1")
     return remaining.popleft() if has_value else "true"
 
@@ -215,4 +230,4 @@ def _assign_arguments(options: argparse.Namespace, arguments: deque[str]) -> Non
     options.prompts = list(arguments)
     if arguments and not options.takes_prompts:
         remedy = f"Write settings as key=value, and lists as 'key=[a, b]', for example: {options.example}"
-        raise ConfigError(arguments[0], "is not a setting.", remedy)
+        raise ConfigError(hide_secrets(arguments[0]), "is not a setting.", remedy)

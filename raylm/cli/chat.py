@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.errors import ConfigError, RaylmError
+from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
     from raylm.serving.chat.session import Chat
@@ -31,7 +32,9 @@ def _chat(options: Namespace) -> None:
     from raylm.serving.chat.session import attach_images, open_chat, read_images
 
     if len(options.prompts) > 1:
-        raise ConfigError(options.prompts[1], "is not a setting (key=value).", "Put the prompt in quotes.")
+        raise ConfigError(
+            hide_secrets(options.prompts[1]), "is not a setting (key=value).", "Put the prompt in quotes."
+        )
     if options.json and not options.prompts:
         raise ConfigError("--json", "needs a prompt.", "Add one in quotes, or remove --json.")
     config = load_config(ChatConfig, options.config, options.overrides)

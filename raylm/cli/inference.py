@@ -3,11 +3,13 @@
 import contextlib
 import dataclasses
 import json
+import os
 import sys
 from argparse import Namespace
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
+from raylm.errors import ConfigError
 
 
 def add(commands: Commands) -> None:
@@ -40,6 +42,10 @@ def _generate(options: Namespace) -> int:
 
     prompts = {"prompts": options.prompts} if options.prompts else {}
     config = load_config(GenerateConfig, options.config, options.overrides, prompts)
+    if config.data and (file := next(filter(os.path.isfile, config.prompts), None)):  # the shell expanded a pattern
+        raise ConfigError(
+            file, "is a file, but would be sent as a prompt.", "List datasets as 'data=[a.jsonl, b.jsonl]'."
+        )
     with contextlib.redirect_stdout(sys.stderr):  # Ray prints messages about lost workers
         result = raylm.generate(config)
     print(json.dumps(dataclasses.asdict(result)) if options.json else result)

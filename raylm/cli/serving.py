@@ -13,6 +13,7 @@ from raylm.config.names import qualify_name
 from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError
 from raylm.utils.formatting import join_names
+from raylm.utils.urls import hide_secrets
 
 
 def add(commands: Commands) -> None:
@@ -88,7 +89,7 @@ def _manage_deployments(options: Namespace) -> None:
         raise ConfigError("app_name", "is empty.", "Name the application.")
     if other := options.config or next(iter(values), None):
         remedy = "Only app_name=… and cluster_address=… are allowed."
-        raise ConfigError(other, "can't be combined with this option.", remedy)
+        raise ConfigError(hide_secrets(other), "can't be combined with this option.", remedy)
     if options.delete:
         deleted = delete_deployment(address, app_name)
         _print_result({"deleted": deleted.app_name, "url": deleted.url, "models": deleted.models}, options)

@@ -39,7 +39,13 @@ def add(commands: Commands) -> None:
     summary = "search for the best hyperparameters with Ray Tune"
     example = "Qwen/Qwen3-0.6B data=chats.jsonl eval_ratio=0.1 space.learning_rate=suggested trials=8"
     sweep = add_command(commands, "sweep", _sweep, summary, example)
-    sweep.add_argument("--resume", metavar="auto|DIR", help="continue the sweep in `output` if there is one, or in DIR")
+    sweep.add_argument(
+        "--resume",
+        nargs="?",
+        const="auto",
+        metavar="DIR",
+        help="continue the sweep in DIR, or in `output` if there is one",
+    )
     sweep.add_argument("--retry-failed", action="store_true", help="with --resume: also retry failed trials")
     sweep.add_argument(
         "--dry-run", action="store_true", help="check the sweep and print what would run, without starting it"

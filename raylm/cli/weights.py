@@ -2,10 +2,13 @@
 
 import dataclasses
 import json
+import os
+import re
 from argparse import Namespace
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
+from raylm.errors import ConfigError
 from raylm.utils.formatting import format_percent
 
 
@@ -41,13 +44,23 @@ def _extend(options: Namespace) -> None:
     from raylm.weights.vocabulary.corpus import iterate_texts
 
     tokens = {"tokens": tuple(iterate_texts([SourceConfig(path=options.tokens_file)]))} if options.tokens_file else {}
-    result = raylm.extend_vocabulary(options.config, options.overrides, **tokens)
+    result = raylm.extend_vocabulary(options.config, list(map(_read_token, options.overrides)), **tokens)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
         return
     print(f"model           {result.output}")
     print(f"new tokens      {result.tokens} given, {result.pieces} learned, ids from {result.first_new_id}")
     print(f"vocabulary size {result.vocab_size} (before: {result.vocab_size_before})")
+
+
+def _read_token(override: str) -> str:
+    """Quotes a token such as [INST], which YAML would read as a list. Raises ConfigError for a file of tokens."""
+    name, _, value = override.partition("=")
+    if name == "tokens" and os.path.isfile(value):
+        raise ConfigError(override, "would add the file's name as a token.", f"Use --tokens-file {value}.")
+    if name in ("tokens", "special") and re.fullmatch(r"\[/?[A-Z_\d]+\]", value):
+        return f"{name}={json.dumps(value)}"
+    return override
 
 
 def _list_optimizers(options: Namespace) -> None:

@@ -80,7 +80,9 @@ LocalPath = Annotated[Location, _validate_with(to_local_path)]
 def read_resume(value: ValueT) -> ValueT | str | None:
     """Accepts true for `resume=auto`, and false for null."""
     word = str(value).lower()
-    return {"true": "auto", "false": None}.get(word, value)
+    if word in ("true", "yes", "on"):
+        return "auto"
+    return None if word in ("false", "no", "off") else value
 
 
 def is_code_object(value: object) -> bool:
@@ -168,7 +170,7 @@ class BaseConfig(BaseModel):
     SHORT_NAMES: ClassVar[Mapping[str, str]] = {}
     """Name -> dotted key, for common names that aren't the last part of exactly one key."""
     HINTS: ClassVar[Mapping[str, str]] = {}
-    """Another command's setting -> what to do in this one."""
+    """A name that isn't a setting here, or would mean the wrong one -> what to do instead."""
     PASSES_ON: ClassVar["tuple[str, type[BaseConfig]] | None"] = None
     """A mapping that receives overrides for another configuration, and that configuration's class."""
 

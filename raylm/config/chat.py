@@ -58,7 +58,7 @@ class ChatConfig(ModelArgs):
     port: Annotated[int, Field(ge=1, le=65535)] | None = None
     """Port of the server that the chat starts. Default: a free one."""
     cluster_address: str | None = None
-    """Address of a running Ray cluster to start the server on. The default is the same as for `cluster.address`."""
+    """Address of a running Ray cluster to run the model on, through a server."""
     start_timeout_s: float = Field(default=600.0, gt=0)
     """Seconds to wait for the server to become ready."""
 

@@ -22,7 +22,11 @@ class GenerateConfig(ActorPlacementConfig):
     """
 
     SHORT_NAMES = ENGINE_NAMES
-    HINTS = {**BATCH_HINTS, "speculation": "Set engine.speculative_config."}
+    HINTS = {
+        **BATCH_HINTS,
+        "speculation": "Set engine.speculative_config.",
+        "overrides": "Pass them as keywords: **overrides.",
+    }
 
     model: Location = Field(min_length=1)
     """Model: run directory, Hub ID, folder or GGUF file."""

@@ -26,6 +26,7 @@ from raylm.utils.urls import hide_secrets, to_local_path
 
 ConfigT = TypeVar("ConfigT", bound=BaseConfig)
 Overrides = Sequence[str] | Mapping[str, Any]
+_DATA_FILE = re.compile(r"\.(jsonl?|csv|tsv|parquet|xlsx|txt)(\.gz)?$")
 
 
 def load_config(
@@ -67,9 +68,10 @@ def load_config(
     if "training" in config_class.model_fields:
         refuse_other_tool(settings, where)
     tree: dict[str, Any] = {}
-    for name, value in settings.items():
-        key = name if config_class.PASSES_ON else qualify_name(config_class, str(name), value)
-        _merge(tree, {key: value}, config_class)
+    if is_yaml_file(source):
+        _refuse_duplicates(config_class, settings, where)
+    for changes in _list_changes(config_class, settings):
+        _merge(tree, changes, config_class)
     has_deepspeed = "deepspeed" in config_class.model_fields
     all_changes = [changes for layer in overrides for changes in _list_changes(config_class, layer)]
     if has_deepspeed:
@@ -81,7 +83,15 @@ def load_config(
     try:
         return config_class.model_validate(tree, context=STORED if is_stored else None)
     except ValidationError as error:
-        raise ConfigError(where, _describe(error.errors(), config_class, tree)) from None
+        remedy = ""
+        if (
+            "training" in tree
+            and "data" not in tree
+            and isinstance(source, str)
+            and Path(source, "config.yaml").is_file()
+        ):
+            remedy = f"To continue this run instead, pass {Path(source, 'config.yaml')} with resume=auto."
+        raise ConfigError(where, _describe(error.errors(), config_class, tree), remedy) from None
 
 
 def is_yaml_file(source: object) -> TypeGuard[str | os.PathLike[str]]:
@@ -160,10 +170,23 @@ def _name_first_argument(config_class: type[BaseConfig], path: str, overrides: S
     """Returns the setting that a first argument stands for. Raises ConfigError if an override would replace it."""
     name = config_class.ARGUMENTS[0]
     key = qualify_name(config_class, name, path)
-    if any(key in changes for layer in overrides for changes in _list_changes(config_class, layer)):
+    shown = hide_secrets(path)
+    if name == "model" and _DATA_FILE.search(path):
+        raise ConfigError(shown, "is not a model or a YAML file.", f"If it's a dataset, write data={shown}.")
+    changes = [change for layer in overrides for change in _list_changes(config_class, layer)]
+    if any(key in flatten_sections(config_class, change) for change in changes):
         remedy = "Remove one of them, or write data=… if it's a dataset."
-        raise ConfigError(hide_secrets(path), f"as the first argument it sets {name}, which is set again.", remedy)
+        raise ConfigError(shown, f"as the first argument it sets {name}, which is set again.", remedy)
     return {key: path}
+
+
+def _refuse_duplicates(config_class: type[BaseConfig], settings: Mapping[str, Any], where: str) -> None:
+    """Raises ConfigError if a file sets something by its short name and also by its full name."""
+    written = flatten_sections(config_class, settings)
+    for name, value in settings.items():
+        key = qualify_name(config_class, str(name), value)
+        if key != name and key in written:
+            raise ConfigError(where, f"sets both {name} and {key}.", "Remove one of them.")
 
 
 def _list_changes(config_class: type[BaseConfig], overrides: Overrides) -> list[Mapping[str, Any]]:
@@ -175,12 +198,16 @@ def _list_changes(config_class: type[BaseConfig], overrides: Overrides) -> list[
     else:
         pairs = [_parse_override(item, config_class) for item in overrides]
     changes: list[Mapping[str, Any]] = []
+    # A short name can stand for an entry of a mapping, which `engine={…}` or `set={…}` mustn't replace unnoticed.
+    entries: list[Mapping[str, Any]] = []
     for name, value in pairs:
         key = qualify_name(config_class, str(name), value)
-        is_passed_on = config_class.PASSES_ON and key.startswith(f"{config_class.PASSES_ON[0]}.")
-        # What's passed on ends up in a mapping, which wouldn't merge sections.
-        changes.append(flatten_sections(config_class, {key: value}) if is_passed_on else {key: value})
-    return changes
+        parent = key.partition(".")[0]
+        if parent != str(name).partition(".")[0] and "." in key and not find_section(config_class, parent):
+            entries.append(flatten_sections(config_class, {key: value}))
+        else:
+            changes.append({key: value})
+    return [*changes, *entries]
 
 
 def _parse_override(item: str, config_class: type[BaseConfig]) -> tuple[str, Any]:

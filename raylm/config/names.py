@@ -136,6 +136,7 @@ def _map_names_to_keys(config_class: type[BaseConfig]) -> dict[str, list[str]]:
     keys: dict[str, list[str]] = {}
     for key in _list_keys(config_class):
         keys.setdefault(key.rpartition(".")[2], []).append(key)
+    keys = {name: found for name, found in keys.items() if name not in config_class.HINTS}
     keys |= {name: [key] for name, key in config_class.SHORT_NAMES.items()}
     return keys | {name: [name] for name in config_class.model_fields}
 

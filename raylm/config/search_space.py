@@ -274,6 +274,8 @@ def _list_alternatives(value: Any) -> list[Any]:
 
 def _find_first_choice(dimension: object) -> object:
     """Returns a value of a dimension that lists them, which shows whether `optimizer` means a section or its name."""
+    if isinstance(dimension, list) and dimension:  # alternatives
+        dimension = dimension[0]
     choices = getattr(dimension, "categories", None)
     if isinstance(dimension, dict):
         choices = dimension.get("choice", dimension.get("grid_search"))

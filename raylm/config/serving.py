@@ -234,7 +234,7 @@ class ServeArgs(ModelArgs):
     @model_validator(mode="after")
     def check_application(self) -> Self:
         if not self.model and not self.models:
-            raise ValueError("model is missing. Add model=…")
+            raise ValueError("model is missing. Pass it first, or add model=MODEL")
         if self.model and self.models:
             raise ValueError("model can't be combined with models. Add the model to models")
         if self.models and (self.name or self.aliases):
@@ -252,6 +252,8 @@ class ServeConfig(ServeArgs):
     Example:
         config = raylm.ServeConfig(model="runs/mine", port=8080, limits=raylm.LimitsConfig(max_concurrent=64))
     """
+
+    HINTS = dict.fromkeys(("temperature", "top_p", "max_tokens", "system"), "Clients set that in each request.")
 
     app_name: str = DEFAULT_APP_NAME
     """Name of the Serve application. Applications with different names and route prefixes run side by side on a

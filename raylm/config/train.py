@@ -45,6 +45,9 @@ class TrainConfig(BaseConfig):
     HINTS = {
         "dry_run": "To check a run without starting it, use raylm plan with the same settings.",
         "batch_size": "Did you mean global_batch_size?",
+        "dataset": "Did you mean data?",
+        "dtype": "Did you mean precision or export.dtype?",
+        "enabled": "Did you mean export.enabled?",
     }
 
     model: ModelConfig

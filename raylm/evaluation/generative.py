@@ -147,7 +147,7 @@ def _generate(
         token_ids=True if task.rewards else None,
         max_model_len=config.max_seq_len,
         rope=config.rope,
-        engine={"trust_remote_code": config.trust_remote_code},
+        engine={"trust_remote_code": True} if config.trust_remote_code else {},
         dtype="float32" if config.precision == "fp32" else "auto",
         num_replicas=config.num_replicas,
         cluster_address=config.cluster_address,

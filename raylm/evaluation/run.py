@@ -321,7 +321,6 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job)
         "role_map",
         "max_seq_len",
         "rope",
-        "trust_remote_code",
         "precision",
         "sample_completions",
     }

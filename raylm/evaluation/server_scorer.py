@@ -67,6 +67,9 @@ def locate_served_model(config: EvaluateConfig, url: str) -> ServedModel:
     max_model_len = _post(client, config, _TOKENIZE, {"model": name, "prompt": _TRIAL_TEXT}, "max_model_len")
     if config.tokenizer:
         folder = resolve_model_folder(find_exported_model(config.tokenizer), needs_weights=False)
+    elif config.trust_remote_code:  # otherwise the server would choose whose code runs here
+        problem = f"must be set to use trust_remote_code with {client.url}."
+        raise ConfigError("tokenizer", problem, "Set it to the served model's folder or Hub ID.")
     else:
         folder = _find_loaded_folder(client, name)
     return ServedModel(client, name, folder, max_model_len)

@@ -29,6 +29,7 @@ _MAY_CHANGE = {
     "output",
     "overwrite",
     "on_error",
+    "trust_remote_code",
     "num_replicas",
     "num_cpus",
     "batch_size",

@@ -22,6 +22,7 @@ from raylm.models.attention.state_space import prepare_mixers
 from raylm.models.dequantize import describe_converted
 from raylm.models.download import fetch_model
 from raylm.models.folder import (
+    fetch_model_files,
     has_score_head,
     hide_progress_bars,
     is_adapter,
@@ -63,7 +64,8 @@ def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
     from transformers import AutoConfig
 
     folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
-    if is_adapter(folder):
+    # Transformers would load the base that a Hub adapter names, even a local path. A revision's answer is cached.
+    if is_adapter(fetch_model_files(["adapter_config.json"], folder, config.revision) if config.revision else folder):
         raise ModelError(config.path, "is an adapter, not a model.", "Use the model that it was trained on.")
     try:
         hf_config = AutoConfig.from_pretrained(

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raylm.config.train import TrainConfig
+from raylm.errors import RunDirError
 from raylm.runs.run_dir import RunDir, is_unused, locate_run_dir, name_output, resolve_storage_uri
 from raylm.utils.files import get_user_cache
 from raylm.utils.locks import is_locked, lock_file
@@ -17,17 +18,36 @@ def claim_output(config: TrainConfig) -> Iterator[TrainConfig]:
 
     The folder is only created after the checks, so a lock elsewhere keeps runs that start together from sharing it.
     With `resume=auto` it's always NAME, so that a retried job finds its checkpoints.
+
+    Raises:
+        RunDirError: It's unclear which run `overwrite` or `resume=auto` means.
     """
-    if config.run.output != "auto" or config.training.resume == "auto":
+    if config.run.output != "auto":
         yield config
         return
+    locate_run_dir(config)  # so that its errors name the folder without a number
     name = name_output(config)
+    if config.run.overwrite:
+        raise RunDirError("overwrite", "needs a run to replace.", "Set output to its folder, or remove overwrite.")
+    if config.training.resume == "auto":
+        if not is_unused(_locate(_replace_output(config, f"{name}-2"))):
+            problem = f"could mean {name} or a later run, such as {name}-2."
+            raise RunDirError("resume=auto", problem, "Set output to the one to continue.")
+        yield config
+        return
     for number in itertools.count(1):
-        run_config = config.run.model_copy(update={"output": name if number == 1 else f"{name}-{number}"})
-        candidate = config.model_copy(update={"run": run_config})
-        run = RunDir(locate_run_dir(candidate), uri=resolve_storage_uri(candidate))
+        candidate = _replace_output(config, name if number == 1 else f"{name}-{number}")
+        run = _locate(candidate)
         claim = get_user_cache("runs") / "claims" / hashlib.sha256(bytes(run.path)).hexdigest()[:16]
         if is_unused(run) and not is_locked(claim):
             with lock_file(claim):
                 yield candidate
             return
+
+
+def _replace_output(config: TrainConfig, output: str) -> TrainConfig:
+    return config.model_copy(update={"run": config.run.model_copy(update={"output": output})})
+
+
+def _locate(config: TrainConfig) -> RunDir:
+    return RunDir(locate_run_dir(config), uri=resolve_storage_uri(config))

@@ -50,7 +50,8 @@ COUNTS_FILE = "counts.json"
 """File with each window's number of examples, so that a resumed run needn't read them all again."""
 MARKER = ".raylm-run"
 """File that marks a folder as a run directory."""
-_MAX_NAME_LENGTH = 80
+_MAX_WORD_LENGTH = 40
+_GENERIC_STEMS = ("train", "data", "dataset")
 _DELETING = ".raylm-deleting"
 """File that exists while a run is deleted. After a kill, the next start deletes the rest."""
 
@@ -251,9 +252,13 @@ def name_output(config: TrainConfig) -> str:
     if config.run.output != "auto":
         return config.run.output
     source = config.data.train[0]
-    is_object = source.path.startswith("<")
-    words = f"{derive_model_name(config.model.path)} {'' if is_object else source.stem}"
-    name = "-".join(re.findall(r"[\w.]+", words.lower())).strip(".")[:_MAX_NAME_LENGTH] or "run"
+    words = [derive_model_name(config.model.path)]
+    if source.stem in _GENERIC_STEMS:
+        words.append(PurePath(format_path(source.path)).parent.name)
+    if not source.path.startswith("<"):  # the placeholder for a Python object
+        words.append(source.stem)
+    text = " ".join(word[:_MAX_WORD_LENGTH] for word in words)
+    name = "-".join(re.findall(r"[\w.]+", text.lower())).strip(".") or "run"
     return name if config.run.storage_path else f"runs/{name}"
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.errors import ConfigError
 from raylm.sdk.calls import api_function
 from raylm.sdk.keywords import DEFAULT, Data, Model, Source, drop_defaults
 from raylm.utils.ray_jobs import check_outlasts_job
@@ -81,6 +83,7 @@ def generate(
     from raylm.data.sources.copies import copy_for_results
     from raylm.data.sources.objects import load_with_objects
 
+    _refuse_overrides_as_prompts(prompts)
     keywords = drop_defaults(
         prompts=prompts,
         model=model,
@@ -325,3 +328,14 @@ def judge(
     from raylm.evaluation.judge import run_judge
 
     return run_judge(resolved)
+
+
+def _refuse_overrides_as_prompts(prompts: object) -> None:
+    """The other functions take overrides where `generate` takes prompts."""
+    from raylm.config.generate import GenerateConfig
+    from raylm.config.names import is_setting
+
+    texts = prompts if isinstance(prompts, list | tuple) else [prompts]
+    names = [match[1] for text in texts if (match := re.fullmatch(r"([\w.]+)=\S+", str(text)))]
+    if isinstance(prompts, Mapping) or any(is_setting(GenerateConfig, name) for name in names):
+        raise ConfigError("prompts", "look like settings.", "Pass settings as keywords, such as max_tokens=100.")

@@ -257,7 +257,7 @@ def _plan_model(
     if entry.speculation:
         max_model_len = entry.max_model_len or get_max_positions(rope_overrides)
         make_speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=max_model_len)
-    adapters = resolve_adapters(entry)
+    adapters = resolve_adapters(args)
     args = args.model_copy(update=adapters.settings)
     uses_all_cores = is_alone and args.max_replicas == 1 and not num_gpus
     return PlannedModel(

@@ -17,7 +17,7 @@ from raylm.config.load import Overrides, load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import strip_time
 from raylm.data.sources.objects import load_with_objects
-from raylm.errors import RunDirError
+from raylm.errors import ConfigError, RunDirError
 from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
 from raylm.runs.changes import list_changes
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
@@ -109,6 +109,9 @@ def _replay_run(run: RunDir, step: int, overrides: Overrides, trust_remote_code:
             else:
                 span = ReplaySpan(stage.last_step or step, saves=True)
             loaded = load_with_objects(TrainConfig, original, overrides)
+            if _get_destination(loaded.config) != _get_destination(original):
+                problem = "can't be changed in a replay, which runs in a temporary folder."
+                raise ConfigError("output, storage_path, overwrite and resume", problem, "Remove them.")
             repeated_dir = Path(run_training(loaded, owns_process=owns_process, replay=span).run_dir)
             resume = "auto"
         now = _read_step(repeated_dir, step)
@@ -146,6 +149,10 @@ def _find_stages(run: RunDir, start: int, step: int) -> list[Stage]:
         problem = f"step {step} cannot be replayed: the settings used since the previous checkpoint are unknown."
         raise RunDirError(str(run.path), problem, "Those steps ran on another machine.")
     return stages
+
+
+def _get_destination(config: TrainConfig) -> tuple[object, ...]:
+    return config.run.output, config.run.storage_path, config.run.overwrite, config.training.resume
 
 
 def _redirect_output(config: TrainConfig, run: RunDir, folder: Path, resume: str | None) -> TrainConfig:

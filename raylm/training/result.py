@@ -11,7 +11,7 @@ from raylm.models.download import MODEL_CONFIGS
 from raylm.models.export.probe import PROBE_FILE, parse_probe
 from raylm.models.folder import has_score_head, read_json
 from raylm.runs.attempts import find_first_comparable_step, read_attempts
-from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
+from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import (
     EventsWriter,
     JsonLine,
@@ -108,11 +108,8 @@ class TrainResult(ReadableResult):
             rows.append(("try it", self._suggest_use(folder, for_shell)))
         if self.stopped:
             rows.append(("stopped", f"after step {self.steps}: {self.stopped}"))
+        if self.stopped in (REQUESTED, TIME_LIMIT):  # early stopping and callbacks would stop it again
             rows.append(("to continue", self._suggest_resume(folder, for_shell)))
-            if self.stopped == NO_IMPROVEMENT:
-                rows.append(("", "with a higher training.early_stopping_patience"))
-            elif self.stopped not in (REQUESTED, TIME_LIMIT):
-                rows.append(("", "with different training.callbacks"))
         return format_labeled(rows)
 
     def _suggest_use(self, folder: str, for_shell: bool) -> str:

@@ -132,8 +132,9 @@ def has_started(config: SweepConfig) -> bool:
 
 def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult:
     """Resumes the sweep in `output`, which must have been started with these settings. Raises RaylmError."""
-    settings = config.model_dump(exclude_unset=True) | {"base": read_base(config), "set": config.set}
-    return resume_sweep(config.output, settings, retry_failed=retry_failed)
+    folder, original = _open_sweep(config.output)
+    changes = {"base": read_base(config), "metric": config.metric or original.metric}  # the first start chose one
+    return _resume(folder, original, config.model_copy(update=changes), retry_failed=retry_failed)
 
 
 def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry_failed: bool = False) -> SweepResult:
@@ -143,13 +144,23 @@ def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry
     retry_failed: whether failed trials continue too.
     Raises RaylmError.
     """
-    folder = to_local_path(os.fspath(sweep_dir)).resolve()
-    file = folder / SWEEP_FILE
-    if not file.is_file() or not (folder / MARKER).is_file():
+    folder, original = _open_sweep(os.fspath(sweep_dir))
+    # An object differs from the path of its copy.
+    resumed = load_with_objects(SweepConfig, folder / SWEEP_FILE, *overrides).config
+    return _resume(folder, original, resumed, retry_failed=retry_failed)
+
+
+def _open_sweep(sweep_dir: str) -> tuple[Path, SweepConfig]:
+    folder = to_local_path(sweep_dir).resolve()
+    if not (folder / SWEEP_FILE).is_file() or not (folder / MARKER).is_file():
         raise RunDirError(str(folder), "contains no sweep.", "Pass a sweep's directory.")
-    trials = read_trials(folder)  # refuses a sweep of another format, whose settings may have other names
-    original = load_config(SweepConfig, file)
-    resumed = load_with_objects(SweepConfig, file, *overrides).config  # an object differs from the path of its copy
+    read_trials(folder)  # refuses a sweep of another format, whose settings may have other names
+    return folder, load_config(SweepConfig, folder / SWEEP_FILE)
+
+
+def _resume(folder: Path, original: SweepConfig, resumed: SweepConfig, *, retry_failed: bool) -> SweepResult:
+    file = folder / SWEEP_FILE
+    trials = read_trials(folder)
     # The first start has added it to the base.
     if isinstance(original.base, dict) and isinstance(resumed.base, dict) and _DATE in original.base:
         resumed = resumed.model_copy(update={"base": {_DATE: original.base[_DATE], **resumed.base}})

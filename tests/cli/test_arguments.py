@@ -100,6 +100,20 @@ def test_a_sweep_passes_training_settings_on() -> None:
     assert (config.seed, config.budget.trials, list(config.space)) == (3, 2, ["schedule.name"])
 
 
+def test_an_engine_mapping_keeps_short_names() -> None:
+    config = load("serve --trust-remote-code M --tensor-parallel-size 2 'engine={seed: 1}'")
+    assert (config.model, config.engine) == ("M", {"trust_remote_code": True, "tensor_parallel_size": 2, "seed": 1})
+
+
+def test_files_take_the_same_names(tmp_path: Path) -> None:
+    file = tmp_path / "c.yaml"
+    file.write_text("{model: M, trials: 2, set: {seed: 1}, space: {rank: {choice: [4]}}}")
+    assert load(f"sweep {file}").set.keys() == {"model.path", "run.seed"}
+    file.write_text("{model: M, data: f, learning_rate: 1, optimizer: {learning_rate: 2}}")
+    with pytest.raises(ConfigError, match=r"sets both learning_rate and optimizer\.learning_rate"):
+        load(f"train {file}")
+
+
 def test_the_judge_takes_two_files() -> None:
     config = load("judge a.jsonl --model j b.jsonl")
     assert (config.old, config.new, config.model) == ("a.jsonl", "b.jsonl", "j")
@@ -112,7 +126,13 @@ def test_the_judge_takes_two_files() -> None:
         ("train M f.jsonl", "f.jsonl: is not a setting. Write settings as key=value"),
         ("train M --data a.jsonl b.jsonl", "b.jsonl: is not a setting."),
         ("train M --output --data f", "--output: needs a value."),
-        ("train f.jsonl model=M data=g.jsonl", "f.jsonl: as the first argument it sets model, which is set again."),
+        ("data preview f.jsonl", "If it's a dataset, write data=f.jsonl."),
+        ("train M https://h/f?token=SECRET", "https://h/f?…: is not a setting."),
+        ("train M data=f dtype=bf16", "Did you mean precision or export.dtype?"),
+        ("train M data=f --config ds.json", "write deepspeed=FILE"),
+        ("chat M 'system_prompt=Be brief.'", "system_prompt: is not a setting of raylm chat."),
+        ("chat M 'sytem=Be brief.'", "Did you mean system?"),
+        ("train folder model=M data=g.jsonl", "folder: as the first argument it sets model, which is set again."),
         ("train M", "data is missing. Add data=…"),
         ("train M data=f --dry-run", "use raylm plan"),
         ("train M data=f split=test", "It belongs to a dataset"),

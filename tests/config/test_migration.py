@@ -66,7 +66,7 @@ def test_the_message_says_what_batches_and_passes_count(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text", ["{model: {path: m}, dataset: a}", "{model: m, data: {train: a}, dataset: a}"])
 def test_a_file_with_sections_of_raylm_is_not_one_of_another_tool(text: str, tmp_path: Path) -> None:
-    assert "unknown key dataset. In raylm: data.train" in "\n".join(refusal(text, tmp_path))
+    assert "unknown key dataset. Did you mean data?" in "\n".join(refusal(text, tmp_path))
 
 
 def test_the_base_of_a_sweep_is_recognized_too(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_the_message_points_to_the_tools_section(tool: str) -> None:
 
 def test_the_guides_tables_match_the_message(request: pytest.FixtureRequest) -> None:
     """Only TRL gets its own table, because its users often have a script rather than a file to translate."""
-    source = yaml.safe_load((ROOT / "raylm/config/migration.yaml").read_text(encoding="utf-8"))
+    source = yaml.safe_load((ROOT / "raylm/config/migration/keys.yaml").read_text(encoding="utf-8"))
     expected = []
     for name, header in (("TRL", "TRL"), ("all", "Argument")):
         rows = [f"| `{keys.replace(', ', '`, `')}` | {advice} |\n" for keys, advice in source[name].items()]

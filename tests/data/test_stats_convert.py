@@ -59,7 +59,7 @@ def test_conversions_that_cannot_be(tmp_path: Path) -> None:
 def test_preview_of_a_data_file(tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = str(_written(tmp_path / "a.jsonl", chat("hello", "yes")))
     assert main(["data", "preview", file, f"model={tiny_model_dir}"]) == 2
-    assert "write data=… if it's a dataset" in capsys.readouterr().err
+    assert f"write data={file}" in capsys.readouterr().err
     assert main(["data", "preview", str(tiny_model_dir), f"data={file}"]) == 0
     assert "⟦yes<|im_end|>" in capsys.readouterr().out
 

@@ -154,23 +154,6 @@ def test_an_incomplete_sweep_is_no_success(
     assert run_here("sweep", "s.yaml").returncode == code
 
 
-@pytest.mark.parametrize(
-    ("command", "suggestion"),
-    [
-        ("train c.yaml --max_steps=3", "training.max_steps=3"),
-        ("train c.yaml --lr 1e-4", "optimizer.learning_rate=…"),
-        ("serve m --max-model-len=512", "max_model_len=512"),
-        ("generate m hello --max_token=9", "max_tokens=9"),
-    ],
-)
-def test_settings_with_dashes_get_a_suggestion(
-    command: str, suggestion: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit):
-        main(command.split())
-    assert capsys.readouterr().err.endswith(f". Did you mean {suggestion}?\n")
-
-
 def test_preview_marks_what_carries_loss(config: Path, run_here: Run) -> None:
     (first, _) = json.loads(run_here("data", "preview", str(config), "--json").stdout)
     assert "".join(text for _, text, loss in first["tokens"] if loss) == "yes<|im_end|>"

@@ -250,7 +250,7 @@ def test_a_stopped_training_continues(jobs: OwnFolderJobs, tiny_model_dir: Path,
     log = jobs.finish()
     assert "WARNING `ray job stop` would kill this job after 3 s" in log
     assert "since the last start" not in log
-    assert re.search(r"steps +12, continuing after step 3\n", log)
+    assert re.search(r"resuming from \S+step-00000003: step 4 of 12, ", log)
     assert [line["step"] for line in read_metrics(run_dir) if "train/loss" in line] == list(range(1, 13))
     assert list_saved_steps(run_dir) == [12]
     assert read_ray_train_state(run_dir)["latest_checkpoint_result"]["metrics"]["step"] == 12

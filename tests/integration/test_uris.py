@@ -31,7 +31,7 @@ BASE = "s3://data/base"
 RUN = "s3://data/runs/one"
 TAKE_URIS = {
     "train": "model.path lora.adapter objective.teacher rollout.rewards.path training.resume run.storage_path "
-    "data.train.path data.eval.path data.cache output",  # output has its own error, which names run.storage_path
+    "data.train.path data.eval.path data.cache run.output",  # output has its own error, which names run.storage_path
     "serve": "model adapter adapters speculation.model "
     "models.model models.adapter models.adapters models.speculation.model",
     "chat": "model adapter adapters speculation.model",

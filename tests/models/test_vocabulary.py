@@ -222,6 +222,9 @@ def test_the_command_line(tmp_path: Path, corpus: Path, capsys: pytest.CaptureFi
         "blowhole",
         "deep sea",
     ]
+    assert main([*command, str(tmp_path / "other"), "--tokens", str(listed)]) == 2
+    assert main([*command, str(tmp_path / "other"), "--special", "[INST]"]) == 0
+    assert "[INST]" in AutoTokenizer.from_pretrained(tmp_path / "other").get_added_vocab()
     assert main([*command, str(tmp_path / "out"), "--special", "<|x|>"]) == 2
     said = capsys.readouterr().err.splitlines()[-1]
     assert said.startswith(f"error: {tmp_path / 'out'}: exists and is not an empty folder.")

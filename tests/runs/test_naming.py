@@ -5,6 +5,7 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.errors import RunDirError
 from raylm.runs.naming import claim_output
 from raylm.runs.run_dir import MARKER, locate_run_dir
 
@@ -36,7 +37,15 @@ def test_each_run_gets_a_new_folder(tmp_path: Path) -> None:
     assert not (tmp_path / "runs").exists()
     fill(choose(), MARKER, "metrics.jsonl")
     fill(choose(), "notes.txt")
-    assert choose().name == choose(overwrite=True).name == f"{NAME}-3"
+    assert choose().name == f"{NAME}-3"
+    with pytest.raises(RunDirError, match="overwrite: needs a run to replace"):
+        choose(overwrite=True)
+    with pytest.raises(RunDirError, match=r"resume=auto: could mean .* Set output"):
+        choose(resume="auto")
+
+
+def test_a_generic_file_name_gets_its_folders_name() -> None:
+    assert choose(data="sets/alpaca/train.jsonl").name == "smollm2-135m-instruct-alpaca-train"
 
 
 def test_a_refused_start_does_not_use_up_a_name() -> None:

@@ -71,6 +71,12 @@ def test_data_can_be_an_object(is_mapped: bool) -> None:
         assert found.value is frame
 
 
+@pytest.mark.parametrize("overrides", [["max_tokens=5"], {"max_tokens": 5}])
+def test_generate_does_not_send_overrides_as_prompts(overrides: Any) -> None:
+    with pytest.raises(raylm.ConfigError, match="look like settings"):
+        raylm.generate("m", overrides)
+
+
 def test_a_result_stands_for_its_run(tmp_path: Path) -> None:
     (tmp_path / "export").mkdir()
     (tmp_path / "export/config.json").write_text("{}")

@@ -123,8 +123,8 @@ def test_a_deployment_on_a_port_in_use_fails(ray_cluster: Any, served_model_dir:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ([], "needs a model"),
-        (["port=1"], "needs a model"),
+        ([], "model is missing"),
+        (["port=1"], "model is missing"),
         (["--status", "model"], "can't be combined with this option"),
         (["--delete", "port=1"], "can't be combined with this option"),
     ],

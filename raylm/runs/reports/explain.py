@@ -89,7 +89,7 @@ def explain_run(
 def _explain(run: RunDir, step: int | None, row: str | None, count: int, trust_remote_code: bool) -> list[ExplainedRow]:
     run_dir = run.store
     if not (run_dir / CONFIG_FILE).is_file():
-        raise RunDirError(str(run_dir), "contains no run.", "Pass a run directory, such as runs/train.")
+        raise RunDirError(str(run_dir), "contains no run.", "Pass a run directory, such as runs/mine.")
     check_run_format(run_dir)
     stages = list_stages(run)
     records = read_trained_rows(run)

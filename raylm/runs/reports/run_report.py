@@ -71,7 +71,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
     """
     run = RunDir(run_dir, uri=uri)
     if not (uri or (run_dir / MARKER).is_file()) or not (run_dir / CONFIG_FILE).is_file():
-        raise RunDirError(str(run.store), "contains no run.", "Pass a run directory, such as runs/train.")
+        raise RunDirError(str(run.store), "contains no run.", "Pass a run directory, such as runs/mine.")
     check_run_format(run_dir)
     config = _load_settings(run_dir)
     events = read_events(run_dir)

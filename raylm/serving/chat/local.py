@@ -71,6 +71,9 @@ class LocalReplier:
                 if not shown.startswith(answer):
                     yield answer.removeprefix(shown)
                     shown = answer
+                if self._model.is_unloaded:
+                    problem = "was unloaded by another raylm call before its reply ended."
+                    raise ModelError(self._config.model, problem, "Read the whole stream first.")
 
     def _encode(self, messages: Sequence[Mapping[str, Any]]) -> dict[str, Tensor]:
         """Returns the model's inputs for the next assistant turn. Raises RowProblem."""

@@ -61,7 +61,8 @@ def open_chat(config: ChatConfig) -> Iterator[Chat]:
         if not config.needs_server and (model := _find_or_open_model(config, name)):
             from raylm.serving.chat.local import LocalReplier
 
-            yield Chat(derive_model_name(config.model), system, LocalReplier(model, config).stream)
+            title = derive_model_name(config.model) + (f" with {format_path(config.adapter)}" if config.adapter else "")
+            yield Chat(title, system, LocalReplier(model, config).stream)
             return
         free_chat_model()
     with connect_for_chat(config) as server:
@@ -73,7 +74,7 @@ def free_chat_model() -> None:
     if _kept:
         from raylm.utils.device import release_freed_memory
 
-        _kept.clear()
+        _kept.popitem()[1].unload()
         release_freed_memory()
 
 

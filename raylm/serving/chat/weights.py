@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import psutil
 import torch
 from transformers import CONFIG_MAPPING
 from transformers.utils import logging as transformers_logging
@@ -30,7 +31,7 @@ from raylm.models.folder import (
     resolve_model_folder,
 )
 from raylm.models.generation_config import GENERATION_FILE, list_eos_token_ids
-from raylm.models.load import check_quantization, load_for_generation, load_model_config
+from raylm.models.load import build_meta_model, check_quantization, load_for_generation, load_model_config
 from raylm.models.lora.files import check_not_merged, read_adapter
 from raylm.models.lora.load import attach_adapter
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_layers
@@ -118,6 +119,14 @@ class LocalModel:
         )
         self.generation_defaults = read_json(Path(self._small_files, GENERATION_FILE))
         """The content of generation_config.json."""
+        self.is_unloaded = False
+
+    def unload(self) -> None:
+        """Frees the weights, even if a traceback or an unfinished stream still refers to the model."""
+        self.is_unloaded = True
+        if (network := vars(self).pop("network", None)) is not None:
+            for tensor in (*network.parameters(), *network.buffers()):
+                tensor.data = tensor.new_empty(0)
 
     @property
     def end_token_ids(self) -> set[int]:
@@ -145,6 +154,8 @@ class LocalModel:
             logger.info("downloading the weights of %s", self.source.path)
             find_original_files(self.source, download=True)  # with a progress bar, which loading hides
         dtype = DTYPES[self._choose_precision()]
+        if self.device.type == "cpu":
+            self._check_host_memory(dtype)
         try:
             model = load_for_generation(self.source, self.device, dtype)
         except torch.OutOfMemoryError:
@@ -155,6 +166,15 @@ class LocalModel:
         if self._adapter is None:
             return model
         return attach_adapter(model, self._adapter, self.tokenizer if self._uses_adapter_tokenizer else None).eval()
+
+    def _check_host_memory(self, dtype: torch.dtype) -> None:
+        """Raises ModelError where the kernel's OOM killer would otherwise end the process."""
+        num_bytes = build_meta_model(self.source, self.hf_config).num_parameters() * dtype.itemsize
+        available = psutil.virtual_memory().available
+        if num_bytes > available:
+            problem = f"needs {num_bytes / 2**30:.1f} GiB of memory, but only {available / 2**30:.1f} GiB is free."
+            halve = "Set dtype=bfloat16 to halve that, or set" if dtype == torch.float32 else "Set"
+            raise ModelError(self.source.path, problem, f"{halve} cluster_address to run it on a Ray cluster.")
 
     def _choose_precision(self) -> str:
         if self._dtype == "auto":

@@ -18,7 +18,7 @@ _KEYS = flatten_settings(TrainConfig.model_validate({"model": {"path": "model"},
 _KEY = "|".join(re.escape(key) for key in _KEYS if "." in key)
 _SETTING = re.compile(rf"(?<![\w./'-])({_KEY})(?!\.?\w)")
 _DATASET_KEY = "|".join(SourceConfig.model_fields.keys() - {"columns"})
-_COMMAND_OR_DATASET_KEY = re.compile(rf"`raylm |`({_DATASET_KEY})[`:]")
+_COMMAND_OR_DATASET_KEY = re.compile(rf"\b(?:new|another|Set) output\b|\boutput=|`raylm |`({_DATASET_KEY})[`:]")
 _COLUMNS = re.compile(r"`columns[`:]|, columns: \{")
 _OBJECTIVES = re.compile(r"(?<=objective\.name=)\w+( or \w+)*")
 _SENTENCE_END = re.compile(r"(?<=[.?]) (?=[A-Z`])")

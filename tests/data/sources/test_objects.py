@@ -79,7 +79,7 @@ def test_an_unknown_key_next_to_a_path_is_named_in_files_and_on_the_command_line
 
 @pytest.mark.parametrize("value", [FRAME, ROWS, ["a.jsonl", FRAME], {"path": FRAME}])
 def test_a_config_object_refuses_objects(value: Any) -> None:
-    with pytest.raises(ValidationError, match=r"cannot hold a .* as an override"):
+    with pytest.raises(ValidationError, match=r"cannot hold a .* instead"):
         DataConfig(train=value)
 
 

@@ -12,7 +12,6 @@ from transformers import AutoModelForImageTextToText, AutoProcessor, AutoTokeniz
 from raylm.engines.llama_cpp import serve_gguf
 from tests.e2e.lmflow.folder import ANSWERS, DIALOGS, VISION_MODEL
 from tests.e2e.lmflow.shell import Shell, covers, load_model
-from tests.ports import free_port
 from tests.serving.servers import PLAIN
 
 pytestmark = pytest.mark.slow
@@ -74,7 +73,6 @@ def test_llama_cpp_gives_the_trained_answers_from_4_bits(shell: Shell, command: 
 
 
 @covers("run_vis_chatbot_gradio_minigpt4.sh")
-@pytest.mark.needs_vllm
 def test_the_response_depends_on_the_image(shell: Shell, command: str) -> None:
     processor = AutoProcessor.from_pretrained(VISION_MODEL)
     model = AutoModelForImageTextToText.from_pretrained(VISION_MODEL)
@@ -87,7 +85,7 @@ def test_the_response_depends_on_the_image(shell: Shell, command: str) -> None:
         return keep_complete_characters(processor.decode(ids, skip_special_tokens=True))
 
     photo = Image.open("photo.png")
-    response = keep_complete_characters(shell.run(command, f"port={free_port()}").removesuffix("\n"))
+    response = keep_complete_characters(shell.run(command).removesuffix("\n"))
     assert response == describe(photo)
     assert response != describe(Image.new("RGB", photo.size, "blue"))
 

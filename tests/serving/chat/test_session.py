@@ -159,6 +159,23 @@ def test_a_model_is_kept_until_its_files_change_or_another_function_runs(
     assert network() is None
 
 
+def test_an_unfinished_stream_does_not_keep_the_weights(model: Path) -> None:
+    parts = raylm.chat(model, "hello", stream=True, **GREEDY)
+    next(parts)
+    network = get_kept_network()
+    raylm.serve(model)
+    assert network.num_parameters() == 0
+    with pytest.raises(raylm.ModelError, match="was unloaded"):
+        next(parts)
+
+
+def test_a_model_too_large_for_memory_is_refused(model: Path) -> None:
+    file = model / "config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"intermediate_size": 2**36}))
+    with pytest.raises(raylm.ModelError, match=r"GiB of memory, but only .* cluster_address"):
+        raylm.chat(model, "hello")
+
+
 def test_rope_extends_the_context(model: Path) -> None:
     with pytest.raises(raylm.DataError, match="no room for a reply: the limit is 256"):
         raylm.chat(model, "Q" * 300, **GREEDY)

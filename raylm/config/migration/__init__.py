@@ -1,7 +1,7 @@
 """Translates other tools' configuration keys to raylm's settings.
 
 Axolotl, LLaMA-Factory, TRL and ms-swift files are recognized as a whole, never by a single key, because names like
-`stage`, `model` and `adapter` mean different things in each tool. migration.yaml is the only list of their keys, and
+`stage`, `model` and `adapter` mean different things in each tool. keys.yaml is the only list of their keys, and
 the tables in docs/migrating.md are generated from it.
 """
 
@@ -71,7 +71,9 @@ def read_advice_by_key(tool: str) -> dict[str, str]:
 
 @cache
 def _read_tables() -> dict[str, dict[str, str]]:
-    tables: dict[str, dict[str, str]] = yaml.safe_load(Path(__file__).with_suffix(".yaml").read_text(encoding="utf-8"))
+    tables: dict[str, dict[str, str]] = yaml.safe_load(
+        Path(__file__).with_name("keys.yaml").read_text(encoding="utf-8")
+    )
     return tables
 
 
