@@ -154,6 +154,24 @@ def test_an_incomplete_sweep_is_no_success(
     assert run_here("sweep", "s.yaml").returncode == code
 
 
+@pytest.mark.integration
+def test_a_model_and_a_file_lead_to_a_chat_and_to_further_training(
+    tiny_model_dir: Path, run_here: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("chats.csv").write_text("prompt,response\n" + "hello,yes\n" * 8)
+    settings = ["data=chats.csv", "--method", "full", "--learning-rate", "1e-2", "--max-steps"]
+    *_, command = run_here("train", str(tiny_model_dir), *settings, "30").stdout.splitlines()
+    (run,) = Path("runs").iterdir()
+    assert command.split()[-3:] == ["raylm", "chat", str(run)]
+    assert run_here("chat", str(run), "hello", "temperature=0").stdout == "yes\n"
+    assert "To continue this run instead" in run_here("train", str(run), "resume=auto").stderr
+    further = json.loads(run_here("train", str(run), *settings, "1", "--json").stdout)
+    assert further["run_dir"] == f"{run.resolve()}-chats"
+    assert further["metrics"]["train/loss"] < 0.5
+    assert "can't be changed in a replay" in run_here("replay", str(run), "--step", "1", f"output={run}").stderr
+
+
 def test_preview_marks_what_carries_loss(config: Path, run_here: Run) -> None:
     (first, _) = json.loads(run_here("data", "preview", str(config), "--json").stdout)
     assert "".join(text for _, text, loss in first["tokens"] if loss) == "yes<|im_end|>"

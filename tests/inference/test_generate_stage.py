@@ -11,6 +11,7 @@ import pytest
 from PIL import Image
 
 import raylm
+from raylm.cli import main
 from raylm.config.generate import GenerateConfig
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
@@ -159,6 +160,20 @@ def test_completions_that_the_context_cuts_off_are_one_warning(
         raylm.generate({**given, "max_tokens": max_tokens, "output": str(tmp_path / f"{max_tokens}.jsonl")})
         said = f"end before max_tokens={max_tokens}: prompt plus completion is limited to 128 tokens"
         assert caplog.text.count(said) == warnings
+
+
+@pytest.mark.usefixtures("without_ray")
+def test_replies_to_prompts_are_printed_and_leave_no_file(
+    tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    raylm.generate(tiny_model_dir, "hello", max_tokens=1, output="out.jsonl")
+    expected = json.loads(Path("out.jsonl").read_text())["completion"]
+    files = set(tmp_path.iterdir())
+    assert main(["generate", str(tiny_model_dir), "hello", "--max-tokens", "1"]) == 0
+    assert capsys.readouterr().out == f"{expected}\n"
+    assert len(raylm.generate(tiny_model_dir, ["a", "b"], max_tokens=1).completions) == 2
+    assert set(tmp_path.iterdir()) == files
 
 
 def test_impossible_tokens_have_a_finite_log_probability(tmp_path: Path, tokenizer: Any) -> None:

@@ -67,7 +67,7 @@ def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
     sweep["seed"] = 5  # a scheduler shuffles the grid, and this seed keeps its order
     settings = {"training.callbacks": [FailLate()], "metrics.report_to": ["tensorboard"]}
     folder = Path(sweep["output"])
-    result = raylm.sweep(sweep, {**settings, "budget.trials": 2})
+    result = raylm.sweep(sweep, settings, trials=2, resume="auto")
     trials = read_trials(folder)
     assert trials[1].last.value < trials[0].last.value == result.value
     assert (trials[1].state, trials[1].reason) == ("failed", "ValueError: too good")
@@ -78,9 +78,9 @@ def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
     assert grid.num_errors == 1
     assert Path(grid[1].path, "error.txt").read_text().count("Failure #") == 1
 
-    with pytest.raises(RunDirError, match=r"contains another sweep.*--resume"):
+    with pytest.raises(RunDirError, match=r"contains another sweep.*resume=auto"):
         raylm.sweep(sweep)
-    result = raylm.sweep(resume=folder, overrides={**settings, "budget.trials": 3})
+    result = raylm.sweep(sweep, settings, trials=3, resume="auto")
     assert result.trials_dataframe["state"].tolist() == ["finished", "stopped", "failed"]
     assert list_first_steps(folder) == [[0], [0], [0]]
     assert read_latest_metrics(locate_trial(folder, 2))["step"] == 2
