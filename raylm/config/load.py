@@ -284,7 +284,7 @@ def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig
             hint = suggest_setting(config_class, names, known) or f"Known keys: {', '.join(known)}."
             unknown.setdefault(hint, []).append(key)
         elif fault["type"] == "missing":
-            faults[f"{key} is missing. Add {key}=…"] = []
+            faults[f"{key} is missing." + (f" Add {key}=…" if find_field(config_class, key) else "")] = []
         elif fault["type"] == "value_error":
             message = str(fault["ctx"]["error"]) if "ctx" in fault else fault["msg"]
             faults[f"{key}: {message}." if key else f"{message}."] = []

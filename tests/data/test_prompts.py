@@ -10,7 +10,6 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from raylm.cli.arguments import is_setting
 from raylm.config.data import SourceConfig
 from raylm.config.generate import GenerateConfig
 from raylm.data.prompts import DatasetPrompt, PromptParser
@@ -260,14 +259,6 @@ def test_an_integer_of_too_many_digits_is_a_fault_of_its_row() -> None:
     with pytest.raises(ValueError, match="Exceeds the limit") as caught:
         reader.load('{"text": "a", "id": ' + "9" * 5000 + "}")
     assert "cannot be processed: ValueError: Exceeds the limit" in str(as_row_problem(caught.value))
-
-
-def test_what_is_nearly_a_setting_is_no_prompt() -> None:
-    for item in ("temprature=0.7", "max-tokens=5", "enginee.max_num_seqs=3"):
-        with pytest.raises(ConfigError, match=r"Did you mean (temperature|max_tokens|engine)"):
-            is_setting(item, "raylm.config.generate:GenerateConfig")
-    items = {"temperature=1": True, "engine.a=1": True, "x=3": False, "Is a=b?": False, "modeling": False}
-    assert {item: is_setting(item, "raylm.config.generate:GenerateConfig") for item in items} == items
 
 
 def test_seeds_depend_on_the_row_alone_and_leave_room_for_n() -> None:

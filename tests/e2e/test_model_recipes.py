@@ -63,12 +63,12 @@ def test_a_recipe_serves_its_result_on_the_gpu_that_trained_it(name: str, tmp_pa
     model = build_meta_model(ModelConfig(path=str(write_config(config.model.path, tmp_path))))
     lines = re.findall(r"^#   raylm (?!train)(.*)", text.replace("\\\n#", ""), re.MULTILINE)
     *exports, serve = [parse(shlex.split(line)) for line in lines]
-    server = load_config(ServeConfig, serve.model, serve.overrides)
+    server = load_config(ServeConfig, serve.config, serve.overrides)
     sizes = {key: weight.numel() for key, weight in model.named_parameters()}
     quantized_bytes = {}
-    if serve.adapter:
+    if server.adapter:
         original, pattern, num_bytes = PUBLISHED_4_BIT[server.model]
-        assert (original, Path(serve.adapter)) == (config.model.path, RunDir(Path(config.run.output)).adapter)
+        assert (original, Path(server.adapter)) == (config.model.path, RunDir(Path(config.run.output)).adapter)
         quantized_bytes = {key: num_bytes for key in sizes if re.search(pattern, key)}
     elif exports:
         assert [(export.model, export.quantize) for export in exports] == [
@@ -79,7 +79,7 @@ def test_a_recipe_serves_its_result_on_the_gpu_that_trained_it(name: str, tmp_pa
         assert server.model == config.run.output
     weights = sum(size * quantized_bytes.get(key, 2) for key, size in sizes.items())
     reserved = _count_state_bytes(model, server)
-    if serve.adapter and "lora_target_modules" not in server.engine:
+    if server.adapter and "lora_target_modules" not in server.engine:
         reserved += _count_expert_adapter_bytes(model, config.lora.rank)
     gpu, *_ = _read_comment(name)
     assert f"Serve the result on a {gpu} GB GPU ({weights / GIB:.1f} GiB of weights)" in text

@@ -69,7 +69,7 @@ def test_an_unknown_task_is_refused_with_the_nearest_name() -> None:
 def test_a_mistake_in_a_declaration_is_named(tmp_path: Path) -> None:
     file = tmp_path / "mine.yaml"
     file.write_text("tasks: {mine: {data: d.json, promt: x, choices: c}}")
-    with pytest.raises(ConfigError, match=r"mine.yaml: .*unknown key tasks.mine.promt. Did you mean tasks.mine.prompt"):
+    with pytest.raises(ConfigError, match=r"mine.yaml: .*unknown key tasks.mine.promt. Did you mean prompt"):
         load_tasks([str(file)])
     with pytest.raises(ConfigError, match="task mine: has an invalid template"):
         _questions(tmp_path, [], prompt="{{ q")

@@ -19,7 +19,7 @@ from raylm.data.sources.readers import RawRow
 from raylm.errors import DataError, RunDirError
 from raylm.inference.batches import split_into_batches
 from raylm.inference.fingerprint import describe_fingerprint_changes, fingerprint_inference
-from raylm.inference.output import _read_rows, check_output, write_output
+from raylm.inference.output import check_output, read_output_rows, write_output
 from raylm.inference.result_log import ResultLog
 from raylm.utils.remote_path import parse_path
 
@@ -239,7 +239,7 @@ def test_output_in_object_storage(bucket: object, tmp_path: Path, monkeypatch: p
         for batch in list(missing(result_log, [3], 2)):
             result_log.add(batch)
         result_log.finish([0])
-    assert list(_read_rows(output)) == [row(0, number) for number in range(3)]
+    assert list(read_output_rows(output)) == [row(0, number) for number in range(3)]
     with open_on("second") as result_log:
         assert result_log.is_finished
     with pytest.raises(RunDirError, match="has results from a different run"):

@@ -103,6 +103,7 @@ ROWS = [
     Row("serve", "adapter", "adapters/polite", ADAPTER),
     Row("serve", "adapters", "adapters", ADAPTER),
     Row("serve", "api_key_file", "key", "key"),
+    Row("serve", "template", "template.yaml", "template.yaml"),
     Row("serve", "engine", {"chat_template": "chat.jinja"}, "chat.jinja"),
     Row("serve", "engine", {"tokenizer": "second"}, "second/tokenizer_config.json"),
     Row("serve", "engine", {"speculative_config": {"model": "second"}}, SECOND),
@@ -129,9 +130,9 @@ ROWS = [
     Row("judge", "new", "newer.jsonl", "newer.jsonl"),
 ]
 WITHOUT_ROW = {
-    "is written": "output run.storage_path data.cache output metrics.mlflow.tracking_uri",
+    "is written": "output run.output run.storage_path data.cache metrics.mlflow.tracking_uri",
     "names no content": "cluster.address cluster_address host route_prefix proxy api_key_env data.on_bad_row "
-    "metrics.report_to allowed_hosts",
+    "metrics.report_to allowed_hosts resume",
     "belongs to another setting": "model.revision objective.teacher_revision",
     "is compared with the identity of the run that it names": "training.resume rollout.replay",
     "is read at every start, and no result is reused": "evaluation.tasks evaluation.task_data",

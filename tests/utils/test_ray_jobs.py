@@ -82,7 +82,7 @@ def test_the_files_of_a_job_are_named_before_they_are_used(caplog: pytest.LogCap
 @pytest.mark.parametrize(
     "command",
     [
-        "generate m hello",
+        "generate m data=rows.json",
         "score m data=rows.json",
         "evaluate m data=rows.json output=evals",
         "judge old.jsonl new.jsonl model=m output=verdicts.jsonl",

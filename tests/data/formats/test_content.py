@@ -195,6 +195,7 @@ def test_commands_that_generate_warn_about_unused_content(
 ) -> None:
     """The warning precedes the check of the lengths, which ends each command here."""
     (tmp_path / "content_rewards.py").write_text(CODE)
+    caplog.set_level("WARNING", "raylm")
 
     def warnings_for(row: Row) -> str:
         caplog.clear()

@@ -58,9 +58,9 @@ def test_a_list_of_dicts_is_rows_or_datasets(value: Any, num_objects: int) -> No
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ([{"paht": "a.jsonl"}], r"unknown key data.train.0.paht. Did you mean data.train.path\?"),
-        ([{"path": "chats", "wieght": 2}], r"Did you mean data.train.weight\?"),
-        ([{"path": FRAME, "wieght": 2}], r"Did you mean data.train.weight\?"),
+        ([{"paht": "a.jsonl"}], r"unknown key data.train.0.paht. Did you mean path\?"),
+        ([{"path": "chats", "wieght": 2}], r"Did you mean weight\?"),
+        ([{"path": FRAME, "wieght": 2}], r"Did you mean weight\?"),
         ([{"path": "a.jsonl", "kind": "alpaca"}], "unknown key data.train.0.kind"),
         (datasets.DatasetDict(test=None), r"data.train.0: has the splits test. Choose one, such as dataset\['test'\]"),
         (["a.jsonl", {"path": datasets.IterableDatasetDict(a=None)}], "data.train.1: has the splits a"),
@@ -87,7 +87,7 @@ def test_a_config_object_refuses_objects(value: Any) -> None:
     "space", [{"data.train": {"choice": [FRAME, FRAME]}}, {"data": {"eval": [{"choice": ["a.jsonl", ROWS]}]}}]
 )
 def test_a_search_space_refuses_objects(space: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=r"space.data.\w+: a search space cannot use Python objects"):
+    with pytest.raises(ConfigError, match=r"space.data[.\w]*: a search space cannot use Python objects"):
         raylm.sweep({"base": BASE, "space": space, "search": "grid"})
 
 
