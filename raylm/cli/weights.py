@@ -5,6 +5,7 @@ import json
 import os
 import re
 from argparse import Namespace
+from typing import Any
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
@@ -43,7 +44,9 @@ def _extend(options: Namespace) -> None:
     from raylm.config.data import SourceConfig
     from raylm.weights.vocabulary.corpus import iterate_texts
 
-    tokens = {"tokens": tuple(iterate_texts([SourceConfig(path=options.tokens_file)]))} if options.tokens_file else {}
+    tokens: dict[str, Any] = {}
+    if options.tokens_file:
+        tokens = {"tokens": tuple(iterate_texts([SourceConfig(path=options.tokens_file)]))}
     result = raylm.extend_vocabulary(options.config, list(map(_read_token, options.overrides)), **tokens)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))

@@ -19,7 +19,6 @@ from raylm.inference.result_log import ResultLog
 from raylm.utils.filesystem import format_path
 
 if TYPE_CHECKING:
-    pass
     from ray.data import Dataset
 
 logger = logging.getLogger(__name__)

@@ -68,7 +68,10 @@ def test_a_recipe_serves_its_result_on_the_gpu_that_trained_it(name: str, tmp_pa
     quantized_bytes = {}
     if server.adapter:
         original, pattern, num_bytes = PUBLISHED_4_BIT[server.model]
-        assert (original, Path(server.adapter)) == (config.model.path, RunDir(Path(config.run.output)).adapter)
+        assert (original, Path(server.adapter)) == (
+            config.model.path,
+            RunDir(Path(config.run.output).absolute()).adapter,
+        )
         quantized_bytes = {key: num_bytes for key in sizes if re.search(pattern, key)}
     elif exports:
         assert [(export.model, export.quantize) for export in exports] == [

@@ -13,12 +13,12 @@ from PIL import Image
 import raylm
 from raylm.cli import main
 from raylm.config.generate import GenerateConfig
-from raylm.data.sources.readers import read_rows
+from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import list_files
 from raylm.engines.vllm_engine import derive_seed
 from raylm.errors import DataError
 from raylm.inference.batches import split_into_batches
-from raylm.inference.generate_stage import BatchGenerator
+from raylm.inference.generate_stage import PROMPTS, BatchGenerator
 from raylm.models.tokenizer import load_tokenizer
 from tests.tiny import build_tokenizer
 
@@ -130,6 +130,10 @@ def without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def generate_batches(config: GenerateConfig, folder: str, files: Any, result_log: Any) -> Iterator[Any]:
         generator = BatchGenerator(Loop(finish_reason="length"), config, load_tokenizer(folder), files)  # type: ignore[arg-type]
+        if config.prompts:
+            raw = (RawRow(index, 0, json.dumps({"text": text})) for index, text in enumerate(config.prompts))
+            yield from map(generator.generate, split_into_batches(raw, PROMPTS, [], 1))
+            return
         finished = result_log.list_finished_ranges(0)
         yield from map(generator.generate, split_into_batches(read_rows(files[0].path), 0, finished, 1))
 
