@@ -67,9 +67,9 @@ def load_config(
         raise ConfigError("the first argument", problem, "Pass a dataset as data=….")
     if "training" in config_class.model_fields:
         refuse_other_tool(settings, where)
-    tree: dict[str, Any] = {}
     if is_yaml_file(source):
         _refuse_duplicates(config_class, settings, where)
+    tree: dict[str, Any] = {}
     for changes in _list_changes(config_class, settings):
         _merge(tree, changes, config_class)
     has_deepspeed = "deepspeed" in config_class.model_fields
@@ -83,14 +83,7 @@ def load_config(
     try:
         return config_class.model_validate(tree, context=STORED if is_stored else None)
     except ValidationError as error:
-        remedy = ""
-        if (
-            "training" in tree
-            and "data" not in tree
-            and isinstance(source, str)
-            and Path(source, "config.yaml").is_file()
-        ):
-            remedy = f"To continue this run instead, pass {Path(source, 'config.yaml')} with resume=auto."
+        remedy = _suggest_resuming(source, tree)
         raise ConfigError(where, _describe(error.errors(), config_class, tree), remedy) from None
 
 
@@ -178,6 +171,14 @@ def _name_first_argument(config_class: type[BaseConfig], path: str, overrides: S
         remedy = "Remove one of them, or write data=… if it's a dataset."
         raise ConfigError(shown, f"as the first argument it sets {name}, which is set again.", remedy)
     return {key: path}
+
+
+def _suggest_resuming(source: object, tree: Mapping[str, Any]) -> str:
+    """Returns advice for `raylm train RUN resume=auto`, where the run would be the model of a new run."""
+    if not isinstance(source, str | os.PathLike) or "data" in tree or "training" not in tree:
+        return ""
+    file = Path(source, "config.yaml")
+    return f"To continue this run instead, pass {file} with resume=auto." if file.is_file() else ""
 
 
 def _refuse_duplicates(config_class: type[BaseConfig], settings: Mapping[str, Any], where: str) -> None:
