@@ -88,6 +88,7 @@ def _serve(pipe: Any) -> None:
     while True:
         store, rank, world_size, function, arguments = pipe.recv()
         dist.init_process_group("gloo", store=dist.FileStore(store, world_size), rank=rank, world_size=world_size)
+        dist.barrier()  # or a rank that finishes at once could close a connection that another is still opening
         try:
             pipe.send((function(rank, world_size, *arguments), None, ""))
         except Exception as error:  # sent to the test, which raises it

@@ -24,6 +24,7 @@ from raylm.models.export.save import export_model
 from raylm.models.folder import read_json
 from raylm.models.load import load_model
 from raylm.models.weight_files import find_weight_files
+from raylm.utils.display import details
 from raylm.weights.gguf_writer import write_gguf
 from tests.gentle import LORA, build_bf16_model, load, train_and_export
 from tests.published import FORMS, Published, build_published, compare_with_base, read_tensors, store_as
@@ -118,6 +119,7 @@ def _set_up(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, t
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(probe, "_CONVERSATIONS", [("Hi.", "Hello.")])  # the probe would take most of the time
     caplog.set_level(logging.INFO, "raylm")
+    monkeypatch.setattr(details, "handlers", [caplog.handler])  # a run sends these only to its events
 
 
 @pytest.fixture(scope="module")
