@@ -67,7 +67,7 @@ def build_rope_overrides(hf_config: "PreTrainedConfig") -> dict[str, Any]:
     """
     text_config = hf_config.get_text_config()
     if text_config.rope_parameters["rope_type"] == "dynamic":
-        problem = "cannot be used for generation: vLLM's frequencies would differ from those of Transformers."
+        problem = "cannot be used for generation: vLLM and Transformers compute different frequencies."
         raise ConfigError("rope.type=dynamic", problem, "Use yarn or ntk instead.")
     overrides = {
         "rope_parameters": text_config.rope_parameters,

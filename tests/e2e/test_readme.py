@@ -97,7 +97,7 @@ def shared_parser() -> Iterator[None]:
 
 @functools.cache
 def read_shown_files(page: Path) -> dict[str, str]:
-    """Returns the files that a page can refer to. Its own come first, and then those of other pages."""
+    """Returns the files that a page can refer to. Its own take precedence over other pages' files."""
     files = {name: text for other in PAGES for name, text in read_files(other).items()}
     return files | STAND_INS | read_files(page)
 
