@@ -217,5 +217,5 @@ def test_engines_get_the_settings_of_the_model(check: Check, tiny_model_dir: Pat
         },
     }
     dynamic = ["model.rope.type=dynamic", "model.rope.factor=2"]
-    with pytest.raises(ConfigError, match="vLLM's frequencies would differ"):
+    with pytest.raises(ConfigError, match="compute different frequencies"):
         check(tiny_model_dir, *ONLINE, f"objective.teacher={tiny_model_dir}", *dynamic)
