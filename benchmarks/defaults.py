@@ -25,7 +25,7 @@ import yaml
 
 import raylm
 from raylm.evaluation.report import TaskResult, build_results_table, format_metric
-from raylm.utils.files import write_atomically
+from raylm.storage.files import write_atomically
 
 ROOT = Path(__file__).resolve().parents[1]
 PUBLISHED = ROOT / "benchmarks/results/defaults.json"

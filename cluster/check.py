@@ -32,9 +32,9 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError, RunDirError, first_line, last_line
 from raylm.runs.run_dir import locate_run_dir
+from raylm.storage.filesystem import resolve_filesystem
 from raylm.training.launch.nodes import choose_interface
 from raylm.utils.cluster import connect_to_ray
-from raylm.utils.filesystem import resolve_filesystem
 from raylm.utils.formatting import align_columns, format_count, join_names
 from raylm.utils.ray_internals import read_free_resources
 

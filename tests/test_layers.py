@@ -14,6 +14,7 @@ FILES = sorted(path.relative_to(ROOT) for path in (ROOT / "raylm").rglob("*.py")
 LAYERS = [
     ("errors", "version"),
     ("utils",),
+    ("storage",),
     ("config", "pages"),
     ("optim",),
     ("models",),

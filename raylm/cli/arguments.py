@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Literal, TypeAlias, get_args, get_origin
 
 from raylm.errors import ConfigError
 from raylm.sdk.keywords import DEFAULT
-from raylm.utils.urls import hide_secrets
+from raylm.storage.urls import hide_secrets
 
 if TYPE_CHECKING:
     from raylm.config.base import BaseConfig

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.errors import ConfigError, RaylmError
-from raylm.utils.urls import hide_secrets
+from raylm.storage.urls import hide_secrets
 
 if TYPE_CHECKING:
     from raylm.serving.chat.session import Chat

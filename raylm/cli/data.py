@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
 from raylm.errors import ConfigError
+from raylm.storage.urls import to_local_path
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.ray_jobs import check_outlasts_job
-from raylm.utils.urls import to_local_path
 
 if TYPE_CHECKING:
     from raylm.config.train import TrainConfig

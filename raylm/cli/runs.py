@@ -10,12 +10,12 @@ from typing import Any
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.errors import ConfigError, suggest_name
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.remote_path import copy_file, parse_path
+from raylm.storage.urls import to_local_path
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
 from raylm.utils.display import shorten_paths
-from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_percent
-from raylm.utils.remote_path import copy_file, parse_path
-from raylm.utils.urls import to_local_path
 
 
 def add(commands: Commands) -> None:

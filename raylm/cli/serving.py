@@ -12,8 +12,8 @@ from raylm.config.load import load_config
 from raylm.config.names import qualify_name
 from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError
+from raylm.storage.urls import hide_secrets
 from raylm.utils.formatting import join_names
-from raylm.utils.urls import hide_secrets
 
 
 def add(commands: Commands) -> None:

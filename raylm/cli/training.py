@@ -15,8 +15,8 @@ from raylm.config.load import dump_yaml, is_yaml_file, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.schemas import list_schemas, locate_schema
+from raylm.storage.urls import hide_secrets
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
-from raylm.utils.urls import hide_secrets
 
 _TRAIN_CONFIG = "raylm.config.train:TrainConfig"
 

@@ -20,8 +20,8 @@ from pydantic import (
 )
 
 from raylm.errors import ConfigError
+from raylm.storage.urls import check_not_mangled, hide_secrets, to_local_path
 from raylm.utils.imports import ObjectName, is_object_name, name_object
-from raylm.utils.urls import check_not_mangled, hide_secrets, to_local_path
 
 ValueT = TypeVar("ValueT")
 """The input of a validator that runs before pydantic's own, and that returns most values unchanged."""

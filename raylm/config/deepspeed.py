@@ -18,7 +18,7 @@ from raylm.config.base import flatten, flatten_settings, read_scalars
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import DeepspeedConfig
 from raylm.errors import ConfigError
-from raylm.utils.urls import to_local_path
+from raylm.storage.urls import to_local_path
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from pydantic import BeforeValidator, JsonValue
 
 from raylm.config.base import ValueT
 from raylm.errors import ConfigError
-from raylm.utils.urls import to_local_path
+from raylm.storage.urls import to_local_path
 
 ENGINE_CAPACITY_KEYS = (
     "max_num_seqs",

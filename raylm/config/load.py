@@ -21,8 +21,8 @@ from raylm.config.names import (
     suggest_setting,
 )
 from raylm.errors import ConfigError
+from raylm.storage.urls import hide_secrets, to_local_path
 from raylm.utils.ray_jobs import make_job_paths_relative
-from raylm.utils.urls import hide_secrets, to_local_path
 
 ConfigT = TypeVar("ConfigT", bound=BaseConfig)
 Overrides = Sequence[str] | Mapping[str, Any]

@@ -32,8 +32,8 @@ from raylm.config.search_space import (
     list_tune_classes,
 )
 from raylm.config.train import TrainConfig
+from raylm.storage.urls import hide_secrets
 from raylm.utils.ray_internals import read_tune_arguments
-from raylm.utils.urls import hide_secrets
 
 LEARNING_RATE_KEY = "optimizer.learning_rate"
 """The setting for which the optimizer table suggests a range."""

@@ -17,8 +17,8 @@ import pyarrow as pa
 
 from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import DataError
-from raylm.utils.files import write_atomically
-from raylm.utils.filesystem import as_os_error, format_path, get_scheme, resolve_filesystem
+from raylm.storage.files import write_atomically
+from raylm.storage.filesystem import as_os_error, format_path, get_scheme, resolve_filesystem
 
 if TYPE_CHECKING:
     from pyarrow.fs import FileSystem

@@ -13,8 +13,8 @@ from raylm.data.formats.parse import ParsedRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_unused_content, iterate_rows, parse_text
 from raylm.errors import DataError
-from raylm.utils.locks import work_folder
-from raylm.utils.urls import hide_secrets
+from raylm.storage.locks import work_folder
+from raylm.storage.urls import hide_secrets
 
 
 def convert_dataset(config: DataConfig, target: Path) -> int:

@@ -26,7 +26,7 @@ from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowReader, open_dataset
-from raylm.utils.filesystem import WEB_SCHEMES, get_scheme
+from raylm.storage.filesystem import WEB_SCHEMES, get_scheme
 
 SAMPLE_ROWS = 512
 """Number of rows sampled per file. Reduced when there are more than 32 files."""

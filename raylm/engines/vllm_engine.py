@@ -22,9 +22,9 @@ from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import build_rope_overrides
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.versions import explain_unknown_type
-from raylm.utils.filesystem import get_scheme
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.urls import HUB_TIMEOUT_S
 from raylm.utils.sockets import shorten_for_socket
-from raylm.utils.urls import HUB_TIMEOUT_S
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerFast

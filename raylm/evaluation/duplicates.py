@@ -18,7 +18,7 @@ from raylm.evaluation.report import Results, TaskResult, summarize_results
 from raylm.evaluation.statistics import MIN_ROWS
 from raylm.evaluation.training_rows import EvaluatedRows, search_training_rows
 from raylm.runs.run_dir import RunDir
-from raylm.utils.files import write_atomically
+from raylm.storage.files import write_atomically
 
 DUPLICATES_FILE = "near-duplicates.json"
 

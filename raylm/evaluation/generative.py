@@ -29,8 +29,8 @@ from raylm.inference.result_log import Line
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.tokenizer import load_tokenizer
 from raylm.rollouts.scores import Score, Status, find_most_common_problem
+from raylm.storage.files import write_atomically
 from raylm.utils.cluster import connect_to_ray
-from raylm.utils.files import write_atomically
 from raylm.utils.placement import find_shortage, list_nodes, raise_or_wait
 
 _UNSCORED = {

@@ -11,7 +11,7 @@ from raylm.errors import DataError
 from raylm.evaluation.duplicates import DuplicateReport
 from raylm.evaluation.report import Results, TaskResult, build_results_table, collect_answers, find_unused, format_notes
 from raylm.pages.render import render, write_report
-from raylm.utils.files import write_atomically
+from raylm.storage.files import write_atomically
 
 REPORT_DATA_FILE = "report.json"
 TEMPLATE = "evaluation/report.html.jinja"

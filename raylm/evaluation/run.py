@@ -74,10 +74,10 @@ from raylm.models.folder import (
 )
 from raylm.runs.fingerprint import digest_rewards, fingerprint_template
 from raylm.runs.storage import find_run, open_existing_run
+from raylm.storage.filesystem import format_path, get_scheme
 from raylm.utils.cluster import connect_to_ray, count_usable_gpus, is_local, uses_local_ray
 from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult, shorten_paths
-from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.placement import list_nodes, plan_replica_gpus, sum_resource
 

@@ -26,7 +26,7 @@ from raylm.data.tokenization.prompts import serialize_reward_arguments
 from raylm.data.tokenization.written_tokens import starts_with_markup
 from raylm.errors import ConfigError, DataError, first_line, suggest_name
 from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, execute_program
-from raylm.utils.filesystem import format_path, get_scheme
+from raylm.storage.filesystem import format_path, get_scheme
 from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)

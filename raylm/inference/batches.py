@@ -16,7 +16,7 @@ import pyarrow as pa
 from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile
 from raylm.inference.result_log import ResultLog
-from raylm.utils.filesystem import format_path
+from raylm.storage.filesystem import format_path
 
 if TYPE_CHECKING:
     from ray.data import Dataset

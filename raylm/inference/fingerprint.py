@@ -16,8 +16,8 @@ from raylm.config.engine import ENGINE_CAPACITY_KEYS
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.data.sources.resolve import SourceFile
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
-from raylm.utils.filesystem import format_path
-from raylm.utils.urls import hide_secrets
+from raylm.storage.filesystem import format_path
+from raylm.storage.urls import hide_secrets
 
 RULES_VERSION = 6
 """Part of the fingerprint for all stored completions and scores. Bump it when the same settings start to give different

@@ -57,12 +57,12 @@ from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support, locate_adapter
 from raylm.models.rope import check_lengths
 from raylm.models.template_defaults import read_default_system
+from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.remote_path import parse_path, to_location
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
-from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.placement import list_nodes, plan_replica_gpus
-from raylm.utils.remote_path import parse_path, to_location
 
 if TYPE_CHECKING:
     import ray.data

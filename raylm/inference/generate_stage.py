@@ -37,7 +37,7 @@ from raylm.errors import ConfigError, ModelError, RaylmError, first_line
 from raylm.inference.batches import decode_batches, encode_batches
 from raylm.models.download import fetch_model
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
-from raylm.utils.filesystem import format_path, get_basename
+from raylm.storage.filesystem import format_path, get_basename
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

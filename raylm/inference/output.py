@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
-from raylm.utils.filesystem import BUFFER_BYTES, format_path, get_scheme, open_object
-from raylm.utils.remote_path import AnyPath, RemotePath, copy_file, parse_path, retry, to_location
-from raylm.utils.urls import hide_secrets, to_local_path
+from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme, open_object
+from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, parse_path, retry, to_location
+from raylm.storage.urls import hide_secrets, to_local_path
 
 if TYPE_CHECKING:
     import ray.data

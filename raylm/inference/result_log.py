@@ -21,10 +21,10 @@ from raylm.data.cache import compute_key
 from raylm.errors import DataError, RunDirError
 from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_changes
 from raylm.inference.output import check_output, locate_output, upload_output, write_output
-from raylm.utils.files import get_user_cache, write_atomically
+from raylm.storage.files import get_user_cache, write_atomically
+from raylm.storage.locks import lock_file
+from raylm.storage.remote_path import read_file_size
 from raylm.utils.formatting import format_count
-from raylm.utils.locks import lock_file
-from raylm.utils.remote_path import read_file_size
 
 logger = logging.getLogger(__name__)
 

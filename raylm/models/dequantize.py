@@ -26,9 +26,9 @@ from torch import Tensor
 
 from raylm.errors import ModelError
 from raylm.models.folder import convert_once, copy_model_files, digest_file, list_small_files, read_json
-from raylm.utils.files import get_user_cache
+from raylm.storage.files import get_user_cache
+from raylm.storage.locks import work_folder
 from raylm.utils.formatting import format_gib
-from raylm.utils.locks import work_folder
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig

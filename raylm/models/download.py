@@ -15,11 +15,11 @@ from functools import partial
 from pathlib import Path
 
 from raylm.errors import ModelError
-from raylm.utils.files import get_user_cache
-from raylm.utils.filesystem import ARROW_SCHEMES, format_path, get_scheme
-from raylm.utils.locks import lock_file, work_folder
-from raylm.utils.remote_path import RemotePath, copy_file, read_file_version
-from raylm.utils.urls import hide_secrets
+from raylm.storage.files import get_user_cache
+from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_scheme
+from raylm.storage.locks import lock_file, work_folder
+from raylm.storage.remote_path import RemotePath, copy_file, read_file_version
+from raylm.storage.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
 

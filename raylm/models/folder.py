@@ -27,12 +27,12 @@ from raylm.errors import ModelError
 from raylm.models.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri
 from raylm.models.export.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.models.generation_config import GENERATION_FILE, list_eos_token_ids
-from raylm.utils.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
-from raylm.utils.filesystem import format_path, get_scheme
-from raylm.utils.locks import is_locked, lock_file, work_folder
-from raylm.utils.remote_path import AnyPath, PathT, parse_path, to_location
-from raylm.utils.urls import to_local_path
-from raylm.utils.weight_sample import sample_weights
+from raylm.storage.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
+from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.locks import is_locked, lock_file, work_folder
+from raylm.storage.remote_path import AnyPath, PathT, parse_path, to_location
+from raylm.storage.urls import to_local_path
+from raylm.storage.weight_sample import sample_weights
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig

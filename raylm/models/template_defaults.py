@@ -9,7 +9,7 @@ import re
 
 from raylm.errors import ModelError
 from raylm.models.folder import find_exported_model
-from raylm.utils.remote_path import parse_path
+from raylm.storage.remote_path import parse_path
 
 # Not json.dumps: llama.cpp has no \u escapes, and Jinja doesn't join surrogate pairs.
 _ESCAPES = {"\\": r"\\", '"': r"\"", "'": r"\'", "\n": r"\n", "\r": r"\r"}

@@ -35,7 +35,7 @@ from raylm.models.folder import (
     resolve_local_model,
     resolve_model_folder,
 )
-from raylm.utils.filesystem import get_scheme
+from raylm.storage.filesystem import get_scheme
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

@@ -8,7 +8,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylm.utils.files import write_atomically
+from raylm.storage.files import write_atomically
 from raylm.utils.formatting import format_duration
 
 if TYPE_CHECKING:

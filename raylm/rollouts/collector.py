@@ -44,7 +44,7 @@ from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, Ro
 from raylm.rollouts.rewards import CombinedRewards, CombinedScore, RolloutGroup, TrainerState, score_outcome
 from raylm.rollouts.scores import Score, Status, UnscoredLimit, describe_rewards
 from raylm.runs.untrusted import read_rollout_table
-from raylm.utils.files import write_atomically
+from raylm.storage.files import write_atomically
 from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:

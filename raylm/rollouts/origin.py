@@ -15,7 +15,7 @@ from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.changes import MAY_CHANGE
 from raylm.runs.run_dir import RunDir
 from raylm.runs.untrusted import read_rollout_table
-from raylm.utils.files import write_atomically
+from raylm.storage.files import write_atomically
 from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)

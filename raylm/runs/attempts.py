@@ -18,7 +18,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.runs.changes import MAY_CHANGE, SAME_STEPS, list_changes, matches, normalize_settings
 from raylm.runs.metrics import read_jsonl
-from raylm.utils.remote_path import AnyPath
+from raylm.storage.remote_path import AnyPath
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
-from raylm.utils.files import write_atomically
+from raylm.storage.files import write_atomically
 from raylm.utils.ray_jobs import DEFAULT_STOP_WAIT_S, STOP_WAIT_VARIABLE, read_stop_wait_s
 
 logger = logging.getLogger(__name__)

@@ -9,8 +9,8 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from raylm.storage.files import write_atomically
 from raylm.utils.cores import count_cores
-from raylm.utils.files import write_atomically
 
 FOLDER = "hosts"
 PACKAGES = ("raylm", "torch", "transformers", "ray", "peft", "deepspeed", "pyarrow", "numpy")

@@ -26,9 +26,9 @@ from raylm.models.folder import (
     locate_model,
     resolve_commit,
 )
+from raylm.storage.urls import hide_secrets
 from raylm.utils.code_files import find_code_files
 from raylm.utils.imports import is_object_name
-from raylm.utils.urls import hide_secrets
 
 UNKNOWN = ""
 """Fingerprint of content whose changes cannot be detected. Finished results that depend on it are never reused."""

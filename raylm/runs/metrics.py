@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 from pydantic import JsonValue
 
 from raylm.config.train import TrainConfig
-from raylm.utils.files import write_atomically
-from raylm.utils.remote_path import AnyPath
+from raylm.storage.files import write_atomically
+from raylm.storage.remote_path import AnyPath
 
 if TYPE_CHECKING:
     import pandas as pd

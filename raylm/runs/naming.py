@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.runs.run_dir import RunDir, is_unused, locate_run_dir, name_output, resolve_storage_uri
-from raylm.utils.files import get_user_cache
-from raylm.utils.locks import is_locked, lock_file
+from raylm.storage.files import get_user_cache
+from raylm.storage.locks import is_locked, lock_file
 
 
 @contextmanager

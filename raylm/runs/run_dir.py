@@ -28,12 +28,12 @@ from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
-from raylm.utils.files import get_user_cache, write_atomically
-from raylm.utils.filesystem import format_path, get_basename, get_scheme, join_url
-from raylm.utils.locks import is_locked, lock_file
+from raylm.storage.files import get_user_cache, write_atomically
+from raylm.storage.filesystem import format_path, get_basename, get_scheme, join_url
+from raylm.storage.locks import is_locked, lock_file
+from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, parse_path, to_location
+from raylm.storage.urls import hide_secrets
 from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
-from raylm.utils.remote_path import AnyPath, RemotePath, delete_path, parse_path, to_location
-from raylm.utils.urls import hide_secrets
 
 CONFIG_FILE = "config.yaml"
 SUMMARY_FILE = "data.json"

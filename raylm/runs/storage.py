@@ -20,9 +20,9 @@ from raylm.models.folder import find_exported_model
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy, delete_model
-from raylm.utils.files import get_user_cache, write_atomically
-from raylm.utils.locks import lock_file, work_folder
-from raylm.utils.remote_path import (
+from raylm.storage.files import get_user_cache, write_atomically
+from raylm.storage.locks import lock_file, work_folder
+from raylm.storage.remote_path import (
     RemotePath,
     copy_file,
     delete_path,

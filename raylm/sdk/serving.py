@@ -217,6 +217,6 @@ def verify(url: str, model: Model, api_key: str | None = None) -> Verification:
         assert raylm.verify("http://127.0.0.1:8000", "runs/mine")
     """
     from raylm.serving.verify import verify_server
-    from raylm.utils.remote_path import parse_path
+    from raylm.storage.remote_path import parse_path
 
     return verify_server(url, parse_path(os.fspath(model)), api_key)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.sdk.calls import api_function
 from raylm.sdk.keywords import DEFAULT, Data, Model, Source, drop_defaults
-from raylm.utils.urls import to_local_path
+from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
     from raylm.config.load import Overrides

@@ -4,7 +4,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from raylm.errors import ServingError, suggest_name
-from raylm.utils.urls import LOOPBACK, hide_secrets
+from raylm.storage.urls import LOOPBACK, hide_secrets
 
 if TYPE_CHECKING:
     import openai

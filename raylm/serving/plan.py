@@ -39,11 +39,11 @@ from raylm.serving.checks import (
 from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name, resolve_template
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
+from raylm.storage.urls import LOOPBACK
 from raylm.utils.cluster import count_usable_gpus
 from raylm.utils.cores import count_cores
 from raylm.utils.placement import ACCELERATOR_PREFIX, Node, list_nodes, should_use_gpus
 from raylm.utils.ray_internals import detect_gpu_type
-from raylm.utils.urls import LOOPBACK
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)

@@ -21,10 +21,10 @@ from raylm.errors import ServingError
 from raylm.serving.checks import check_port
 from raylm.serving.locks import hold_serve_lock
 from raylm.serving.status import list_applications
+from raylm.storage.urls import ALL_INTERFACES, LOOPBACK, make_local_url
 from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
 from raylm.utils.placement import can_grow, list_nodes
 from raylm.utils.ray_internals import HAPROXY_TEMPLATE_ADDITIONS, find_http_options
-from raylm.utils.urls import ALL_INTERFACES, LOOPBACK, make_local_url
 
 logger = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from raylm.errors import ConfigError, ServingError
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan
 from raylm.serving.status import OWN_APPLICATION_REMEDY
-from raylm.utils.urls import hide_secrets
+from raylm.storage.urls import hide_secrets
 
 _MODEL_SETTINGS = ModelArgs.model_fields.keys() - {"name", "aliases"}
 """Names are compared across all models, because they may move from one to another."""

@@ -16,9 +16,9 @@ from raylm.models.export.comparison import Comparison, Verdict, compare_with_tra
 from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.models.folder import find_exported_model
 from raylm.serving.client import connect_to_server
+from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.urls import hide_secrets
 from raylm.utils.display import ReadableResult
-from raylm.utils.remote_path import AnyPath, parse_path, to_location
-from raylm.utils.urls import hide_secrets
 
 _RETRIES = 4
 """For requests that a rate limit or a starting replica refuses."""

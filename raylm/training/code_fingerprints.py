@@ -5,8 +5,8 @@ from pathlib import Path
 
 from raylm.config.train import TrainConfig
 from raylm.runs.fingerprint import Code, digest_rewards, fingerprint_content
+from raylm.storage.urls import hide_arguments
 from raylm.utils.code_files import find_code_files
-from raylm.utils.urls import hide_arguments
 
 
 def digest_code(config: TrainConfig) -> dict[str, str]:

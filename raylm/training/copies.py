@@ -14,9 +14,9 @@ from raylm.data.sources.copies import Copy, count_needed_rows, find_digest, is_c
 from raylm.data.sources.objects import DataObject, LoadedConfig
 from raylm.errors import CheckpointError
 from raylm.runs.run_dir import RunDir, open_run_dir
+from raylm.storage.filesystem import format_path, get_basename
 from raylm.training.resolve import make_paths_absolute
 from raylm.training.resume import find_resumed_attempt, starts_from_other_run
-from raylm.utils.filesystem import format_path, get_basename
 
 logger = logging.getLogger(__name__)
 

@@ -38,12 +38,12 @@ from raylm.runs.run_dir import (
     SUMMARY_FILE,
     RunDir,
 )
+from raylm.storage.files import write_atomically
+from raylm.storage.filesystem import format_path
 from raylm.training.auto_steps import choose_steps
 from raylm.training.fingerprint import fingerprint_adapter, fingerprint_data
 from raylm.training.resolve import ResolvedRun
 from raylm.training.run_length import build_order, estimate_order, plan_order
-from raylm.utils.files import write_atomically
-from raylm.utils.filesystem import format_path
 from raylm.utils.formatting import format_count, format_labeled
 
 logger = logging.getLogger(__name__)

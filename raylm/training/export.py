@@ -56,11 +56,11 @@ from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_store
 from raylm.runs.storage import store_model
 from raylm.runs.untrusted import replace_model_trust
 from raylm.runs.worker_log import log_to_events
+from raylm.storage.files import write_atomically
+from raylm.storage.remote_path import AnyPath
 from raylm.training.callbacks.ema import read_trained_weight, restore_averages
 from raylm.training.fingerprint import fingerprint_export_inputs
 from raylm.utils.display import ReadableResult
-from raylm.utils.files import write_atomically
-from raylm.utils.remote_path import AnyPath
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase

@@ -26,11 +26,11 @@ from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.errors import DataError
 from raylm.runs.run_dir import COUNTS_FILE, REJECTED_FILE, RunDir
 from raylm.runs.worker_log import log_actor_to_events
+from raylm.storage.files import write_atomically
 from raylm.training.datasets import PreparedData, open_reader, select_training_rows, warn_about_unused_content
 from raylm.training.job import WorkerJob
 from raylm.training.worker.data import WorkerData
 from raylm.utils.cluster import get_results, quiet_ray, require_ray, start_actor
-from raylm.utils.files import write_atomically
 
 if TYPE_CHECKING:
     from ray import ObjectRef

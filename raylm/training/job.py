@@ -9,7 +9,7 @@ from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
-from raylm.utils.remote_path import AnyPath, retry
+from raylm.storage.remote_path import AnyPath, retry
 
 if TYPE_CHECKING:
     from raylm.data.batching.sampler import WindowStart

@@ -8,8 +8,8 @@ from pathlib import Path
 from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.errors import StorageError
 from raylm.runs.run_dir import PIECES_FILE, RunDir
-from raylm.utils.files import write_atomically
-from raylm.utils.remote_path import AnyPath
+from raylm.storage.files import write_atomically
+from raylm.storage.remote_path import AnyPath
 
 
 def write_piece_list(run: RunDir, dataset: WindowedDataset) -> None:

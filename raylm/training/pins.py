@@ -10,8 +10,8 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.models.folder import find_exported_model, resolve_commit
 from raylm.runs.attempts import Attempt
+from raylm.storage.hub_files import get_commit
 from raylm.training.auto_steps import replace_auto
-from raylm.utils.hub_files import get_commit
 
 
 def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:

@@ -28,12 +28,12 @@ from raylm.runs.row_log import Stage, list_stages
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import check_names_no_code
+from raylm.storage.remote_path import AnyPath, to_location
 from raylm.training.job import ReplaySpan
 from raylm.training.run import run_training
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
 from raylm.utils.imports import is_object_name
-from raylm.utils.remote_path import AnyPath, to_location
 
 logger = logging.getLogger(__name__)
 

@@ -28,12 +28,12 @@ from raylm.models.rope import get_max_positions
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.learning_rate import choose_learning_rate
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.urls import to_local_path
 from raylm.training.checks.settings import check_settings
 from raylm.training.code_fingerprints import digest_code
 from raylm.training.pins import HubPins, pin_defaults
 from raylm.training.resume import find_origin, find_resumed_attempt
-from raylm.utils.filesystem import get_scheme
-from raylm.utils.urls import to_local_path
 
 if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource

@@ -23,13 +23,13 @@ from raylm.runs.metrics import (
 from raylm.runs.reports.outcome import describe_outcome
 from raylm.runs.reports.run_report import sum_phase_seconds, write_run_report
 from raylm.runs.run_dir import CONFIG_FILE, SUMMARY_FILE, RunDir
+from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.remote_path import AnyPath, delete_path, parse_path, retry, to_location
+from raylm.storage.urls import hide_secrets
 from raylm.training.job import WorkerResult
 from raylm.training.resume import format_output
 from raylm.utils.display import ReadableResult, shorten_paths
-from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_labeled
-from raylm.utils.remote_path import AnyPath, delete_path, parse_path, retry, to_location
-from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
     import pandas as pd

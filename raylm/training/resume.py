@@ -24,10 +24,10 @@ from raylm.runs.checkpoints.layout import (
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir, describe_existing_result, dump_stored_settings
 from raylm.runs.storage import restore_history
+from raylm.storage.filesystem import format_path
+from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.urls import hide_secrets
 from raylm.utils.display import shorten_paths
-from raylm.utils.filesystem import format_path
-from raylm.utils.remote_path import AnyPath, parse_path, to_location
-from raylm.utils.urls import hide_secrets
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)

@@ -14,6 +14,8 @@ from raylm.runs.progress import watch_run
 from raylm.runs.run_dir import open_run_dir
 from raylm.runs.storage import keep_history_stored
 from raylm.runs.trackers.uploader import send_metrics
+from raylm.storage.locks import work_folder
+from raylm.storage.urls import hide_secrets
 from raylm.training.checks.cluster import check_cluster
 from raylm.training.checks.run import check_before_start, check_destination, check_run
 from raylm.training.copies import copy_into_run
@@ -30,8 +32,6 @@ from raylm.training.result import TrainResult, report_finished_run, report_run
 from raylm.training.resume import name_output_in_advice
 from raylm.training.run_length import note_small_dataset
 from raylm.training.start import begin_attempt, check_resume, is_finished
-from raylm.utils.locks import work_folder
-from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
 

@@ -23,6 +23,7 @@ from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
 from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
+from raylm.storage.urls import hide_secrets
 from raylm.training.auto_steps import choose_online_steps, describe_choice
 from raylm.training.datasets import PreparedData, make_reference_caches
 from raylm.training.fingerprint import fingerprint_data, fingerprint_inputs
@@ -34,7 +35,6 @@ from raylm.training.resume import ResumePoint, describe_resume, find_resume_poin
 from raylm.training.run_length import describe_steps, warn_about_run_length
 from raylm.training.score_name import name_score
 from raylm.utils.formatting import format_labeled
-from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
 

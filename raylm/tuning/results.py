@@ -16,15 +16,15 @@ from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_checkpoint, list_checkpoints, remove_checkpoint
 from raylm.runs.progress import watch_export
 from raylm.runs.run_dir import RunDir
+from raylm.storage.files import write_atomically
+from raylm.storage.urls import hide_secrets
 from raylm.training.auto_steps import replace_auto
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, describe_states, find_best, rank_trials
 from raylm.utils.display import ReadableResult, shorten_paths
-from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_labeled
-from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
     import pandas as pd

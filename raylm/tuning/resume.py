@@ -10,9 +10,9 @@ from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.errors import ConfigError
 from raylm.runs.changes import list_changes
+from raylm.storage.urls import hide_secrets
 from raylm.utils.imports import ObjectName, remove_fingerprint
 from raylm.utils.ray_jobs import make_job_paths_relative
-from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
 

@@ -17,6 +17,9 @@ from raylm.data.sources.objects import DataObject, LoadedConfig, load_with_objec
 from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.progress import show_progress
+from raylm.storage.files import write_atomically
+from raylm.storage.locks import lock_file, work_folder
+from raylm.storage.urls import hide_secrets, to_local_path
 from raylm.training.checks.cluster import check_trial_nodes
 from raylm.tuning.resources import count_local_cpus, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
@@ -24,11 +27,8 @@ from raylm.tuning.resume import check_functions, check_same_sweep
 from raylm.tuning.trial_configs import Samples, TrialConfigs, read_base
 from raylm.tuning.trials import read_trials
 from raylm.utils.cluster import connect_to_ray, connect_when_needed, is_local
-from raylm.utils.files import write_atomically
-from raylm.utils.locks import lock_file, work_folder
 from raylm.utils.placement import list_nodes
 from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
-from raylm.utils.urls import hide_secrets, to_local_path
 
 logger = logging.getLogger(__name__)
 

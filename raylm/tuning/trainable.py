@@ -22,6 +22,7 @@ from raylm.runs.control import REQUESTED, STOP_FILE, pause_at_step
 from raylm.runs.metrics import EventsWriter, read_step_metrics
 from raylm.runs.run_dir import RunDir, open_run_dir
 from raylm.runs.worker_log import set_up_worker_logging
+from raylm.storage.locks import work_folder
 from raylm.training.checks.cluster import check_device
 from raylm.training.feeder import feed_workers
 from raylm.training.job import Resources, WorkerResult
@@ -38,7 +39,6 @@ from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, read_trial
 from raylm.utils.cluster import WORKER_ENVIRONMENT, quiet_ray
 from raylm.utils.imports import forget_imported_files
-from raylm.utils.locks import work_folder
 
 _POLL_S = 0.05
 _LOCK_TIMEOUT_S = 600.0

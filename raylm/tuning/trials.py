@@ -16,8 +16,8 @@ from pydantic import TypeAdapter, ValidationError
 from raylm.errors import RunDirError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.runs.run_dir import CONFIG_FILE, MARKER
+from raylm.storage.files import write_atomically
 from raylm.tuning.space import Settings
-from raylm.utils.files import write_atomically
 
 TRIAL_FILE = "trial.json"
 TrialState = Literal["unfinished", "finished", "stopped", "failed"]

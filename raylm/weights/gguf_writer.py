@@ -21,7 +21,7 @@ from raylm.models.gguf_tokenizer import NeedsConverterError, write_gguf_tokenize
 from raylm.models.load import check_not_quantized, load_for_sharding, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
 from raylm.models.weight_files import list_weight_files, read_headers
-from raylm.utils.locks import work_folder
+from raylm.storage.locks import work_folder
 from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:

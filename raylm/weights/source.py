@@ -11,8 +11,8 @@ from raylm.models.download import open_model_uri
 from raylm.models.folder import ModelLocation, find_exported_model, is_adapter, locate_model, resolve_local_model
 from raylm.runs.checkpoints.layout import META_FILE, find_newest_checkpoint
 from raylm.runs.storage import open_existing_run
-from raylm.utils.filesystem import get_scheme
-from raylm.utils.remote_path import parse_path, read_modified_time
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.remote_path import parse_path, read_modified_time
 
 logger = logging.getLogger(__name__)
 

@@ -102,7 +102,7 @@ def test_a_cache_that_cannot_be(bucket: Any, tmp_path: Path, monkeypatch: pytest
     for root, problem in problems.items():
         with pytest.raises(DataError, match=problem):
             Cache(root, "key").create()
-    monkeypatch.setattr("raylm.utils.filesystem._ATTEMPTS", 1)
+    monkeypatch.setattr("raylm.storage.filesystem._ATTEMPTS", 1)
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     with pytest.raises(DataError, match="cannot be used for the cache"):
         Cache("s3://data/x", "key").create()

@@ -24,8 +24,8 @@ from raylm.models.folder import list_model_files
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
+from raylm.storage.urls import hide_folders
 from raylm.training.result import TrainResult
-from raylm.utils.urls import hide_folders
 from tests import in_process
 from tests.notebook import run_cells
 from tests.published import build_published

@@ -16,7 +16,7 @@ from raylm.data.sources.copies import CopyFolder
 from raylm.data.sources.objects import DataObject
 from raylm.errors import CheckpointError, DataError
 from raylm.runs.metrics import read_metrics
-from raylm.utils.remote_path import parse_path
+from raylm.storage.remote_path import parse_path
 from tests import in_process
 from tests.conftest import PAIRS
 from tests.settings import PLAIN_FULL

@@ -20,8 +20,8 @@ from raylm.inference.generate import check_generation
 from raylm.serving.lora.store import AdapterStore
 from raylm.serving.plan import plan_server
 from raylm.serving.verify import find_probes
+from raylm.storage.remote_path import parse_path
 from raylm.training.resolve import resolve
-from raylm.utils.remote_path import parse_path
 from tests import in_process
 from tests.conftest import PAIRS, write_conversations
 from tests.models.test_download import upload

@@ -16,10 +16,10 @@ from raylm.runs.checkpoints import shard
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import store_model
+from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, parse_path
 from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.callbacks.heartbeat import Heartbeat
 from raylm.training.result import TrainResult
-from raylm.utils.remote_path import AnyPath, RemotePath, delete_path, parse_path
 from tests import in_process
 from tests.conftest import PAIRS, write_conversations
 from tests.settings import PLAIN_FULL

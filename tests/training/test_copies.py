@@ -18,9 +18,9 @@ from raylm.errors import CheckpointError, DataError, RunDirError
 from raylm.runs.attempts import Attempt, append_attempt, read_attempts
 from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta
 from raylm.runs.run_dir import MARKER, RunDir, begin_run, delete_run, dump_stored_settings, open_run_dir
+from raylm.storage.locks import lock_file
 from raylm.training.copies import copy_into_run
 from raylm.training.resolve import make_paths_absolute
-from raylm.utils.locks import lock_file
 from tests.tables import read_dataset
 
 RESUME = {"training.resume": "auto"}

@@ -23,6 +23,7 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import MetricsWriter
 from raylm.runs.run_dir import open_run_dir
 from raylm.runs.storage import keep_history_stored
+from raylm.storage.locks import work_folder
 from raylm.training.callbacks import Run
 from raylm.training.checks.run import check_run
 from raylm.training.datasets import prepare_data
@@ -30,7 +31,6 @@ from raylm.training.job import Resources, WorkerJob
 from raylm.training.resolve import ResolvedRun
 from raylm.training.start import begin_attempt, check_resume
 from raylm.training.worker.data import WorkerData
-from raylm.utils.locks import work_folder
 from tests.fake_hub import FakeHub
 from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model

@@ -13,11 +13,11 @@ from openai.types.fine_tuning import FineTuningJob
 from starlette.testclient import TestClient
 
 from raylm.config.ui import UiConfig
+from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.app import create_app
 from raylm.ui.fine_tuning.job_folder import RECORD_FILE, JobFolder, JobRecord
 from raylm.ui.fine_tuning.jobs import cancel_job, find_job, list_jobs
 from raylm.ui.fine_tuning.request import JobRequest
-from raylm.utils.locks import is_locked, lock_file
 from tests.waiting import wait_until
 
 

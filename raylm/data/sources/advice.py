@@ -28,7 +28,7 @@ from raylm.data.sources.copies import find_digest
 from raylm.data.sources.readers import format_position, read_rows
 from raylm.data.sources.resolve import NEUTRAL_KEYS, SourceFile, list_files
 from raylm.errors import DataError
-from raylm.utils.filesystem import format_path, get_scheme
+from raylm.storage.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_count, join_names
 
 DATASET_ADVICE = "To use all columns with content, write the dataset as"

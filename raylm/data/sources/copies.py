@@ -21,7 +21,7 @@ from typing import Literal
 from raylm.config.load import ConfigT
 from raylm.data.sources.objects import DataObject, LoadedConfig
 from raylm.errors import DataError
-from raylm.utils.filesystem import (
+from raylm.storage.filesystem import (
     describe_io_error,
     format_path,
     get_basename,
@@ -29,7 +29,7 @@ from raylm.utils.filesystem import (
     open_object,
     resolve_filesystem,
 )
-from raylm.utils.locks import work_folder
+from raylm.storage.locks import work_folder
 
 logger = logging.getLogger(__name__)
 

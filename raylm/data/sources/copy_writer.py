@@ -30,8 +30,8 @@ from raylm.data.sources.objects import DataObject
 from raylm.data.sources.table_rows import JSON_COLUMN
 from raylm.data.stages import as_stage, from_values, pack_value, stream_values
 from raylm.errors import DataError, first_line
+from raylm.storage.urls import hide_secrets
 from raylm.utils.ray_internals import copy_with_own_context
-from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
 

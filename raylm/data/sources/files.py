@@ -14,8 +14,8 @@ from pathlib import Path
 
 from raylm.data.schema import RowProblem
 from raylm.errors import DataError
-from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
-from raylm.utils.filesystem import (
+from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
+from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     BUFFER_BYTES,
     WEB_SCHEMES,
@@ -29,7 +29,7 @@ from raylm.utils.filesystem import (
     resolve_filesystem,
     with_key,
 )
-from raylm.utils.hub_files import HUB_SCHEME, get_commit, list_hub_files, split_hub_url
+from raylm.storage.hub_files import HUB_SCHEME, get_commit, list_hub_files, split_hub_url
 from raylm.utils.ray_jobs import is_in_job_folder
 
 README = "README.md"

@@ -37,8 +37,7 @@ from raylm.data.sources.readers import ReadOptions
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.data.stages import as_stage, from_values, stream_values
 from raylm.errors import DataError
-from raylm.utils.cluster import call_on_nodes, list_other_nodes
-from raylm.utils.filesystem import (
+from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     as_os_error,
     format_path,
@@ -46,6 +45,7 @@ from raylm.utils.filesystem import (
     get_scheme,
     resolve_filesystem,
 )
+from raylm.utils.cluster import call_on_nodes, list_other_nodes
 
 READ_THREADS = 8
 """Number of concurrent file or piece reads, to hide object storage latency."""

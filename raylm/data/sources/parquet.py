@@ -25,7 +25,7 @@ from raylm.data.sources.pieces import DataPiece, encode_columns, make_change_err
 from raylm.data.sources.raw_tables import make_sample_generator
 from raylm.data.sources.readers import PARQUET_OPTIONS, read_record_batches, reject_lfs_pointer
 from raylm.data.sources.resolve import SourceFile
-from raylm.utils.filesystem import WEB_SCHEMES, format_path, get_scheme
+from raylm.storage.filesystem import WEB_SCHEMES, format_path, get_scheme
 
 _NUM_SAMPLES = 4
 _SAMPLE_BYTES = 512 * 2**10

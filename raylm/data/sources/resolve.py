@@ -17,8 +17,8 @@ from raylm.data.sources.files import check_readable, fingerprint_file
 from raylm.data.sources.readers import ReadOptions, read_rows
 from raylm.data.sources.selection import select_files
 from raylm.errors import DataError, suggest_name
-from raylm.utils.filesystem import format_path, get_scheme
-from raylm.utils.hub_files import HUB_SCHEME
+from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.hub_files import HUB_SCHEME
 
 logger = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError
-from raylm.utils.filesystem import format_path
+from raylm.storage.filesystem import format_path
 from raylm.utils.formatting import format_count, join_names
 
 logger = logging.getLogger(__name__)

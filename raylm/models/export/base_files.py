@@ -22,8 +22,8 @@ from raylm.models.weight_files import (
     list_weight_files,
     read_headers,
 )
+from raylm.storage.files import get_user_cache
 from raylm.utils.display import details
-from raylm.utils.files import get_user_cache
 from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.models.template_defaults import find_default_system, remove_default_system
-from raylm.utils.files import write_atomically
-from raylm.utils.remote_path import AnyPath
+from raylm.storage.files import write_atomically
+from raylm.storage.remote_path import AnyPath
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -19,9 +19,9 @@ from raylm.errors import ModelError
 from raylm.models.download import open_model_uri
 from raylm.models.folder import read_config_json
 from raylm.models.sizes import has_experts
-from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
-from raylm.utils.filesystem import get_scheme
-from raylm.utils.remote_path import AnyPath, parse_path, read_file_size, to_location
+from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.remote_path import AnyPath, parse_path, read_file_size, to_location
 
 logger = logging.getLogger(__name__)
 

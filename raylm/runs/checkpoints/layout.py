@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from raylm.errors import CheckpointError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY, Attempt
-from raylm.utils.remote_path import CHUNK_BYTES, AnyPath, PathT, RemotePath, retry
+from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, PathT, RemotePath, retry
 from raylm.version import __version__
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 import torch
 from torch import Tensor
 
-from raylm.utils.remote_path import CHUNK_BYTES, AnyPath, RemotePath, retry
+from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, retry
 
 _LENGTH_BYTES = 8
 _DTYPES = {

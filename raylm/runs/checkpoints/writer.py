@@ -31,8 +31,8 @@ from raylm.runs.checkpoints.layout import (
     prune_checkpoints,
     remove_checkpoint,
 )
-from raylm.utils.files import write_atomically
-from raylm.utils.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, retry
+from raylm.storage.files import write_atomically
+from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, retry
 
 if TYPE_CHECKING:
     from torch import Tensor

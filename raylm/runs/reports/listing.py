@@ -17,9 +17,9 @@ from raylm.runs.reports.curves import read_series
 from raylm.runs.reports.overview import find_last_step, find_state, select_latest
 from raylm.runs.run_dir import CONFIG_FILE, FAILURE_FILE
 from raylm.runs.storage import open_existing_run
+from raylm.storage.remote_path import AnyPath, to_location
+from raylm.storage.urls import hide_secrets
 from raylm.utils.formatting import align_columns, format_value, join_names
-from raylm.utils.remote_path import AnyPath, to_location
-from raylm.utils.urls import hide_secrets
 
 
 @dataclass(frozen=True, slots=True)

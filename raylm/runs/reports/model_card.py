@@ -23,9 +23,9 @@ from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.environment import describe_host
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
-from raylm.utils.files import write_atomically
+from raylm.storage.files import write_atomically
+from raylm.storage.urls import hide_arguments, hide_folders, hide_secrets
 from raylm.utils.formatting import format_count, format_value
-from raylm.utils.urls import hide_arguments, hide_folders, hide_secrets
 
 _PACKAGES = ("raylm", "torch", "transformers", "peft")
 _RESULTS = ("train/loss", "train/accuracy", "train/reward")

@@ -11,7 +11,7 @@ from raylm.runs.metrics import read_events
 from raylm.runs.reports.curves import Series
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import is_working_copy
-from raylm.utils.locks import is_locked
+from raylm.storage.locks import is_locked
 
 LAST_PHASES = ("done", "stopped")
 

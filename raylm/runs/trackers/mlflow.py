@@ -11,8 +11,8 @@ from typing import Any
 from raylm.config.base import flatten_settings
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
+from raylm.storage.urls import hide_secrets
 from raylm.utils.ray_jobs import make_job_paths_relative
-from raylm.utils.urls import hide_secrets
 
 MAX_METRICS = 1000
 """MLflow's limit of metrics per request."""

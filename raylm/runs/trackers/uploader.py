@@ -28,7 +28,7 @@ from raylm.runs.trackers.mlflow import MlflowTracker, resolve_tracking_uri
 from raylm.runs.trackers.secrets import redact_secrets
 from raylm.runs.trackers.tensorboard import TensorBoardTracker
 from raylm.runs.trackers.wandb import WandbTracker, is_offline
-from raylm.utils.files import write_atomically
+from raylm.storage.files import write_atomically
 
 logger = logging.getLogger(__name__)
 

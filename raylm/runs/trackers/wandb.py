@@ -9,8 +9,8 @@ from typing import Any
 
 from raylm.config.metrics import WandbConfig
 from raylm.config.train import TrainConfig
+from raylm.storage.urls import hide_secrets
 from raylm.utils.ray_jobs import make_job_paths_relative
-from raylm.utils.urls import hide_secrets
 
 INIT_TIMEOUT_S = 30.0
 FINISH_TIMEOUT_S = 30.0

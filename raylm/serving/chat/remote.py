@@ -14,7 +14,7 @@ from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.folder import resolve_model_folder
 from raylm.serving.client import connect_to_server
 from raylm.serving.middleware.api_keys import read_api_key
-from raylm.utils.urls import to_local_path
+from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
     from openai import OpenAI

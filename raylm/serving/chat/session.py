@@ -13,8 +13,8 @@ from raylm.models.download import read_model_version
 from raylm.models.folder import derive_model_name, find_exported_model, list_model_files, locate_model
 from raylm.models.template_defaults import read_default_system
 from raylm.serving.chat.remote import connect_for_chat, stream_from_server
-from raylm.utils.filesystem import format_path, get_scheme
-from raylm.utils.urls import hide_secrets, to_local_path
+from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.urls import hide_secrets, to_local_path
 
 if TYPE_CHECKING:
     from raylm.serving.chat.weights import LocalModel

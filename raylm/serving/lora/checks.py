@@ -21,7 +21,7 @@ from raylm.models.lora.files import (
 )
 from raylm.serving.engine_check import describe_template_mismatch
 from raylm.serving.lora.store import AdapterStore
-from raylm.utils.filesystem import describe_io_error, format_path
+from raylm.storage.filesystem import describe_io_error, format_path
 
 logger = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from raylm.engines.vllm_errors import is_engine_dead
 from raylm.errors import ModelError, ServingError, StorageError
 from raylm.models.lora.files import WEIGHTS_FILE, Shape
 from raylm.serving.lora.store import AdapterStore
-from raylm.utils.filesystem import describe_io_error
+from raylm.storage.filesystem import describe_io_error
 from raylm.utils.ttl_cache import TtlCache
 
 if TYPE_CHECKING:

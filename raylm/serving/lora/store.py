@@ -20,13 +20,13 @@ from raylm.models.lora.files import (
     read_adapter_config,
     read_shapes,
 )
-from raylm.utils.filesystem import (
+from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     format_path,
     get_object_key,
     get_scheme,
 )
-from raylm.utils.remote_path import AnyPath, RemotePath, copy_file, read_file_size, read_file_version
+from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, read_file_size, read_file_version
 
 _VALID_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _FILES = (CONFIG_FILE, WEIGHTS_FILE)

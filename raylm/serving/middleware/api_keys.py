@@ -18,7 +18,7 @@ from pydantic import Field, JsonValue, ValidationError, model_validator
 from raylm.config.base import BaseConfig
 from raylm.config.serving import Count
 from raylm.errors import ServingError
-from raylm.utils.urls import to_local_path
+from raylm.storage.urls import to_local_path
 
 KEY_VARIABLE = "VLLM_API_KEY"
 DEFAULT_KEY_NAME = "default"

@@ -13,7 +13,7 @@ from starlette.datastructures import Headers
 
 from raylm.config.serving import AUTHORITY
 from raylm.serving.middleware.asgi import Scope
-from raylm.utils.urls import LOOPBACK
+from raylm.storage.urls import LOOPBACK
 
 
 def describe_host_problem(headers: Headers, allowed_hosts: Collection[str], *, any_interface: bool) -> str | None:

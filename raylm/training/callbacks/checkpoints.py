@@ -13,9 +13,9 @@ from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED
 from raylm.runs.storage import check_ownership
+from raylm.storage.remote_path import retry
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.utils.remote_path import retry
 
 DEFAULT_INTERVAL_STEPS = 500
 MAX_UNSAVED_S = 1800.0

@@ -19,8 +19,8 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from raylm.storage.files import write_atomically
 from raylm.training.callbacks.base import Callback, Run
-from raylm.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
 

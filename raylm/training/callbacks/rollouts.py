@@ -25,9 +25,9 @@ from raylm.rollouts.engine import PolicyWeights, choose_weights_folder
 from raylm.rollouts.scores import describe_rewards
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.storage.locks import work_folder
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.passes import get_pass_options
-from raylm.utils.locks import work_folder
 
 if TYPE_CHECKING:
     from raylm.rollouts.collector import RolloutCollector

@@ -11,16 +11,16 @@ from raylm.data.sources.files import expand_path
 from raylm.data.sources.readers import READERS
 from raylm.errors import ClusterError, RaylmError
 from raylm.runs.run_dir import RunDir, resolve_storage_uri
+from raylm.storage.filesystem import ARROW_SCHEMES, get_scheme
+from raylm.storage.remote_path import RemotePath
 from raylm.training.code_fingerprints import list_code_files
 from raylm.training.job import Resources
 from raylm.training.launch.nodes import list_rollout_demands, make_unshared_error
 from raylm.utils.cluster import call_on_nodes, is_connected, list_other_nodes
-from raylm.utils.filesystem import ARROW_SCHEMES, get_scheme
 from raylm.utils.formatting import join_names
 from raylm.utils.placement import (
     list_nodes,
 )
-from raylm.utils.remote_path import RemotePath
 
 
 def check_cluster(config: TrainConfig, run: RunDir, resources: Resources) -> None:

@@ -26,7 +26,7 @@ from raylm.models.output_embeddings import read_output_embeddings
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.models.weight_files import find_original_files
-from raylm.utils.filesystem import get_scheme
+from raylm.storage.filesystem import get_scheme
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedTokenizerBase

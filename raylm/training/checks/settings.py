@@ -7,9 +7,9 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
 from raylm.errors import ConfigError, suggest_name
 from raylm.runs.metrics import list_run_metrics
+from raylm.storage.urls import has_hidden_argument
 from raylm.training.callbacks.load import load_callback
 from raylm.utils.imports import load_function
-from raylm.utils.urls import has_hidden_argument
 
 
 def check_settings(config: TrainConfig) -> None:

@@ -19,6 +19,7 @@ from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import EXPORTING
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
+from raylm.storage.remote_path import AnyPath, retry
 from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch.failures import describe_loss, explain_in_phase, record_failure
 from raylm.training.launch.file_sync import send_small_files, start_receiver
@@ -26,7 +27,6 @@ from raylm.training.launch.nodes import count_cpus, wait_for_results
 from raylm.utils.cluster import WORKER_ENVIRONMENT, get_results, is_on_cluster
 from raylm.utils.cores import read_requested_threads
 from raylm.utils.placement import Node, Placement, list_nodes
-from raylm.utils.remote_path import AnyPath, retry
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

@@ -8,7 +8,7 @@ whose metadata holds the checkpoint's location. Pointers are never deleted, and 
 
 from pathlib import Path
 
-from raylm.utils.remote_path import AnyPath
+from raylm.storage.remote_path import AnyPath
 
 
 def report_to_ray_train(metrics: dict[str, float], checkpoint: AnyPath | None) -> None:

@@ -18,6 +18,7 @@ from raylm.runs.metrics import METRICS_FILE, EventsWriter, read_latest_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
+from raylm.storage.remote_path import AnyPath, retry
 from raylm.training.job import Resources, WorkerJob, WorkerResult
 from raylm.training.launch.failures import (
     describe_loss,
@@ -51,7 +52,6 @@ from raylm.utils.ray_internals import (
     remove_placement_group_by_id,
     skip_placement_group_cleaner,
 )
-from raylm.utils.remote_path import AnyPath, retry
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

@@ -27,6 +27,7 @@ from raylm.optim.grad_scaler import LossScaler
 from raylm.optim.registry import get_optimizer_spec
 from raylm.runs.environment import write_host
 from raylm.runs.metrics import EventsWriter
+from raylm.storage.files import write_atomically
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.checkpoints import Checkpoints
 from raylm.training.callbacks.ema import MovingAverage
@@ -49,7 +50,6 @@ from raylm.training.worker.memory import choose_experts_folder
 from raylm.training.worker.overview import log_overview
 from raylm.utils.device import avoid_fragmentation, resolve_precision
 from raylm.utils.display import details
-from raylm.utils.files import write_atomically
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

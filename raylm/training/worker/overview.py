@@ -7,8 +7,8 @@ import torch
 import torch.distributed as dist
 
 from raylm.config.train import TrainConfig
+from raylm.storage.filesystem import format_path
 from raylm.training.job import WorkerJob
-from raylm.utils.filesystem import format_path
 from raylm.utils.formatting import format_count, format_labeled
 
 logger = logging.getLogger(__name__)

@@ -19,7 +19,7 @@ from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, ServingError, first_line
 from raylm.serving.middleware.api_keys import read_api_key
 from raylm.serving.middleware.asgi import Receive, Scope, Send, make_error_body, run_while_connected, send_json
-from raylm.utils.urls import LOOPBACK
+from raylm.storage.urls import LOOPBACK
 
 _LIST_TIMEOUT = httpx.Timeout(15.0, connect=3.0)
 """Longer than a gateway waits for the lists of its engines."""

@@ -13,10 +13,10 @@ from raylm.errors import ConfigError, RunDirError
 from raylm.evaluation.page import REPORT_DATA_FILE
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, MARKER, RunDir
+from raylm.storage.locks import is_locked
 from raylm.ui.commands.process import RunCommand
 from raylm.ui.commands.spec import CommandName, build_spec, describe_export_lag, locate_evaluation, read_export_time
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK
-from raylm.utils.locks import is_locked
 
 
 @dataclass(frozen=True, slots=True)

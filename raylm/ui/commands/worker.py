@@ -15,12 +15,12 @@ from raylm.errors import ClusterError, RaylmError
 from raylm.runs.progress import show_phases
 from raylm.runs.run_dir import MARKER
 from raylm.serving.processes import clean_up_processes, kill_group_at_exit
+from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec, locate_evaluation
 from raylm.ui.fine_tuning.job_folder import list_job_folders
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK, STATE_FOLDER, check_no_link
 from raylm.utils.cluster import count_usable_gpus
 from raylm.utils.display import make_log_formatter
-from raylm.utils.locks import is_locked, lock_file
 
 logger = logging.getLogger(__name__)
 

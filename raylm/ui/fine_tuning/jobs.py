@@ -13,6 +13,8 @@ from raylm.models.folder import derive_model_name
 from raylm.runs.attempts import read_attempts
 from raylm.runs.control import STOP_FILE
 from raylm.runs.run_dir import MARKER, RunDir
+from raylm.storage.files import write_atomically
+from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.fine_tuning.job_folder import (
     ACTIVE_STATES,
     RECORD_FILE,
@@ -37,8 +39,6 @@ from raylm.ui.fine_tuning.state_folder import (
 )
 from raylm.ui.fine_tuning.uploads import UploadStore
 from raylm.ui.folder import NotFoundError
-from raylm.utils.files import write_atomically
-from raylm.utils.locks import is_locked, lock_file
 
 _ID_PREFIX = "ftjob"
 _RESERVED_NAMES = ("export", "adapter", "best")

@@ -13,9 +13,9 @@ import sys
 import time
 from pathlib import Path
 
+from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.fine_tuning.job_folder import JobFolder, JobHistory
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK
-from raylm.utils.locks import is_locked, lock_file
 
 _POLL_S = 0.5
 

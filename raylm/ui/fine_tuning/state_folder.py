@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import IO
 
 from raylm.errors import RunDirError
-from raylm.utils.locks import lock_file
+from raylm.storage.locks import lock_file
 
 STATE_FOLDER = ".raylm-ui"
 GPU_LOCK = f"{STATE_FOLDER}/gpu.lock"

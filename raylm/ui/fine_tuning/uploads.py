@@ -9,9 +9,9 @@ from typing import BinaryIO
 from pydantic import BaseModel
 
 from raylm.errors import DataError, RunDirError
+from raylm.storage.files import write_atomically
 from raylm.ui.fine_tuning.state_folder import STATE_FOLDER, create_id, has_no_link, is_id
 from raylm.ui.folder import NotFoundError
-from raylm.utils.files import write_atomically
 
 SUFFIXES = (".csv", ".tsv", ".jsonl", ".json")
 """Allowed file types. Compressed and columnar files are left out because they can expand past any size limit."""

@@ -7,7 +7,7 @@ from starlette.datastructures import Headers
 
 from raylm.config.ui import UiConfig
 from raylm.serving.middleware.hosts import describe_host_problem
-from raylm.utils.urls import ALL_INTERFACES
+from raylm.storage.urls import ALL_INTERFACES
 
 
 def describe_address_problem(headers: Headers, config: UiConfig) -> str | None:

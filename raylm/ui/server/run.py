@@ -22,6 +22,7 @@ from raylm.config.ui import UiConfig
 from raylm.errors import ClusterError, ConfigError, ServingError
 from raylm.serving.middleware.api_keys import make_single_key
 from raylm.serving.processes import clean_up_processes
+from raylm.storage.urls import LOOPBACK, make_local_url
 from raylm.ui.app import create_app
 from raylm.ui.server.guard import AccessGuard
 from raylm.ui.server.tokens import load_token
@@ -30,7 +31,6 @@ from raylm.utils.display import ReadableResult
 from raylm.utils.ray_internals import has_started_ray
 from raylm.utils.ray_jobs import check_outlasts_job
 from raylm.utils.sockets import bind_port
-from raylm.utils.urls import LOOPBACK, make_local_url
 
 logger = logging.getLogger(__name__)
 

@@ -15,9 +15,9 @@ from raylm.runs.reports.curves import Series, read_series
 from raylm.runs.reports.listing import RunSummary, summarize_run
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.run_dir import MARKER as RUN_MARKER
+from raylm.storage.locks import is_locked
 from raylm.tuning.run import MARKER as SWEEP_MARKER
 from raylm.ui.folder import NotFoundError, locate
-from raylm.utils.locks import is_locked
 
 Kind = Literal["run", "sweep", "evaluation"]
 ValueT = TypeVar("ValueT")

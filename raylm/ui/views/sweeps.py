@@ -6,12 +6,12 @@ from raylm.config.load import read_yaml
 from raylm.config.metrics import infer_metric_mode
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.run_dir import MARKER as RUN_MARKER
+from raylm.storage.locks import is_locked
+from raylm.storage.urls import hide_secrets
 from raylm.tuning.run import MARKER, SWEEP_FILE
 from raylm.tuning.trials import TrialReport, describe_states, locate_trial, rank_trials, read_trials
 from raylm.ui.views.catalog import Catalog
 from raylm.utils.formatting import format_value
-from raylm.utils.locks import is_locked
-from raylm.utils.urls import hide_secrets
 
 
 @dataclass(frozen=True, slots=True)

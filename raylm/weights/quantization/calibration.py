@@ -12,7 +12,7 @@ from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError, ModelError
 from raylm.runs.untrusted import read_rollout_table
-from raylm.utils.filesystem import format_path
+from raylm.storage.filesystem import format_path
 from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)

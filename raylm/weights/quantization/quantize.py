@@ -46,11 +46,11 @@ from raylm.models.rope import get_max_positions
 from raylm.models.weight_files import list_weight_files
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.runs.storage import open_existing_run
+from raylm.storage.remote_path import parse_path, to_location
+from raylm.storage.urls import hide_secrets
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_percent
 from raylm.utils.ray_jobs import warn_about_job_files
-from raylm.utils.remote_path import parse_path, to_location
-from raylm.utils.urls import hide_secrets
 from raylm.weights.quantization.calibration import (
     CALIBRATION_TOKENS,
     MAX_ROW_TOKENS,

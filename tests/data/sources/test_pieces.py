@@ -14,7 +14,7 @@ from raylm.data.sources.pieces import DataPiece, copy_rows, parse_piece, read_ra
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import read_rows
 from raylm.errors import DataError
-from raylm.utils.files import LFS_START
+from raylm.storage.files import LFS_START
 
 BOM = "\ufeff".encode()
 MAX_ROW_BYTES = 40

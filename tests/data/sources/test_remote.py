@@ -14,7 +14,7 @@ from raylm.data.sources.files import fingerprint_file
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
-from raylm.utils.filesystem import format_path, resolve_filesystem
+from raylm.storage.filesystem import format_path, resolve_filesystem
 from tests.data.remote_support import FORMATS, LINES, ROWS, paths, put, read, stopped_by, values_of
 
 
@@ -112,7 +112,7 @@ def test_refused_credentials(bucket: Any, s3_server: str, monkeypatch: pytest.Mo
 
 
 def test_an_endpoint_that_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.utils.filesystem._ATTEMPTS", 1)
+    monkeypatch.setattr("raylm.storage.filesystem._ATTEMPTS", 1)
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     message = stopped_by("s3://data/a.jsonl")
     assert message.startswith("s3://data/a.jsonl: cannot be listed: ")
@@ -149,8 +149,8 @@ def test_another_object_has_another_fingerprint(bucket: Any) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(60)
 def test_a_silent_s3_endpoint_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.utils.filesystem._RESPONSE_S", 1)
-    monkeypatch.setattr("raylm.utils.filesystem._ATTEMPTS", 1)
+    monkeypatch.setattr("raylm.storage.filesystem._RESPONSE_S", 1)
+    monkeypatch.setattr("raylm.storage.filesystem._ATTEMPTS", 1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
         assert "Timeout was reached" in stopped_by("s3://data/a.jsonl")
@@ -160,5 +160,5 @@ def test_a_silent_s3_endpoint_times_out(monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.timeout(60)
 def test_google_storage_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """By default, Arrow retries for 15 minutes."""
-    monkeypatch.setattr("raylm.utils.filesystem._GOOGLE_RETRIES_S", 1)
+    monkeypatch.setattr("raylm.storage.filesystem._GOOGLE_RETRIES_S", 1)
     assert "cannot be listed" in stopped_by("gs://anonymous@box/a.jsonl?scheme=http&endpoint_override=127.0.0.1:1")

@@ -105,7 +105,7 @@ SETTINGS = [
     ("split", "train[1:3]"),
     ("split", "test"),
     ("config", "other"),
-    ("revision", "absent"),  # tests/utils/test_hub_files.py has one that exists
+    ("revision", "absent"),  # tests/storage/test_hub_files.py has one that exists
 ]
 REFUSED = None
 EXPECTED = {

@@ -11,7 +11,7 @@ from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, list_
 from raylm.runs.checkpoints.shard import ShardReader, serialize_shard
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
-from raylm.utils.remote_path import RemotePath
+from raylm.storage.remote_path import RemotePath
 
 
 @pytest.fixture
@@ -73,16 +73,16 @@ def test_a_failed_upload_is_retried(root: RemotePath, s3_server: str, monkeypatc
     import boto3
 
     root = RemotePath.from_url("s3://late/checkpoints")
-    monkeypatch.setattr("raylm.utils.remote_path.RETRY_DELAYS_S", (0,))
+    monkeypatch.setattr("raylm.storage.remote_path.RETRY_DELAYS_S", (0,))
     with pytest.raises(CheckpointError, match="s3://late/checkpoints/step-00000001: cannot be written"):
         save(CheckpointWriter(root, asynchronous=False), 1.0)
     client = boto3.client("s3", endpoint_url=s3_server)
-    monkeypatch.setattr("raylm.utils.remote_path.logger.warning", lambda *_: client.create_bucket(Bucket="late"))
+    monkeypatch.setattr("raylm.storage.remote_path.logger.warning", lambda *_: client.create_bucket(Bucket="late"))
     save(CheckpointWriter(root, asynchronous=False), 1.0)
     assert read_last(root) == [1, 1]
 
 
 def test_an_outage_is_not_an_empty_folder(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.utils.filesystem._ATTEMPTS", 1)
+    monkeypatch.setattr("raylm.storage.filesystem._ATTEMPTS", 1)
     with pytest.raises(StorageError, match="s3://data/run: cannot be read"):
         list_checkpoints(RemotePath.from_url("s3://data/run?endpoint_override=127.0.0.1:9&scheme=http"))

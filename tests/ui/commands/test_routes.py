@@ -8,10 +8,10 @@ from fastapi.testclient import TestClient
 from raylm.config.ui import UiConfig
 from raylm.errors import ClusterError, RunDirError
 from raylm.runs.run_dir import HELD_OUT_FILE, MARKER, RunDir
+from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.app import create_app
 from raylm.ui.commands.worker import claim_gpus
 from raylm.ui.fine_tuning.state_folder import lock_state
-from raylm.utils.locks import is_locked, lock_file
 from tests.ui.api import make_chats, open_api
 from tests.ui.commands.support import find_workers, write_exported_run
 from tests.ui.folders import write_job, write_run

@@ -11,9 +11,9 @@ from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.run import compare_folders
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import MARKER, RunDir
+from raylm.storage.locks import lock_file
 from raylm.tuning.trials import Trial, TrialReport, write_trial
 from raylm.ui.app import create_app
-from raylm.utils.locks import lock_file
 from tests.evaluation.support import store_duplicates
 from tests.pages.parsing import NASTY, Page
 from tests.ui.commands.support import write_exported_run

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, BinaryIO
 from urllib.parse import parse_qsl, urlsplit
 
 from raylm.errors import DataError, first_line
-from raylm.utils.hub_files import HUB_SCHEME, HubFile, get_commit
+from raylm.storage.hub_files import HUB_SCHEME, HubFile, get_commit
+from raylm.storage.urls import has_hidden_part, hide_secrets
 from raylm.utils.ray_jobs import make_job_paths_relative
-from raylm.utils.urls import has_hidden_part, hide_secrets
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem

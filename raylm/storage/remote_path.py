@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Literal, TypeVar
 
 from raylm.errors import DataError, StorageError
-from raylm.utils.filesystem import (
+from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     describe_io_error,
     format_path,
@@ -29,7 +29,7 @@ from raylm.utils.filesystem import (
     resolve_filesystem,
     with_key,
 )
-from raylm.utils.urls import to_local_path
+from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
     from pyarrow.fs import FileInfo, FileSystem

@@ -13,7 +13,7 @@ from functools import cache
 from io import SEEK_CUR, SEEK_END, SEEK_SET, RawIOBase
 from typing import Any
 
-from raylm.utils.urls import HUB_TIMEOUT_S
+from raylm.storage.urls import HUB_TIMEOUT_S
 
 HUB_SCHEME = "hf"
 _REVISION = "?revision="

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raylm.errors import RunDirError
-from raylm.utils.locks import lock_file
+from raylm.storage.locks import lock_file
 
 
 def test_a_start_is_not_refused_because_another_process_looks_at_the_lock(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.utils.files import write_atomically
+from raylm.storage.files import write_atomically
 
 
 def test_a_reader_keeps_the_former_content_and_no_temporary_file_stays(tmp_path: Path) -> None:

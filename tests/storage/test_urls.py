@@ -7,7 +7,7 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import ConfigError, DataError, ServingError
-from raylm.utils.urls import has_hidden_part, hide_secrets
+from raylm.storage.urls import has_hidden_part, hide_secrets
 
 
 @pytest.mark.parametrize(

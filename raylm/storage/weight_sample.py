@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from raylm.errors import ModelError
-from raylm.utils.remote_path import AnyPath
+from raylm.storage.remote_path import AnyPath
 
 _LENGTH_BYTES = 8
 _MAX_HEADER_BYTES = 100 * 2**20
