@@ -29,11 +29,11 @@ def mark_texts(messages: Sequence[Message], *, tools: bool) -> tuple[list[Messag
         marked_message: Message = {"role": message["role"], "content": content}
         if message.get("reasoning"):
             marked_message["reasoning"] = f"Vx{position}r5xV"
-        if num_calls := len(message.get("tool_calls") or ()):
-            function = {"name": "f", "arguments": {"x": f"Vx{position}a5xV"}}
-            ids = [f"call{number:05}" for number in range(total_calls, total_calls + num_calls)]
-            marked_message["tool_calls"] = [{"type": "function", "id": call, "function": function} for call in ids]
-            total_calls += num_calls
+        for _ in message.get("tool_calls") or ():  # gpt-oss renders only a turn's first call
+            function = {"name": "f", "arguments": {"x": f"Vx{total_calls}a5xV"}}
+            call = {"type": "function", "id": f"call{total_calls:05}", "function": function}
+            marked_message.setdefault("tool_calls", []).append(call)
+            total_calls += 1
         if message["role"] == "tool":
             marked_message |= {"name": "f", "tool_call_id": f"call{max(total_calls - 1, 0):05}"}
         marked.append(marked_message)
