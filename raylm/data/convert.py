@@ -77,7 +77,8 @@ def _to_json_object(row: ParsedRow, where: str) -> dict[str, Any]:
     if row.kind == "text":
         return {"text": row.text}
     if row.kind == "text2text":
-        return {"input": row.text_pair[0], "output": row.text_pair[1]}
+        pair = {"input": row.text_pair[0], "output": row.text_pair[1]}
+        return pair if row.may_be_chat else {"type": "text2text", **pair}
     if row.kind != "conversation":
         raise DataError(where, f"is a row of kind {row.kind}, which cannot be converted yet.")
     return dict(row.fields)

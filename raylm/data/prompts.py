@@ -15,6 +15,7 @@ from pydantic import JsonValue
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import PROMPT_SOURCE_KEYS, choose_prompt_format, has_turns, parse_prompt_row
+from raylm.data.formats.preferences import build_exchange
 from raylm.data.formats.renaming import Columns, name_columns_in, rename_columns
 from raylm.data.schema import LayoutProblem, Message, RowProblem, Tool, load_json
 from raylm.data.sources.advice import ContentCounter, add_advice
@@ -158,6 +159,8 @@ def get_row_id(row: Mapping[str, Any]) -> str | int | None:
 
 def _get_conversation(row: ParsedRow) -> tuple[list[Message], list[Tool]]:
     """Returns the messages and tools of a row. A plain text becomes a user message."""
+    if texts := row.find_prompt_and_completion():
+        return build_exchange(*texts), []
     if row.kind in ("conversation", "image_text"):
         return list(row.fields["messages"]), row.fields.get("tools", [])
     if row.kind in ("preference", "kto"):

@@ -39,8 +39,12 @@ _LOSS_KEYS = ("train", "loss", "weight", "loss_weight")
 """Keys that remove the loss of a message: in raylm, AgentInstruct, OpenAI's format and LLaMA-Factory."""
 MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id"))
 """Supported message keys. Any others are counted and ignored."""
+MESSAGE_LISTS = ("messages", "prompt", "completion", "chosen", "rejected")
+"""The keys that hold message lists in a parsed row's value."""
 BLANK = "blank"
 """Reason for skipping a blank row of plain text. Such rows separate paragraphs, so they are not bad rows."""
+UNREADABLE = "unreadable"
+"""Reason for skipping a garbled transcript or written tool call. Published datasets have a few of them."""
 _LIKELY_ROLES = {
     "tool": "result|respons|output|observ|python|environment",
     "tool_call": "call",
@@ -211,7 +215,7 @@ def parse_messages(raw: list[Any], role_map: Mapping[str, str]) -> list[Message]
 def parse_tools(raw: JsonValue, key: str = "tools") -> list[Tool]:
     """Parses tool descriptions, and returns them as servers pass them to templates. Some datasets have only the inner
     object with the name. Descriptions that are not JSON objects stay text. Raises RowProblem."""
-    if raw is None or raw == "":
+    if raw in (None, "", "null"):
         return []
     if isinstance(raw, str):  # ShareGPT stores the list as JSON text
         try:
@@ -314,7 +318,7 @@ def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) 
     if calls or parts.calls:
         if role != "assistant":
             raise RowProblem(f"{where} has tool_calls, but its role is {role}.")
-        result["tool_calls"] = _parse_tool_calls(calls or [], where) + _parse_tool_calls(parts.calls, where)
+        result["tool_calls"] = parse_tool_calls(calls or [], where) + parse_tool_calls(parts.calls, where)
     reasoning = message.get("reasoning") or message.get("reasoning_content") or message.get("thinking")
     if reasoning and parts.reasoning and reasoning != parts.reasoning:
         raise RowProblem(f"{where} has reasoning in both a key and a content part.", "Merge them into one.")
@@ -418,7 +422,8 @@ def parse_image_reference(value: JsonValue) -> str:
     return check_text(value, "an image")
 
 
-def _parse_tool_calls(raw: JsonValue, where: str) -> list[dict[str, Any]]:
+def parse_tool_calls(raw: JsonValue, where: str) -> list[dict[str, Any]]:
+    """Returns tool calls in OpenAI's format, with their arguments as objects. Raises RowProblem."""
     raw = parse_if_json(raw)
     if not isinstance(raw, list):
         raise RowProblem(f"{where}: tool_calls is {describe_type(raw)}, not a list.")

@@ -15,7 +15,9 @@ from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import read_first_rows
-from raylm.data.templates.resolve import PLAIN
+from raylm.data.templates.resolve import AUTO, PLAIN
+from raylm.data.tokenization.written_tokens import starts_with_markup
+from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.api_client import is_server_url
 from raylm.evaluation.generative import check_task_rewards
@@ -71,8 +73,11 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
     return jobs
 
 
-def read_dataset_jobs(config: EvaluateConfig) -> list[Job]:
-    """Reads all datasets. Raises RaylmError for missing files and rows that do not fit."""
+def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list[Job]:
+    """Reads all datasets. Raises RaylmError for missing files and rows that do not fit.
+
+    folder: the model's files, from `locate_model_files`. Without them, it's assumed to have a chat template.
+    """
     jobs = []
     num_files = 0
     for source in config.data:
@@ -83,7 +88,7 @@ def read_dataset_jobs(config: EvaluateConfig) -> list[Job]:
             continue
         first = _read_first_row(config, files)
         if config.scores_answers:
-            is_plain = first is not None and first.kind == "text2text"  # trained without a chat template
+            is_plain = first is not None and _is_trained_bare(first, config.template, folder)
             answer_config = config.model_copy(update={"template": PLAIN}) if is_plain else config
             job = _build_generative_job(answer_config, source, files, source_rows)
             if not any(question.choices[0] for question in job.rows):
@@ -155,6 +160,15 @@ def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile]) -> Pars
         if first.row:
             return first.row
     return None
+
+
+def _is_trained_bare(row: ParsedRow, template: str, folder: str | None) -> bool:
+    """Returns whether a row is a text pair that training doesn't put through the chat template."""
+    if row.kind != "text2text":
+        return False
+    if not row.may_be_chat or starts_with_markup(row.text_pair[0]):
+        return True
+    return template == AUTO and folder is not None and lacks_chat_template(folder, {})
 
 
 def _build_generative_job(

@@ -181,7 +181,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     configs = dict.fromkeys(models, config)
     if config.against and not has_explicit_template:
         configs[models[0]] = prefer_own_template(config, model_files[0])
-    jobs += read_dataset_jobs(config)
+    jobs += read_dataset_jobs(config, model_files[-1])
     check_jobs(config, jobs)
     check_server_settings(config, [job.task for job in jobs if job.task and job.is_generative])
     names = {_derive_folder_name(model): model for model in models}

@@ -219,7 +219,7 @@ class ScoreStage:
                 parse_text(raw.text, raw.format, self._files[file], self._role_map)
             )
             sequences = []
-            for completion in completions:
+            for completion in map(self._row_tokenizer.renderer.convert_text_pair, completions):
                 (tokens,) = self._encoder.encode([self._row_tokenizer.renderer.render(completion, file).sequences[-1]])
                 if isinstance(tokens, RowProblem):
                     raise tokens

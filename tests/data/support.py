@@ -45,6 +45,11 @@ def chat(*contents: str) -> dict[str, Any]:
     return {"messages": [(user, bot)[place % 2](text) for place, text in enumerate(contents)]}
 
 
+def bare(prompt: str, completion: str) -> dict[str, Any]:
+    """Returns a text pair that is trained without a chat template."""
+    return {"type": "text2text", "input": prompt, "output": completion}
+
+
 def rows_of(tokenizer: Any, template: str = "auto", form: str = "auto", **options: Any) -> RowTokenizer:
     section = DataConfig.model_validate({"train": "a.json", "max_seq_len": 512, "template": template, **options})
     files = [SourceFile("a.json", format=form)]

@@ -24,7 +24,7 @@ from raylm.errors import ConfigError
 from raylm.inference.batches import decode_batches, read_file_batches, split_into_batches
 from raylm.inference.progress import ProgressLogger
 from raylm.models.tokenizer import load_tokenizer
-from tests.data.support import rows_of, table_of
+from tests.data.support import bare, rows_of, table_of
 
 
 def asked(row: dict[str, Any], form: str = "", **options: Any) -> DatasetPrompt:
@@ -155,7 +155,7 @@ def test_what_asks_nothing_has_a_reason(row: dict[str, Any], options: dict[str, 
 @pytest.mark.parametrize("prompt", ["hello ", "hello  ", "hello\n", "hello"])
 def test_a_text_to_continue_has_the_tokens_before_the_trained_completion(tokenizer: Any, prompt: str) -> None:
     """The space before a completion is a part of its first token."""
-    (row,) = rows_of(tokenizer).tokenize(table_of([json.dumps({"prompt": prompt, "completion": "yes"})])).to_pylist()
+    (row,) = rows_of(tokenizer).tokenize(table_of([json.dumps(bare(prompt, "yes"))])).to_pylist()
     answer = row["loss_mask"].index(True)
     assert PromptEncoder(tokenizer, "tiny", "none").encode_text(prompt) == row["input_ids"][:answer]
 

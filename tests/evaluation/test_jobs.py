@@ -29,6 +29,7 @@ LAYOUTS = [
     '{"query": "who?", "response": ANSWER}',
     '{"prompt": "who?", "completion": ANSWER}',
     '{"input": "who?", "output": ANSWER}',
+    '{"type": "text2text", "input": "who?", "output": ANSWER}',
 ]
 ANSWERS = ["Nan", "yes<|im_end|>", 0, 2.5, {"to": "Zürich", "at": [1, None], "ok": True}]
 
@@ -64,6 +65,14 @@ def test_the_trained_text_gets_a_perfect_score(tiny_model_dir: Path, tmp_path: P
         line = grade_answer(job.task, question, {"completion": text, "finish_reason": "stop"})
         assert (line["exact_match"], line["chrf"]) == (True, 100)
         assert job.task.chat == ("<|im_start|>" in tokenizer.decode(sequence["input_ids"]))
+
+
+@pytest.mark.parametrize(("template", "is_chat"), [("auto", False), ("chatml", True)])
+def test_a_model_without_a_template_continues_a_text_pair(tmp_path: Path, template: str, is_chat: bool) -> None:
+    data = write_rows(tmp_path / "t.jsonl", [{"input": "who?", "output": "me"}])
+    (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=data, metrics="chrf", template=template), str(tmp_path))
+    assert job.task
+    assert job.task.chat == is_chat
 
 
 def test_a_tool_call_or_an_untrained_turn_is_no_reference(tmp_path: Path) -> None:

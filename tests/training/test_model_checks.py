@@ -114,7 +114,8 @@ def test_a_base_model_can_have_a_chat_template(check: Check, tiny_model_dir: Pat
     ("row", "warns"),
     [
         ({"text": "hello"}, False),
-        ({"prompt": "hello", "completion": " world"}, False),
+        ({"type": "text2text", "input": "hello", "output": " world"}, False),
+        ({"prompt": "hello", "completion": "world"}, True),
         ({"text": "<|im_start|>user\nhi<|im_end|>\n<|im_start|>assistant\nyes<|im_end|>\n"}, True),
         ({"input_ids": [5, 6, IM_END]}, True),
     ],

@@ -39,6 +39,7 @@ from raylm.data.formats.content import (
 )
 from raylm.data.formats.labels import find_label_columns, find_option_columns, refers_to_unmarked_options
 from raylm.data.formats.renaming import COMPLETION_KEYS, IMAGE_KEYS
+from raylm.data.formats.transcripts import parse_transcript
 
 Rows = Sequence[Mapping[str, Any]]
 _Names = dict[str, list[str]]
@@ -315,6 +316,8 @@ def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_completion: 
         return {**keys, "messages": completion}
     if needs_completion and not parts[_CHAT] and not (parts[PROMPT] and completion):
         texts = _sort_like_row([*parts[SYSTEM], *parts[PROMPT], *context, *completion], values)
+        if transcripts := [name for name in texts if parse_transcript(values[name])]:
+            return {"system": parts[SYSTEM], "tools": parts[TOOLS], "messages": transcripts[:1]}
         is_plain = all(isinstance(values[name], str) and not _is_prompt_name(name) for name in texts)
         return {"text": texts} if is_plain else {}
     if not parts[COMPLETION]:

@@ -6,7 +6,7 @@ text, a text with its continuation, a conversation with images, or preference da
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, cast
 
 from pydantic import JsonValue
@@ -37,19 +37,20 @@ from raylm.data.formats.preferences import (
     parse_ranked,
     parse_scored,
 )
+from raylm.data.formats.pretokenized import parse_tokens
 from raylm.data.formats.renaming import (
     IMAGE_KEYS,
-    MESSAGE_COLUMNS,
-    TEXT_OR_MESSAGE_COLUMNS,
     Columns,
+    find_ignored_keys,
     get_mapped_columns,
     name_columns,
     name_columns_in,
     rename_columns,
 )
+from raylm.data.formats.tool_markup import parse_tool_markup
+from raylm.data.formats.transcripts import parse_chat
 from raylm.data.schema import (
-    IGNORE_INDEX,
-    MESSAGE_KEYS,
+    MESSAGE_LISTS,
     LayoutProblem,
     Message,
     RowProblem,
@@ -57,18 +58,11 @@ from raylm.data.schema import (
     build_conversation,
     check_text,
     describe_type,
-    get_messages,
     get_required_text,
-    parse_conversation,
-    parse_messages,
 )
 from raylm.errors import DataError, suggest_name
 
 Parser = Callable[[Mapping[str, Any], RoleMap], "ParsedRow"]
-
-MESSAGE_LISTS = ("messages", "prompt", "completion", "chosen", "rejected")
-"""The keys that hold message lists in a parsed row's value."""
-
 
 RowValue = str | tuple[str, str] | tuple[list[int], list[int]] | Mapping[str, Any]
 """A parsed row's value. The type depends on the row's kind."""
@@ -94,6 +88,7 @@ class ParsedRow:
     empty: column of a prompt or completion without text, such as an empty cell of a CSV file.
     content_columns: the `ignored_columns` that look like content (data/formats/content.py).
     has_text_prompt: whether its prompt is a text and not messages, so that it may already have a chat template.
+    may_be_chat: whether it's a `text2text` row that nobody declared as such. A chat template makes it one chat turn.
     """
 
     kind: str
@@ -103,6 +98,7 @@ class ParsedRow:
     empty: str = ""
     content_columns: tuple[str, ...] = ()
     has_text_prompt: bool = field(default=False, compare=False)
+    may_be_chat: bool = field(default=False, compare=False)
 
     @property
     def text(self) -> str:
@@ -156,11 +152,12 @@ class ParsedRow:
 
 @dataclass(frozen=True, slots=True)
 class FormatSpec:
-    """A dataset format: its required keys, its parser and a description for users."""
+    """A dataset format: its required keys, its parser, a description for users, and columns that are never content."""
 
     keys: tuple[str, ...]
     parse: Parser
     summary: str
+    metadata: tuple[str, ...] = ()
 
 
 class _TrackedRow(dict[str, Any]):
@@ -192,7 +189,13 @@ def parse_row(
         raise LayoutProblem(f"has no {missing[0]}, which format {name} needs.")
     tracked = _TrackedRow(renamed)
     try:
-        row = _attach_images(spec.parse(tracked, role_map), renamed.get("images"))
+        row = spec.parse(tracked, role_map)
+        may_be_chat = row.kind == "text2text" and format_name == "auto" and tracked.get("type") != "text2text"
+        if may_be_chat and _needs_template(tracked, row.text_pair[0]):
+            row = _build_conversation_row(_build_single_turn(*row.text_pair), tracked)
+        if isinstance(row.value, dict) and ("tools" in row.value or "conversations" in tracked.read_keys):
+            row = ParsedRow(row.kind, parse_tool_markup(row.value))
+        row = _attach_images(row, renamed.get("images"))
     except RowProblem as problem:
         raise name_columns_in(problem, columns) from None
     if unread := sorted(columns.keys() - tracked.read_keys - set(IMAGE_KEYS)):
@@ -202,17 +205,18 @@ def parse_row(
     if row.kind == "conversation":  # an image needs no prompt
         required_keys += _PROMPT_KEYS
     empty = [key for key in required_keys if key in tracked.read_keys and not str(renamed.get(key, 0)).strip()]
-    unused = {key: renamed[key] for key in renamed.keys() - tracked.read_keys - {"images"}}
+    unused = {key: renamed[key] for key in renamed.keys() - tracked.read_keys - {"images", *spec.metadata}}
     unused |= {key: instance[key] for key in (instance.keys() & columns.keys()) - get_mapped_columns(columns)}
     unused = {as_utf8(key): value for key, value in unused.items() if has_value(value)}
     return ParsedRow(
         row.kind,
         row.value,
-        ignored_keys=_find_ignored_keys(renamed),
+        ignored_keys=find_ignored_keys(renamed),
         ignored_columns=tuple(sorted(unused)),
         empty=name_columns(empty[0], columns) if empty else "",
         content_columns=_find_content(row, unused) if unused else (),
         has_text_prompt=any(key in tracked.read_keys and isinstance(renamed.get(key), str) for key in _PROMPT_KEYS),
+        may_be_chat=may_be_chat and row.kind == "text2text",
     )
 
 
@@ -221,22 +225,15 @@ def describe_column(name: str) -> str:
     return f"the column {name}"
 
 
-_COMPLETION_KEYS = ("answer", "completion", "output", "response", "text")
+_COMPLETION_KEYS = ("answer", "answers", "completion", "output", "response", "text")
 _PROMPT_KEYS = ("prompt", "question", "query")
 """Keys whose empty text is a missing value."""
 
 
-def _find_ignored_keys(instance: Mapping[str, Any]) -> tuple[str, ...]:
-    """Returns the keys of messages that have a value but are not used."""
-    ignored: set[str] = set()
-    for name in (*MESSAGE_COLUMNS, *TEXT_OR_MESSAGE_COLUMNS):
-        messages = instance.get(name)
-        if type(messages) is not list:
-            continue
-        for message in messages:
-            if type(message) is dict and len(message) > 2:  # nearly all messages have only a role and a content
-                ignored |= {key for key in message.keys() - MESSAGE_KEYS if has_value(message[key])}
-    return tuple(sorted(map(as_utf8, ignored)))
+def _needs_template(instance: Mapping[str, Any], prompt: str) -> bool:
+    """Returns whether a row has parts that bare text can't hold, and that its prompt doesn't already spell out."""
+    parts = [instance.get(key) for key in ("system", "tools", "functions", "images")]
+    return any(has_value(part) and str(part) not in prompt for part in parts)
 
 
 def _find_content(row: ParsedRow, unused: Mapping[str, Any]) -> tuple[str, ...]:
@@ -330,14 +327,6 @@ def check_format(name: str, where: str) -> None:
         raise DataError(where, f"unknown format {name!r}.", suggest_name(name, ("auto", *FORMATS)))
 
 
-def _parse_conversation_row(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-    return ParsedRow("conversation", parse_conversation(instance, role_map))
-
-
-def _parse_sharegpt(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-    return _build_conversation_row(parse_messages(get_messages("conversations", instance), role_map), instance)
-
-
 def _build_conversation_row(messages: list[Message], instance: Mapping[str, Any]) -> ParsedRow:
     return ParsedRow("conversation", build_conversation(messages, instance))
 
@@ -384,10 +373,14 @@ def _parse_text2text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRo
     return ParsedRow("text2text", (get_required_text(instance, "input"), _get_completion(instance, "output")))
 
 
-def _make_parser(kind: str, parse_value: Callable[[Mapping[str, Any], RoleMap], dict[str, Any]]) -> Parser:
+def _make_parser(kind: str, parse_value: Callable[[Mapping[str, Any], RoleMap], RowValue]) -> Parser:
     return lambda instance, role_map: ParsedRow(kind, parse_value(instance, role_map))
 
 
+_conversation = _make_parser("conversation", partial(parse_chat, "messages"))
+_sharegpt = _make_parser("conversation", partial(parse_chat, "conversations"))
+_glaive = _make_parser("conversation", partial(parse_chat, "chat"))
+_tokens = _make_parser("tokens", parse_tokens)
 _preference = _make_parser("preference", parse_preference)
 _message_pair = _make_parser("preference", parse_message_pair)
 _openai_pair = _make_parser("preference", parse_openai_pair)
@@ -396,35 +389,12 @@ _ranked = _make_parser("ranked", parse_ranked)
 _scored = _make_parser("scored", parse_scored)
 
 
-def _parse_tokens(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-    """Parses token ids and labels in the form that transformers' models use. Padding is removed."""
-    ids = instance["input_ids"]
-    labels = instance.get("labels", instance["input_ids"])
-    if not isinstance(ids, list):
-        raise RowProblem("input_ids is not a list of integers.")
-    attention_mask = instance.get("attention_mask", [1] * len(ids))
-    for name, values in (("input_ids", ids), ("labels", labels), ("attention_mask", attention_mask)):
-        if not isinstance(values, list) or not all(type(value) is int for value in values):
-            raise RowProblem(f"{name} is not a list of integers.")
-        if len(values) != len(ids):
-            raise RowProblem(f"{name} has {len(values)} values, but input_ids has {len(ids)}.")
-    for token, label in zip(ids, labels, strict=True):
-        if label not in (token, IGNORE_INDEX):
-            raise RowProblem(
-                f"has label {label} for token {token}.", f"A label must be equal to its token, or {IGNORE_INDEX}."
-            )
-    kept = [position for position, is_token in enumerate(attention_mask) if is_token]
-    kept_ids = [ids[position] for position in kept]
-    kept_labels = [labels[position] for position in kept]
-    return ParsedRow("tokens", (kept_ids, kept_labels))
-
-
 def _parse_image_text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
     """Parses images with a caption, which becomes the assistant turn after a user turn with the images."""
     if "messages" in instance:
-        return _parse_conversation_row(instance, role_map)
+        return _conversation(instance, role_map)
     if "conversations" in instance:
-        return _parse_sharegpt(instance, role_map)
+        return _sharegpt(instance, role_map)
     if "text" not in instance:
         raise LayoutProblem("has no text.")
     return _build_conversation_row(_build_single_turn("", get_required_text(instance, "text")), instance)
@@ -446,15 +416,16 @@ FORMATS: dict[str, FormatSpec] = {
     "kto": FormatSpec(("label", "completion"), _kto, "prompt, completion and a true or false label"),
     "kto_messages": FormatSpec(("label", "messages"), _kto, "messages and a true or false label"),
     "rejected_response": FormatSpec(("messages", "rejected_response"), _preference, "ms-swift: pairs with messages"),
-    "conversation": FormatSpec(("messages",), _parse_conversation_row, "LMFlow or OpenAI: messages, system, tools"),
-    "sharegpt": FormatSpec(("conversations",), _parse_sharegpt, "ShareGPT: conversations with from and value"),
+    "conversation": FormatSpec(("messages",), _conversation, "LMFlow or OpenAI: messages, system, tools"),
+    "hermes": FormatSpec(
+        ("conversations", "category", "subcategory"), _sharegpt, "Hermes: ShareGPT with tool tags", ("task", "schema")
+    ),
+    "sharegpt": FormatSpec(("conversations",), _sharegpt, "ShareGPT: conversations with from and value"),
     "alpaca": FormatSpec(
         ("instruction", "output"), _parse_alpaca, "Alpaca: instruction, input, output, history, system"
     ),
     "prompt_completion": FormatSpec(
-        ("prompt", "completion"),
-        _parse_prompt_completion_row,
-        "a text and its continuation, without a template; or messages",
+        ("prompt", "completion"), _parse_prompt_completion_row, "like text2text, or messages"
     ),
     "prompt_response": FormatSpec(
         ("prompt", "response"), _make_turn_parser("prompt", "response"), "one user turn, one assistant turn"
@@ -462,17 +433,17 @@ FORMATS: dict[str, FormatSpec] = {
     "question_answer": FormatSpec(
         ("question", "answer"), _make_turn_parser("question", "answer"), "one user turn, one assistant turn"
     ),
-    "text2text": FormatSpec(
-        ("input", "output"), _parse_text2text, "LMFlow: a text and its continuation, without a template"
-    ),
+    "text2text": FormatSpec(("input", "output"), _parse_text2text, "one chat turn; bare text if you set this format"),
     "query_response": FormatSpec(
         ("query", "response"),
         _make_turn_parser("query", "response", has_history=True),
         "ms-swift: query, response, history, system",
     ),
-    "tokens": FormatSpec(("input_ids",), _parse_tokens, "pretokenized data: input_ids, labels, attention_mask"),
+    "xlam": FormatSpec(("query", "answers", "tools"), _make_turn_parser("query", "answers"), "xLAM: calls as answers"),
+    "tokens": FormatSpec(("input_ids",), _tokens, "pretokenized data: input_ids, labels, attention_mask"),
     "image_text": FormatSpec(("images",), _parse_image_text, "LMFlow: images with a text, or with messages"),
     "text": FormatSpec(("text",), _parse_text, "plain text, every token trained"),
+    "glaive": FormatSpec(("system", "chat"), _glaive, "Glaive: a transcript, with functions in the system prompt"),
     "text_to_textlist": FormatSpec(
         ("input", "output"), _ranked, "LMFlow: a text and several continuations, best first"
     ),

@@ -14,6 +14,7 @@ _COMPLETION_KEYS = {
     "query_response": "response",
     "prompt_completion": "completion",
     "text2text": "output",
+    "xlam": "answers",
     "image_text": "text",
 }
 """Format -> key of the completion, which can be missing here."""
@@ -53,6 +54,8 @@ def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping
     completion_key = _COMPLETION_KEYS.get(name)
     if completion_key and row.get(completion_key) is None:
         row[completion_key] = [] if isinstance(row.get("prompt"), list) else ""
+    if format_name == "auto" and detect_format(row) == name:
+        name = "auto"  # naming a text pair's format would make it bare text
     return parse_row(row, name, role_map, {})
 
 

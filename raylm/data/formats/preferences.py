@@ -9,10 +9,13 @@ from pydantic import JsonValue
 
 from raylm.data.formats.content import format_completion, is_messages, parse_container
 from raylm.data.formats.renaming import COMPLETION_KEYS
+from raylm.data.formats.transcripts import parse_prompt_transcript, parse_transcript
 from raylm.data.schema import (
+    UNREADABLE,
     LayoutProblem,
     Message,
     RowProblem,
+    UnusedRow,
     build_conversation,
     check_text,
     describe_type,
@@ -69,7 +72,7 @@ def parse_labeled(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, A
     if instance.get("completion") is None and "messages" in instance:
         key = "messages"
     prompt = parse_prompt(instance, role_map)
-    completion = _parse_turns(instance.get(key), key, role_map)
+    completion = _parse_completion(instance.get(key), key, instance, prompt, role_map)
     prompt, (completion,) = _split_off_prompt(prompt, completion)
     if not completion or completion[-1]["role"] != "assistant":
         raise RowProblem("does not end with an assistant message.")
@@ -116,7 +119,8 @@ def parse_prompt(instance: Mapping[str, Any], role_map: RoleMap) -> list[Message
     if instance.get("conversations"):
         return parse_messages(get_messages("conversations", instance), role_map)
     if instance.get("prompt") or isinstance(instance.get("prompt"), list):
-        return _parse_turns(instance["prompt"], "prompt", role_map, role="user")
+        prompt = instance["prompt"]
+        return parse_prompt_transcript(prompt) or _parse_turns(prompt, "prompt", role_map, role="user")
     if instance.get("instruction") is not None:
         return parse_alpaca_prompt(instance, role_map)
     messages = parse_messages(instance.get("messages") or [], role_map)
@@ -130,6 +134,13 @@ def parse_alpaca_prompt(instance: Mapping[str, Any], role_map: RoleMap) -> list[
     parts = (get_required_text(instance, "instruction"), get_optional_text(instance, "input"))
     user_turn: Message = {"role": "user", "content": "\n".join(filter(None, parts))}
     return [*parse_history(instance.get("history") or [], role_map), user_turn]
+
+
+def build_exchange(prompt: str, completion: str) -> list[Message]:
+    """Returns the messages for two text columns: one chat turn, or the reply that continues a transcript."""
+    if history := parse_prompt_transcript(prompt):
+        return [*mask_assistant_turns(history), {"role": "assistant", "content": completion.strip()}]
+    return [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]
 
 
 def mask_assistant_turns(prompt: list[Message]) -> list[Message]:
@@ -161,8 +172,12 @@ def _build_pair(
     request: JsonValue = None,
 ) -> dict[str, Any]:
     """Returns the value of a preference pair. request: see `_build_prompt_fields`."""
-    chosen = _parse_turns(raw_chosen, "chosen", role_map)
-    rejected = _parse_turns(raw_rejected, "rejected", role_map)
+    chosen = _parse_completion(raw_chosen, "chosen", instance, prompt, role_map)
+    rejected = _parse_completion(raw_rejected, "rejected", instance, prompt, role_map)
+    is_transcript = isinstance(raw_chosen, str) and len(chosen) > 1
+    if is_transcript and (chosen[:-1] != rejected[:-1] or chosen[-1]["role"] != "assistant"):
+        # In hh-rlhf, the model sometimes went on to write the human's next turn.
+        raise UnusedRow(UNREADABLE, "has transcripts that differ in more than the assistant's last reply.")
     prompt, (chosen, rejected) = _split_off_prompt(prompt, chosen, rejected)
     if not prompt:
         raise LayoutProblem("has no prompt, and chosen and rejected begin with different messages.")
@@ -222,6 +237,18 @@ def _build_prompt_fields(
     keys = ("system", "tools", "functions", "chat_template_kwargs")
     conversation = build_conversation(prompt, {key: instance.get(key) or fallback.get(key) for key in keys})
     return {"prompt": conversation.pop("messages"), **conversation}
+
+
+def _parse_completion(
+    value: JsonValue, where: str, instance: Mapping[str, Any], prompt: list[Message], role_map: RoleMap
+) -> list[Message]:
+    """Parses a completion. A transcript that doesn't contain the prompt is a reply, say to "Write a dialogue"."""
+    transcript = parse_transcript(value)
+    if transcript and (not prompt or prompt[-1] in transcript):
+        return transcript
+    if isinstance(value, str) and parse_prompt_transcript(dict(instance).get("prompt")):  # doesn't mark it as used
+        value = value.strip()  # the space after "Assistant:"
+    return _parse_turns(value, where, role_map)
 
 
 def _parse_turns(value: JsonValue, where: str, role_map: RoleMap, role: str = "assistant") -> list[Message]:

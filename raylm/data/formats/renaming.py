@@ -5,9 +5,17 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.formats.content import format_completion, is_messages, parse_container
+from raylm.data.formats.content import format_completion, has_value, is_messages, parse_container
 from raylm.data.formats.images import PLACEHOLDER
-from raylm.data.schema import LayoutProblem, RowProblem, as_utf8, describe_type, format_as_text, parse_if_json
+from raylm.data.schema import (
+    MESSAGE_KEYS,
+    LayoutProblem,
+    RowProblem,
+    as_utf8,
+    describe_type,
+    format_as_text,
+    parse_if_json,
+)
 
 Columns = Mapping[str, str | tuple[str, ...]]
 """Key in the format -> column in the data, or columns that are joined."""
@@ -55,6 +63,19 @@ def name_columns_in(problem: RowProblem, columns: Columns) -> RowProblem:
     if key in columns and predicate.startswith("is null"):
         return RowProblem(f"{name_columns(key, columns)} {predicate}", problem.remedy)
     return problem
+
+
+def find_ignored_keys(instance: Mapping[str, Any]) -> tuple[str, ...]:
+    """Returns the keys of messages that have a value but are not used."""
+    ignored: set[str] = set()
+    for name in (*MESSAGE_COLUMNS, *TEXT_OR_MESSAGE_COLUMNS):
+        messages = instance.get(name)
+        if type(messages) is not list:
+            continue
+        for message in messages:
+            if type(message) is dict and len(message) > 2:  # nearly all messages have only a role and a content
+                ignored |= {key for key in message.keys() - MESSAGE_KEYS if has_value(message[key])}
+    return tuple(sorted(map(as_utf8, ignored)))
 
 
 def _apply_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]:

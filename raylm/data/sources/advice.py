@@ -79,7 +79,11 @@ class UnusedContent:
         problem = f"the detected format {format_name} does not use {subject} content ({num_rows})."
         setting = _suggest_setting(examples, self.file.dataset, self.prompt_use)
         purpose = "the prompt" if self.prompt_use else "training"
-        ignore = f"If this content is not meant for {purpose}, set `format: {format_name}` for this dataset."
+        explicit = f"format: {format_name}"
+        if format_name in ("text2text", "prompt_completion"):  # naming these would also turn off the chat template
+            columns = {key: key for key in FORMATS[format_name].keys if key in first_rows[0]}
+            explicit = f"columns: {_format_yaml({**columns, **self.file.columns})}"
+        ignore = f"If this content is not meant for {purpose}, set `{explicit}` for this dataset."
         if self.prompt_use and self.prompt_use.has_kwargs:
             ignore += " If only a reward function needs a column, name it as an argument."
         remedy = f"{setting} {ignore}" if setting else f"{ignore} {_OTHERWISE}"

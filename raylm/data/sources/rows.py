@@ -162,7 +162,7 @@ def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
     if row.get("finish_reason") == "length":
         raise UnusedRow("cut", "has a completion that was truncated at max_tokens. Regenerate it with a higher limit.")
     if "messages" not in row:
-        return {"prompt": row.get("prompt"), "completion": row["completion"]}
+        return {"type": "text2text", "prompt": row.get("prompt"), "completion": row["completion"]}
     return {"messages": [*row["messages"], _build_assistant_turn(row)], "tools": row.get("tools")}
 
 

@@ -124,6 +124,17 @@ class ChatTemplate:
         """Returns whether a text has this template's user-turn markup and ends with its generation prompt."""
         return any(start in text and text.rstrip().endswith(end) for start, end in self._prompt_markups)
 
+    def has_control_tokens(self, text: str) -> bool:
+        """Returns whether a text contains a control token that this template writes around turns."""
+        return any(token in text for token in self._turn_tokens)
+
+    @cached_property
+    def _turn_tokens(self) -> list[str]:
+        markup = "".join(self.get_end_tokens())
+        with suppress(RowProblem):
+            markup += self._render([{"role": "user", "content": "Hi"}], None, self._options)
+        return [token for token in list_control_tokens(self._tokenizer) if token in markup]
+
     @cached_property
     def _prompt_markups(self) -> set[tuple[str, str]]:
         """The last characters before a user turn and the text after it, with and without thinking. An exported system

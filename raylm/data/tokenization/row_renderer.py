@@ -12,7 +12,8 @@ from raylm.config.data import DataConfig
 from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations
-from raylm.data.schema import RowProblem
+from raylm.data.formats.preferences import build_exchange
+from raylm.data.schema import RowProblem, UnusedRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.segments import Rendering, Segment
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"
-_NO_SYSTEM = "data.system, because these rows have no chat template: to get one, name their columns prompt and response"
+_NO_SYSTEM = "data.system, because these rows are bare text: name their columns prompt and response, without a format"
 _FOREIGN_MARKUP = "another model's control tokens, such as <s> or [INST], which stay text: check data.template"
 
 
@@ -73,8 +74,25 @@ class RowRenderer:
 
     def render_row(self, conversations: RowConversations, file: int) -> RenderedRow:
         """Renders all conversations of a dataset row, with the system prompt of `data.system`. Raises RowProblem."""
-        rows = tuple(self._add_system_prompt(row) for row in conversations.rows)
+        rows = tuple(self._add_system_prompt(self.convert_text_pair(row)) for row in conversations.rows)
         return RenderedRow(replace(conversations, rows=rows), [self.render(row, file) for row in rows])
+
+    def convert_text_pair(self, row: ParsedRow) -> ParsedRow:
+        """Returns two text columns as a conversation, unless they have to stay bare. Other rows are unchanged."""
+        texts = row.find_prompt_and_completion()
+        if texts is None or self._split_rendered_prompt(row):
+            return row
+        prompt, completion = texts
+        if row.kind == "text2text":
+            template = self._text_template
+            if template is None or not row.may_be_chat:
+                return row
+            if template.has_control_tokens(prompt + self._written.strip_ends(completion, template.get_end_tokens())):
+                return row
+            if not prompt.strip():
+                raise UnusedRow("empty", "has no text in the column that holds its prompt.")
+        conversation = {"messages": build_exchange(prompt, completion)}
+        return replace(row, kind="conversation", value=conversation, has_text_prompt=True)
 
     def uses_fallback(self, row: RenderedRow) -> bool:
         """Returns whether a row was rendered with the fallback for models without a chat template."""

@@ -152,7 +152,7 @@ def _select_ends_in_data(
     for row in (file_row.row for file in files for file_row in read_first_rows(file, role_map) if file_row.row):
         if row.kind == "tokens":
             used_ids.update(row.tokens[0])
-        elif row.kind in ("text", "text2text"):
+        elif row.kind in ("text", "text2text") and not row.may_be_chat:
             used_ids.update(token_id for token_id, token in tokens.items() if token in str(row.value))
         else:
             return end_ids

@@ -4,8 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from raylm.config.data import SourceConfig
-from raylm.data.formats.parse import MESSAGE_LISTS
-from raylm.data.schema import IMAGE_MARK
+from raylm.data.schema import IMAGE_MARK, MESSAGE_LISTS
 from raylm.data.sources.rows import iterate_rows
 from raylm.errors import DataError
 

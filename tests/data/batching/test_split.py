@@ -163,6 +163,7 @@ def test_the_stored_rows_are_text_that_gives_the_evaluated_tokens(
         rows += [
             {"text": f"text {n}"},
             {"prompt": f"start {n}", "completion": " end"},
+            {"type": "text2text", "input": f"bare {n}", "output": " end"},
             {"prompt": f"<|im_start|>user\n{n}<|im_end|>\n<|im_start|>assistant\n", "response": "rendered"},
             {"instruction": f"do {n}", "output": "done", "system": "Obey."},
             {"messages": [user(f"é {n}"), bot("skipped", weight=0), user("again"), {"role": "bot", "content": "yes"}]},

@@ -70,7 +70,10 @@ def test_formats_with_images(row: dict[str, Any]) -> None:
         ({"messages": [_user("?"), ANSWER], "images": [3]}, "neither a path nor a URL"),
         ({"prompt": "a", "completion": "b", "label": True, "images": ["a.png"]}, "supported only in conversations and"),
         ({"prompt": [_user("?")], "chosen": [{**ANSWER, "content": OPENAI}], "rejected": "b"}, "only in conversations"),
-        ({"prompt": "a", "completion": "b", "images": ["a.png"]}, "supported only in conversations and"),
+        (
+            {"type": "text2text", "input": "a", "output": "b", "images": ["a.png"]},
+            "supported only in conversations and",
+        ),
     ],
 )
 def test_rows_whose_images_have_no_place(row: dict[str, Any], problem: str) -> None:

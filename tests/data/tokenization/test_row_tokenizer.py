@@ -14,7 +14,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
-from tests.data.support import bot, chat, rows_of, table_of, user
+from tests.data.support import bare, bot, chat, rows_of, table_of, user
 
 
 def _table(rows: RowTokenizer, *instances: Any) -> dict[str, list[Any]]:
@@ -115,10 +115,7 @@ def test_completions_of_generate_are_trained(tokenizer: Any) -> None:
     question = {"messages": [user("hi")]}
     rows = [{**GENERATED, **question, "completion": "yes"}, {**GENERATED, "prompt": "hi", "completion": " yes"}]
     columns = _table(rows_of(tokenizer), *rows)
-    assert (
-        columns["input_ids"]
-        == _table(rows_of(tokenizer), chat("hi", "yes"), {"input": "hi", "output": " yes"})["input_ids"]
-    )
+    assert columns["input_ids"] == _table(rows_of(tokenizer), chat("hi", "yes"), bare("hi", " yes"))["input_ids"]
     assert columns["omitted"] == [None, None]
 
 
@@ -157,7 +154,7 @@ def test_rows_that_generate_has_not_completed_are_not_used(tokenizer: Any) -> No
 
 
 def test_plain_text_carries_loss_everywhere_and_ends(tokenizer: Any) -> None:
-    columns = _table(rows_of(tokenizer), {"text": "hello world"}, {"input": "who are", "output": " you?"})
+    columns = _table(rows_of(tokenizer), {"text": "hello world"}, bare("who are", " you?"))
     assert tokenizer.decode(columns["input_ids"][0]) == "hello world<|im_end|>"
     assert columns["loss_mask"][0] == [False] + [True] * (columns["length"][0] - 1)
     assert _said(tokenizer, columns, 1) == " you?<|im_end|>"
@@ -165,7 +162,7 @@ def test_plain_text_carries_loss_everywhere_and_ends(tokenizer: Any) -> None:
 
 def test_white_space_before_a_completion_does_not_take_its_first_token_from_the_loss(tokenizer: Any) -> None:
     """The tokenizer joins the space with the first word, wherever the space comes from."""
-    rows = [{"input": "the answer is ", "output": "world"}, {"prompt": "the answer is", "completion": " world"}]
+    rows = [bare("the answer is ", "world"), bare("the answer is", " world")]
     columns = _table(rows_of(tokenizer), *rows)
     assert columns["input_ids"][0] == columns["input_ids"][1]
     assert [_said(tokenizer, columns, place) for place in (0, 1)] == [" world<|im_end|>"] * 2
@@ -183,7 +180,7 @@ def test_white_space_before_a_completion_does_not_take_its_first_token_from_the_
 
 def test_a_completion_that_loses_its_first_token_is_counted(tokenizer: Any) -> None:
     """'he' belongs to the prompt and 'llo' to the completion, but 'hello' is a single token."""
-    columns = _table(rows_of(tokenizer), {"input": "world he", "output": "llo world"})
+    columns = _table(rows_of(tokenizer), bare("world he", "llo world"))
     assert columns["omitted"] == [["the first token of a completion, which contains the end of its prompt"]]
 
 
@@ -193,7 +190,7 @@ def test_an_end_token_that_a_dataset_writes_is_the_end_token(tokenizer: Any, all
     name."""
     ended = [
         {"text": "hello world<|im_end|>\n"},
-        {"input": "who", "output": "yes<|im_end|>"},
+        bare("who", "yes<|im_end|>"),
         chat("hello", "yes<|im_end|>", "who", "the answer<|im_end|>"),
         {"prompt": "who", "chosen": "yes<|im_end|>", "rejected": "no<|im_end|>"},
     ]
@@ -204,7 +201,7 @@ def test_an_end_token_that_a_dataset_writes_is_the_end_token(tokenizer: Any, all
 
 
 def test_a_system_prompt_without_effect_is_reported(tokenizer: Any) -> None:
-    rows = [{"prompt": "who", key: "yes"} for key in ("completion", "response")]
+    rows = [bare("who", "yes"), {"prompt": "who", "completion": "yes"}]
     plain, conversation = _table(rows_of(tokenizer, system="Be brief."), *rows)["omitted"]
     assert plain[0].startswith("data.system, because")
     assert conversation is None
@@ -231,7 +228,7 @@ def test_texts_without_an_end_are_counted(tokenizer: Any) -> None:
     """The assistant turns of a chat end with the token of the template."""
     other = copy.deepcopy(tokenizer)
     other.eos_token = None
-    columns = _table(rows_of(other), {"text": "hello world"}, {"input": "who", "output": "yes"}, chat("who", "yes"))
+    columns = _table(rows_of(other), {"text": "hello world"}, bare("who", "yes"), chat("who", "yes"))
     note = ["an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"]
     assert columns["omitted"] == [note, note, None]
 
@@ -322,7 +319,7 @@ def test_keys_of_rows_that_are_not_used_are_listed(tokenizer: Any) -> None:
     more = {"source": "web", "id": 0, "empty": "", "none": None, "tools": []}
     rows = [
         {**chat("hi", "yes"), "system": "s", **more},
-        {"prompt": "hi", "completion": "yes", "system": "s", **more},
+        {**bare("hi", "yes"), "system": "s", **more},
         {"prompt": "hi", "chosen": "yes", "rejected": "no", **more},
         {"prompt": "hi", "completion": "yes", "label": True, "messages": chat("x")["messages"], **more},
         {"instruction": "a", "input": "b", "output": "yes", "history": [["a", "b"]], "system": "s"},
@@ -346,6 +343,7 @@ def test_keys_of_rows_that_are_not_used_are_listed(tokenizer: Any) -> None:
         {"prompt": "q", "completion": ""},
         {"instruction": "q", "input": "", "output": ""},
         {"input": "q", "output": " "},
+        {"input": "", "output": "a"},
         {"text": "", "answer": "It is missing."},
     ],
     ids=lambda row: "-".join(row),
