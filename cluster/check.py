@@ -31,8 +31,8 @@ from packaging.requirements import Requirement
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError, RunDirError, first_line, last_line
-from raylm.runs.run_dir import locate_run_dir
-from raylm.storage.filesystem import resolve_filesystem
+from raylm.runs.run_dir import locate_run_dir, resolve_storage_uri
+from raylm.storage.remote_path import delete_path, make_folder, parse_path
 from raylm.training.launch.nodes import choose_interface
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.formatting import align_columns, format_count, join_names
@@ -94,7 +94,7 @@ class AllReduce:
 def main(settings: Sequence[str]) -> int:
     """Checks all nodes and returns the exit code. settings: the training run's `output` and `run.storage_path`."""
     config = load_config(TrainConfig, {"model": {"path": "any"}, "data": {"train": "any"}}, settings)
-    folder = str(locate_run_dir(config))
+    folder = resolve_storage_uri(config) or str(locate_run_dir(config))
     with connect_to_ray(None) as ray:
         nodes = sorted((node for node in ray.nodes() if node["Alive"]), key=lambda node: node["NodeManagerAddress"])
         with token_file(folder) as token:
@@ -141,14 +141,14 @@ def run_on_nodes(
 def token_file(folder: str) -> Iterator[str]:
     """Creates a temporary, randomly named file in the run directory, to test whether the nodes can see it."""
     token = f".check-{uuid.uuid4().hex}"
+    path = parse_path(folder)
     try:
-        system, path = resolve_filesystem(folder)
-        system.create_dir(path, recursive=True)
-        system.open_output_stream(f"{path}/{token}").close()
+        make_folder(path)
+        (path / token).write_bytes(b"")
     except OSError as error:
         raise RunDirError(folder, f"cannot be written: {first_line(error)}.", "Choose another output.") from None
     yield token
-    system.delete_file(f"{path}/{token}")
+    delete_path(path / token)
 
 
 def inspect_node(folder: str, token: str, packages: Sequence[str]) -> Report:
@@ -174,16 +174,13 @@ def inspect_node(folder: str, token: str, packages: Sequence[str]) -> Report:
 
 def storage_problem(folder: str, token: str) -> str | None:
     """Returns why this node cannot use the run directory."""
-    from pyarrow import fs
-
     try:
-        system, path = resolve_filesystem(folder)
-        if system.get_file_info(f"{path}/{token}").type == fs.FileType.NotFound:
+        path = parse_path(folder)
+        if not (path / token).is_file():
             return "is not the same folder as on the driver"
-        own = f"{path}/{token}-{uuid.uuid4().hex}"
-        with system.open_output_stream(own) as file:
-            file.write(bytes(2**20))
-        system.delete_file(own)
+        own = path / f"{token}-{uuid.uuid4().hex}"
+        own.write_bytes(bytes(2**20))
+        delete_path(own)
     except (OSError, RaylmError) as error:
         return f"cannot be used: {first_line(error)}"
     return None

@@ -8,6 +8,8 @@ import logging
 import os
 import shutil
 import signal
+import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -22,6 +24,7 @@ import pytest
 import torch
 
 from examples.vision.tiny import build_model as build_vision_model
+from raylm.storage.remote_path import AnyPath, RemotePath
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.sockets import create_short_link
 from tests.fake_hub import FakeHub, serve_hub
@@ -263,6 +266,30 @@ def bucket(s3_server: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     found = boto3.resource("s3", endpoint_url=s3_server).Bucket("data")
     found.create()
     return found
+
+
+@pytest.fixture(scope="session")
+def gcs_server() -> Iterator[str]:
+    """Host and port of a local Google Cloud Storage server (gcp-storage-emulator)."""
+    command = [sys.executable, "-P", str(Path(__file__).with_name("gcs_server.py"))]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+        assert server.stdout
+        yield f"127.0.0.1:{int(server.stdout.readline())}"
+        server.kill()  # a forked process may keep its input open
+
+
+@pytest.fixture(params=["folder", "s3", "gs"])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> AnyPath:
+    """An empty folder in each kind of storage that can hold a run."""
+    if request.param == "s3":
+        request.getfixturevalue("bucket")
+        return RemotePath.from_url("s3://data/store")
+    if request.param == "gs":
+        host = request.getfixturevalue("gcs_server")
+        urlopen(f"http://{host}/wipe?keep-buckets=true").close()
+        return RemotePath.from_url(f"gs://anonymous@data/store?scheme=http&endpoint_override={host}")
+    (tmp_path / "store").mkdir()
+    return tmp_path / "store"
 
 
 @pytest.fixture

@@ -25,6 +25,7 @@ from raylm.config.trainer import (
     ScheduleConfig,
     TrainerConfig,
 )
+from raylm.storage.filesystem import RUN_SCHEMES, get_scheme
 
 _ONLINE_SEQ_LEN = 1024
 
@@ -111,8 +112,14 @@ class TrainConfig(BaseConfig):
             )
         if "://" in self.run.output:
             raise ValueError("output is a URI. Set run.storage_path to the URI, and output to a name")
-        if self.rollout and "://" in (self.run.storage_path or ""):
+        scheme = get_scheme(self.run.storage_path or "")
+        if self.rollout and scheme:
             raise ValueError("the rollout section needs a folder that all nodes share. Set run.storage_path to one")
+        if scheme and scheme not in RUN_SCHEMES:
+            raise ValueError(
+                f"runs can't be stored on {scheme}://. Set run.storage_path to an s3:// or gs:// URI, or to a folder "
+                "that all nodes share"
+            )
         return self
 
     @model_validator(mode="after")

@@ -11,17 +11,13 @@ import os
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
 from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import DataError
-from raylm.storage.files import write_atomically
-from raylm.storage.filesystem import as_os_error, format_path, get_scheme, resolve_filesystem
-
-if TYPE_CHECKING:
-    from pyarrow.fs import FileSystem
+from raylm.storage.filesystem import as_os_error, format_path, get_scheme
+from raylm.storage.remote_path import AnyPath, delete_path, list_names, make_folder, parse_path, write_file
 
 logger = logging.getLogger(__name__)
 
@@ -37,8 +33,6 @@ class Cache:
 
     root: a folder, or a URI such as s3://bucket/prefix.
     key: the folder's name within `root`.
-
-    The file system is reopened on every call rather than stored, because Arrow's objects may contain credentials.
     """
 
     root: str
@@ -53,38 +47,36 @@ class Cache:
         """Creates the folder. Raises DataError."""
         try:
             with as_os_error():
-                filesystem, folder = self._open()
-                filesystem.create_dir(folder, recursive=True)
+                folder = self._open()
+                make_folder(folder)
+                if not folder.is_dir():  # in object storage, only a write shows that the bucket is usable
+                    write_file(folder / ".raylm-cache", b"")
         except OSError as error:
             remedy = "Set data.cache to another folder, or to false."
             raise DataError(format_path(self.root), f"cannot be used for the cache: {error}.", remedy) from None
 
     def list_names(self) -> list[str]:
         """Returns the names of all files, sorted. Raises OSError."""
-        from pyarrow.fs import FileSelector
-
         with as_os_error():
-            filesystem, folder = self._open()
-            entries = filesystem.get_file_info(FileSelector(folder, allow_not_found=True))
-        return sorted(entry.base_name for entry in entries if entry.is_file and not entry.base_name.startswith("."))
+            return [name for name in list_names(self._open()) if not name.startswith(".")]
 
     def read(self, name: str) -> bytes | None:
         """Returns a file's content, or None if it's missing, unreadable or damaged. The last two log a warning, and a
         damaged file is deleted."""
-        filesystem, folder = self._open()
         try:
-            with filesystem.open_input_stream(f"{folder}/{name}", compression=None) as stream:
-                stored = stream.read()
+            with as_os_error():
+                file = self._open() / name
+                stored = file.read_bytes()
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError as error:
             logger.warning("%s/%s: cannot be read, so it will be rebuilt: %s", self.where, name, error)
             return None
-        content: bytes = stored[:-_CHECKSUM_BYTES]
+        content = stored[:-_CHECKSUM_BYTES]
         if stored[-_CHECKSUM_BYTES:] != _compute_checksum(name, content):
             logger.warning("%s/%s: is damaged, so it will be rebuilt", self.where, name)
-            with suppress(OSError):
-                filesystem.delete_file(f"{folder}/{name}")
+            with suppress(OSError), as_os_error():
+                delete_path(file)
             return None
         return content
 
@@ -92,18 +84,12 @@ class Cache:
         """Stores a file, or replaces it. Raises OSError, for example if the disk is full."""
         stored = content + _compute_checksum(name, content)
         with as_os_error():
-            filesystem, folder = self._open()
-            if get_scheme(self.root):
-                with filesystem.open_output_stream(f"{folder}/{name}", compression=None) as stream:
-                    stream.write(stored)
-            else:
-                Path(folder).mkdir(parents=True, exist_ok=True)
-                write_atomically(Path(folder) / name, stored)
+            folder = self._open()
+            make_folder(folder)
+            write_file(folder / name, stored)
 
-    def _open(self) -> tuple["FileSystem", str]:
-        """Returns the file system, and the folder in it."""
-        filesystem, folder = resolve_filesystem(self.root)
-        return filesystem, f"{folder.rstrip('/')}/{self.key}"
+    def _open(self) -> AnyPath:
+        return parse_path(self.root) / self.key
 
 
 def resolve_cache_root(setting: bool | str) -> str | None:

@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
-from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme, open_object
+from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, parse_path, retry, to_location
+from raylm.storage.streams import open_object
 from raylm.storage.urls import hide_secrets, to_local_path
 
 if TYPE_CHECKING:

@@ -1,35 +1,31 @@
-"""Reads files by URL from object storage (through Arrow), the web (through fsspec) and the Hub.
+"""Parses storage URLs, connects to object storage for `RemotePath`, and describes I/O errors.
 
 Credentials come from the environment, never from a URL, because URLs appear in logs and run directories. Keys
 are not percent-decoded. Options of the file system follow `?` (`endpoint_override`, `scheme` and `region` for s3).
 """
 
 import os
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from io import RawIOBase
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING, Literal
 from urllib.parse import parse_qsl, urlsplit
 
-from raylm.errors import DataError, first_line
-from raylm.storage.hub_files import HUB_SCHEME, HubFile, get_commit
+from raylm.errors import DataError, StorageError, first_line
 from raylm.storage.urls import has_hidden_part, hide_secrets
 from raylm.utils.ray_jobs import make_job_paths_relative
 
 if TYPE_CHECKING:
-    from fsspec import AbstractFileSystem
-    from pyarrow import NativeFile
     from pyarrow.fs import FileSystem
 
-ARROW_SCHEMES = ("s3", "gs", "gcs", "abfs", "abfss", "hdfs")
+RUN_SCHEMES = ("s3", "gs", "gcs")
+"""The object stores that can hold a run. It relies on files being replaced atomically, unlike on Azure and HDFS."""
+ARROW_SCHEMES = (*RUN_SCHEMES, "abfs", "abfss", "hdfs")
 WEB_SCHEMES = ("http", "https")
 BUFFER_BYTES = 8 * 2**20
 """Size of a read buffer. Object storage receives one request per buffer."""
+CONNECT_S = 5
 _ATTEMPTS = 3
-_CONNECT_S = 5
 _RESPONSE_S = 10
-_WEB_SILENCE_S = 60
 _GOOGLE_RETRIES_S = 30
 _S3_OPTIONS = ("endpoint_override", "region", "scheme")
 
@@ -83,11 +79,9 @@ def with_key(path: str, key: str) -> str:
 
 
 def resolve_filesystem(path: str) -> "tuple[FileSystem, str]":
-    """Returns the Arrow file system of a local path or a URL, and the path in it. Raises DataError."""
+    """Returns a URL's Arrow file system, and the path in it. Raises DataError."""
     from pyarrow import fs
 
-    if not get_scheme(path):
-        return fs.LocalFileSystem(), path
     check_url(path)
     bucket, key, options = _split_url(path)
     if get_scheme(path) in ("gs", "gcs") and "retry_limit_seconds" not in options:  # Arrow's default is 15 minutes
@@ -121,83 +115,25 @@ def _open_s3(bucket: str, options: str) -> "FileSystem":
         settings["region"] = fs.resolve_s3_region(bucket)
     return fs.S3FileSystem(
         **settings,
-        connect_timeout=_CONNECT_S,
+        connect_timeout=CONNECT_S,
         request_timeout=_RESPONSE_S,
         retry_strategy=fs.AwsStandardS3RetryStrategy(max_attempts=_ATTEMPTS),
     )
 
 
-def open_object(path: str) -> "RawIOBase | NativeFile":
-    """Opens a local file, an object, a Hub file or a web file for reading, unbuffered. Raises OSError and DataError."""
-    if not get_scheme(path):
-        return open(path, "rb", buffering=0)
-    if get_scheme(path) == HUB_SCHEME:
-        return HubFile(path)
-    check_url(path)
-    with as_os_error():
-        if get_scheme(path) in WEB_SCHEMES:
-            return _open_web(path).open(path, "rb", block_size=0)
-        system, inner = resolve_filesystem(path)
-        return system.open_input_stream(inner, compression=None)
-
-
-def open_random_access(path: str) -> "BinaryIO | NativeFile":
-    """Opens a file for random access, which Parquet needs. Raises OSError and DataError.
-
-    Web files are first copied to the temporary folder, because not every server supports partial requests.
-    """
-    import shutil
-
-    if get_scheme(path) == HUB_SCHEME:
-        return HubFile(path)
-    if get_scheme(path) not in WEB_SCHEMES:
-        system, inner = resolve_filesystem(path)
-        return system.open_input_file(inner)
-    copy = tempfile.TemporaryFile()  # noqa: SIM115  (the reader closes it)
-    with open_object(path) as stream:
-        shutil.copyfileobj(stream, copy, BUFFER_BYTES)
-    copy.seek(0)
-    return copy
-
-
-def read_version(path: str) -> str:
-    """Returns a string that changes when the object or file changes; empty if a web server sends no such information.
-
-    Raises OSError and DataError.
-    """
-    if get_scheme(path) == HUB_SCHEME:
-        return get_commit(path) or ""
-    with as_os_error():
-        if get_scheme(path) in WEB_SCHEMES:
-            info = _open_web(path).info(path)
-            marks = [str(info[name]) for name in ("ETag", "Last-Modified", "Content-MD5", "Digest") if info.get(name)]
-            return ":".join([str(info.get("size")), *marks]) if marks else ""
-        system, inner = resolve_filesystem(path)
-        info = system.get_file_info(inner)
-        # Times have a resolution of one second; the etag distinguishes two writes within it.
-        metadata = system.open_input_stream(inner, compression=None).metadata() or {}
-        etag = next((value for name, value in metadata.items() if name.lower() == "etag"), "")
-        return f"{info.size}:{info.mtime_ns}:{etag}"
-
-
-def _open_web(path: str) -> "AbstractFileSystem":
-    import fsspec
-    from aiohttp import ClientTimeout
-
-    # By default, aiohttp limits a download to five minutes, and decompresses .gz files with a Content-Encoding.
-    timeout = ClientTimeout(total=None, sock_connect=_CONNECT_S, sock_read=_WEB_SILENCE_S)
-    is_packed = get_object_key(path).lower().endswith((".gz", ".zst", ".bz2"))
-    return fsspec.filesystem(get_scheme(path), client_kwargs={"timeout": timeout, "auto_decompress": not is_packed})
-
-
 @contextmanager
 def as_os_error() -> Iterator[None]:
-    """Converts errors of Arrow and of web servers to OSError, with `describe_io_error` as the message."""
+    """Converts failures of object storage, Arrow and web servers to OSError, with `describe_io_error` as the message,
+    for code that treats them like a disk's. A URL that can't be used at all raises DataError."""
     import pyarrow as pa
     from aiohttp import ClientError
 
     try:
         yield
+    except StorageError as error:
+        if error.__cause__ is None:
+            raise DataError(error.where, error.problem, error.remedy) from None
+        raise OSError(describe_io_error(error.__cause__)) from None
     except (OSError, ClientError, pa.ArrowException) as error:
         # fsspec raises FileNotFoundError for every error status, with the response as its cause.
         cause = (isinstance(error, FileNotFoundError) and error.__cause__) or error
@@ -208,6 +144,17 @@ def as_os_error() -> Iterator[None]:
         if isinstance(cause, OSError) and cause.errno is not None:
             raise OSError(cause.errno, describe_io_error(cause)) from None
         raise OSError(describe_io_error(cause)) from None
+
+
+@contextmanager
+def as_data_error(path: str, action: Literal["read", "written"]) -> Iterator[None]:
+    """Converts any failure to read or write a dataset's file or folder to DataError."""
+    try:
+        with as_os_error():
+            yield
+    except OSError as error:
+        remedy = "Check the path and permissions." if action == "read" else "Check disk space and permissions."
+        raise DataError(format_path(path), f"cannot be {action}: {describe_io_error(error)}.", remedy) from None
 
 
 def describe_io_error(error: BaseException) -> str:
@@ -228,7 +175,8 @@ def describe_io_error(error: BaseException) -> str:
     if isinstance(error, ClientError):  # messages of connection errors contain only the host
         return first_line(error) if isinstance(error, OSError) else type(error).__name__
     text = error.strerror if isinstance(error, OSError) else None
-    return (text or first_line(error)).rstrip(".")
+    text = (text or first_line(error)).removeprefix("google::cloud::Status(")
+    return text.partition(" error_info={")[0].rstrip(".")  # Google's client repeats its message there
 
 
 def join_url(url: str, name: str) -> str:

@@ -1,9 +1,11 @@
-"""A path in object storage with the methods of `pathlib.Path` that runs use, so the same code handles both.
+"""A path in object storage with the methods of `pathlib.Path` that raylm uses, so the same code handles both.
+Runs, datasets and caches all go through it, and it hides the differences between providers.
 
 A missing file raises FileNotFoundError, as it does on disk. Any other failure raises StorageError, which is not an
 OSError, so an outage is never mistaken for a missing or incomplete file.
 """
 
+import errno
 import fnmatch
 import logging
 import os
@@ -18,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Literal, TypeVar
 
 from raylm.errors import DataError, StorageError
+from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     describe_io_error,
@@ -32,6 +35,7 @@ from raylm.storage.filesystem import (
 from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
+    from pyarrow import NativeFile
     from pyarrow.fs import FileInfo, FileSystem
 
 logger = logging.getLogger(__name__)
@@ -107,7 +111,7 @@ class RemotePath:
 
     def list_sizes(self) -> dict[str, int]:
         """Returns the size in bytes of every file below this folder, by relative path."""
-        files = [info for info in self._list(recursive=True) if info.is_file]
+        files = [info for info in self._request_listing(recursive=True) if info.is_file]
         return {posixpath.relpath(info.path, self._path): info.size for info in files}
 
     def list_folders(self) -> list[str]:
@@ -131,23 +135,31 @@ class RemotePath:
 
     def read_modified_time(self) -> float:
         """Returns the Unix time at which the file was written."""
-        with self._explain_errors("read"):
-            return float(self._filesystem.get_file_info(self._path).mtime.timestamp())
+        return float(self._read_info().mtime.timestamp())
+
+    def read_size(self) -> int:
+        """Returns the file's size in bytes."""
+        return int(self._read_info().size)
 
     def read_version(self) -> str:
         """Returns a string that changes with the file's content: its ETag, or else its size and time."""
-        with self._explain_errors("read"), self._filesystem.open_input_stream(self._path, None) as stream:
+        with self._explain_errors("read"), self.open_reader() as stream:
             for name, value in stream.metadata().items():
                 if name.lower() == "etag":
                     return str(value)
-            info = self._filesystem.get_file_info(self._path)
-            return f"{info.size}:{info.mtime_ns}"
+        info = self._read_info()
+        return f"{info.size}:{info.mtime_ns}"
+
+    def open_reader(self) -> "NativeFile":
+        """Returns a seekable file for the caller to close. Unlike with `open`, a failed read raises OSError."""
+        with self._explain_errors("read"):
+            return self._filesystem.open_input_file(self._path)
 
     @contextmanager
     def open(self, mode: Literal["rb", "wb"]) -> Iterator[BinaryIO]:
         """Opens the file. New content becomes visible when the block ends."""
         if mode == "rb":
-            with self._explain_errors("read"), self._filesystem.open_input_file(self._path) as file:
+            with self._explain_errors("read"), self.open_reader() as file:
                 yield file
         else:
             with self._explain_errors("written"), self._filesystem.open_output_stream(self._path, None) as file:
@@ -156,7 +168,8 @@ class RemotePath:
     def read_bytes(self, start: int = 0, count: int | None = None) -> bytes:
         """Returns the file's content, or `count` bytes from `start` on."""
         with self.open("rb") as file:
-            file.seek(start)
+            if start:  # on Google Cloud, every seek is a request
+                file.seek(start)
             return file.read() if count is None else file.read(count)
 
     def read_text(self) -> str:
@@ -168,13 +181,43 @@ class RemotePath:
         with self.open("wb") as file:
             file.write(data)
 
+    def replace(self, target: "RemotePath") -> None:
+        """Moves the file within its bucket."""
+        with target._explain_errors("written"):
+            self._filesystem.move(self._path, target._path)
+
     def delete(self) -> None:
         """Deletes the file or folder, if it exists."""
-        remove = self._filesystem.delete_file if self.is_file() else self._filesystem.delete_dir
         with self._explain_errors("deleted"), suppress(FileNotFoundError):
-            remove(self._path)
+            info = self._filesystem.get_file_info(self._path)
+            if info.is_file:
+                self._filesystem.delete_file(self._path)
+            elif info.type.name == "Directory":
+                self._filesystem.delete_dir(self._path)
 
-    def _list(self, *, recursive: bool = False) -> "list[FileInfo]":
+    def _read_info(self) -> "FileInfo":
+        with self._explain_errors("read"):
+            info = self._filesystem.get_file_info(self._path)
+        if not info.is_file:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self))
+        return info
+
+    def _list(self) -> "list[FileInfo]":
+        """Returns the files and folders directly in this folder."""
+        from pyarrow.fs import FileInfo, FileType
+
+        if self._filesystem.type_name != "gcs":
+            return self._request_listing(recursive=False)
+        # On Google Cloud, Arrow omits folders that have no marker object, so they're derived from the keys below them.
+        entries = {}
+        for info in self._request_listing(recursive=True):
+            name, separator, _ = info.path.removeprefix(f"{self._path}/").partition("/")
+            if name:
+                entry = FileInfo(f"{self._path}/{name}", FileType.Directory) if separator else info
+                entries[name, entry.is_file] = entry
+        return list(entries.values())
+
+    def _request_listing(self, *, recursive: bool) -> "list[FileInfo]":
         from pyarrow.fs import FileSelector
 
         selector = FileSelector(self._path, allow_not_found=True, recursive=recursive)
@@ -186,10 +229,13 @@ class RemotePath:
         try:
             yield
         except OSError as error:
-            if action == "read" and isinstance(error, FileNotFoundError):
-                raise
-            problem = f"cannot be {action}: {describe_io_error(error)}."
-            raise StorageError(str(self), problem, "Check the URI, the credentials and the connection.") from None
+            cause = error
+            if isinstance(error, FileNotFoundError):
+                if action == "read":
+                    raise
+                cause = OSError("there is no such bucket or file")
+            problem = f"cannot be {action}: {describe_io_error(cause)}."
+            raise StorageError(str(self), problem, "Check the URI, the credentials and the connection.") from cause
 
 
 AnyPath = Path | RemotePath
@@ -223,8 +269,42 @@ def read_modified_time(file: AnyPath) -> float:
 
 def read_file_size(file: AnyPath) -> int:
     """Returns a file's size in bytes."""
-    with file.open("rb") as stream:
-        return stream.seek(0, os.SEEK_END)
+    return file.read_size() if isinstance(file, RemotePath) else file.stat().st_size
+
+
+def list_names(folder: AnyPath) -> list[str]:
+    """Returns the sorted names of a folder's entries, or none if it's missing."""
+    try:
+        entries = folder.glob("*") if isinstance(folder, RemotePath) else folder.iterdir()
+        return sorted(entry.name for entry in entries)
+    except FileNotFoundError:
+        return []
+
+
+def make_folder(folder: AnyPath) -> None:
+    """Creates a folder and its parents. In object storage, a folder appears with its first file."""
+    if isinstance(folder, Path):
+        folder.mkdir(parents=True, exist_ok=True)
+
+
+def write_file(file: AnyPath, data: bytes) -> None:
+    """Writes a file so that other processes read either its old or its complete new content."""
+    if isinstance(file, RemotePath):
+        file.write_bytes(data)
+    else:
+        write_atomically(file, data)
+
+
+def move_file(source: AnyPath, target: AnyPath) -> None:
+    """Moves a file within a disk or bucket. Even after a power loss, the target is never incomplete."""
+    if isinstance(source, RemotePath):
+        assert isinstance(target, RemotePath)
+        source.replace(target)
+    else:
+        assert isinstance(target, Path)
+        with source.open("rb") as file:
+            os.fsync(file.fileno())
+        source.replace(target)
 
 
 def copy_file(source: AnyPath, target: AnyPath) -> None:

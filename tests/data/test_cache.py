@@ -1,4 +1,4 @@
-"""The files of the cache, in a folder and in object storage (a local S3 server)."""
+"""The files of the cache, in a folder and in object storage."""
 
 import pickle
 from pathlib import Path
@@ -8,17 +8,16 @@ import pytest
 
 from raylm.data.cache import Cache, resolve_cache_root
 from raylm.errors import DataError
-from tests.data.remote_support import SECRET, put
+from raylm.storage.remote_path import AnyPath, to_location
+from tests.data.remote_support import SECRET
 from tests.data.support import at_once
 
 CONTENT = bytes(range(256)) * 100
 
 
-@pytest.fixture(params=["folder", "s3"])
-def cache(request: pytest.FixtureRequest, tmp_path: Path) -> Cache:
-    if request.param == "s3":
-        request.getfixturevalue("bucket")
-    cache = Cache("s3://data/cache" if request.param == "s3" else str(tmp_path), "key")
+@pytest.fixture
+def cache(store: AnyPath) -> Cache:
+    cache = Cache(to_location(store), "key")
     cache.create()
     return cache
 
@@ -65,11 +64,11 @@ def test_a_damaged_file_is_not_used(tmp_path: Path, caplog: pytest.LogCaptureFix
     assert not (tmp_path / "key" / "a").exists()
 
 
-def test_a_damaged_object_is_not_used(bucket: Any) -> None:
-    cache = Cache("s3://data/cache", "key")
+def test_a_damaged_object_is_not_used(cache: Cache, store: AnyPath) -> None:
     cache.write("a", CONTENT)
-    put(bucket, "cache/key/a", b"x" + bucket.Object("cache/key/a").get()["Body"].read()[1:])
+    (store / "key/a").write_bytes(b"x" + (store / "key/a").read_bytes()[1:])
     assert cache.read("a") is None
+    assert cache.list_names() == []
 
 
 def test_a_cache_takes_no_credentials_along(bucket: Any) -> None:
@@ -92,12 +91,13 @@ def test_where_the_cache_lies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     assert resolve_cache_root(True) == str(tmp_path / "y"), "the feeder may have another working directory"
 
 
-def test_a_cache_that_cannot_be(bucket: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cache_that_cannot_be(bucket: Any, gcs_server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").write_text("")
     problems = {
         str(tmp_path / "file"): "cannot be used for the cache",
-        "ftp://host/x": "cannot be reached",
-        "s3://absent-bucket/x": "s3://absent-bucket/x: cannot be used for the cache: Bucket 'absent-bucket' not found",
+        "ftp://host/x": "is not in object storage",
+        "s3://absent-bucket/x": "s3://absent-bucket/x: cannot be used for the cache: .*bucket does not exist",
+        f"gs://anonymous@absent/x?scheme=http&endpoint_override={gcs_server}": "the cache: there is no such bucket",
     }
     for root, problem in problems.items():
         with pytest.raises(DataError, match=problem):

@@ -115,7 +115,8 @@ def test_tasks_save_a_dataset_in_order_even_if_one_is_retried(tmp_path: Path, mo
         monkeypatch.delattr(copy_writer.CopyWriter, method)
     dataset = ray.data.from_items(ROWS, override_num_blocks=3).map(die_once)
     assert read_files(save_object(dataset, tmp_path / "ray").parent) == read_files(expected.parent)
-    stored = CopyFolder(tmp_path, "s3://data/copies").copy_object(DataObject("data", 0, dataset, {}))
+    uri = f"s3://data/copies?endpoint_override={os.environ['AWS_ENDPOINT_URL']}"  # Ray started without the variable
+    stored = CopyFolder(tmp_path, uri).copy_object(DataObject("data", 0, dataset, {}))
     assert read_dataset(stored.path) == ROWS
 
 

@@ -6,7 +6,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from raylm.data.sources.readers import read_rows
-from raylm.storage.filesystem import format_path, open_random_access, read_version
+from raylm.storage.filesystem import format_path
+from raylm.storage.streams import open_random_access, read_version
 from raylm.training.resolve import resolve
 from tests.data.remote_support import FORMATS, paths, read, stopped_by, values_of
 from tests.fake_hub import FakeHub

@@ -13,23 +13,16 @@ import os
 import re
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 from raylm.config.load import ConfigT
 from raylm.data.sources.objects import DataObject, LoadedConfig
 from raylm.errors import DataError
-from raylm.storage.filesystem import (
-    describe_io_error,
-    format_path,
-    get_basename,
-    join_url,
-    open_object,
-    resolve_filesystem,
-)
+from raylm.storage.filesystem import as_data_error, format_path, get_basename, join_url
 from raylm.storage.locks import work_folder
+from raylm.storage.remote_path import delete_path, list_names, parse_path, write_file
 
 logger = logging.getLogger(__name__)
 
@@ -67,17 +60,15 @@ class CopyFolder:
         from raylm.data.sources.copy_writer import CopyWriter, digest_chunks
 
         logger.info("%s: copying its rows to %s", data_object.where, format_path(self._location))
-        with _explain_errors(self._location, "written"), self._open_staging() as staging:
-            filesystem, root = resolve_filesystem(self._location)
-            writer = CopyWriter(filesystem, f"{root}/{staging}")
+        with as_data_error(self._location, "written"), self._open_staging() as staging:
+            writer = CopyWriter(self._location, staging)
             chunks = writer.stage_rows(data_object, max_rows)
             name = f"{data_object.name}-{digest_chunks(chunks)}"
             copy = Copy(self.locate(name), is_new=name not in _list_names(self._location))
             try:
-                files = writer.write_files(data_object, chunks, f"{root}/{name}")
+                files = writer.write_files(data_object, chunks, name)
                 if not is_complete(copy.path):
-                    with filesystem.open_output_stream(f"{root}/{name}/{_MANIFEST}") as stream:
-                        stream.write("\n".join(files).encode())
+                    write_file(parse_path(copy.path) / _MANIFEST, "\n".join(files).encode())
                 if not is_complete(copy.path):
                     problem = f"doesn't match the file list in its {_MANIFEST}."
                     raise DataError(format_path(copy.path), problem, "Delete the folder, and try again.")
@@ -99,9 +90,10 @@ class CopyFolder:
 
     def delete(self, name: str) -> None:
         """Deletes a copy. Raises DataError."""
-        with _explain_errors(self._location, "written"), suppress(FileNotFoundError):
-            filesystem, inner_path = resolve_filesystem(self.locate(name))
-            filesystem.delete_dir(inner_path)
+        with as_data_error(self._location, "written"):
+            copy = parse_path(self._location) / name
+            if copy.is_dir():
+                delete_path(copy)
 
     @property
     def _location(self) -> str:
@@ -137,8 +129,9 @@ def is_complete(copy: str) -> bool:
     names = _list_names(copy)
     if _MANIFEST not in names:
         return False
-    with _explain_errors(copy, "read"), open_object(join_url(copy, _MANIFEST)) as stream:
-        return bool(stream.read() == "\n".join(fnmatch.filter(names, "[!.]*.parquet")).encode())
+    with as_data_error(copy, "read"):
+        manifest = (parse_path(copy) / _MANIFEST).read_bytes()
+    return manifest == "\n".join(fnmatch.filter(names, "[!.]*.parquet")).encode()
 
 
 def count_needed_rows(max_rows: int | None, sample: float) -> int | None:
@@ -231,19 +224,5 @@ def _sum_rows(copy: Path) -> int:
 
 
 def _list_names(folder: str) -> list[str]:
-    from pyarrow import fs
-
-    with _explain_errors(folder, "read"):
-        filesystem, inner_path = resolve_filesystem(folder)
-        entries = filesystem.get_file_info(fs.FileSelector(inner_path, allow_not_found=True))
-    return sorted(entry.base_name for entry in entries)
-
-
-@contextmanager
-def _explain_errors(path: str, action: Literal["read", "written"]) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        problem = f"cannot be {action}: {describe_io_error(error)}."
-        remedy = "Check the permissions." if action == "read" else "Check disk space and permissions."
-        raise DataError(format_path(path), problem, remedy) from None
+    with as_data_error(folder, "read"):
+        return list_names(parse_path(folder))

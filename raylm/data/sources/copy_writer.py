@@ -22,14 +22,15 @@ from itertools import islice
 
 import pyarrow as pa
 import pyarrow.parquet as pq
-from pyarrow.fs import FileSystem
 
 from raylm.data.schema import RowProblem
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.table_rows import JSON_COLUMN
 from raylm.data.stages import as_stage, from_values, pack_value, stream_values
-from raylm.errors import DataError, first_line
+from raylm.errors import DataError, StorageError, first_line
+from raylm.storage.filesystem import format_path
+from raylm.storage.remote_path import AnyPath, make_folder, move_file, parse_path
 from raylm.storage.urls import hide_secrets
 from raylm.utils.ray_internals import copy_with_own_context
 
@@ -75,16 +76,21 @@ def digest_chunks(chunks: Iterable[Chunk]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CopyWriter:
-    """Writes one copy. staging: a new, empty folder in `filesystem`. The caller creates and deletes it."""
+    """Writes one copy.
 
-    filesystem: FileSystem
+    Attributes:
+        root: The path or URL that the other paths are relative to. Each task connects by itself, which may fail.
+        staging: A new, empty folder. The caller creates and deletes it.
+    """
+
+    root: str
     staging: str
 
     def stage_rows(self, data_object: DataObject, max_rows: int | None) -> list[Chunk]:
         """Reads an object once, and stages its first `max_rows` rows.
 
-        Raises DataError if it has no rows, if a value has no JSON form, or if the user's code fails. Raises OSError if
-        the folder can't be written.
+        Raises DataError if it has no rows, if a value has no JSON form, or if the user's code fails. Raises OSError or
+        StorageError if the folder can't be written.
         """
         chunks: list[Chunk] = []
         for chunk in self._read_object(data_object, max_rows):
@@ -97,14 +103,15 @@ class CopyWriter:
         return chunks
 
     def write_files(self, data_object: DataObject, chunks: Sequence[Chunk], folder: str) -> list[str]:
-        """Writes the staged rows to a folder, and returns the names of its files. Raises OSError."""
-        self.filesystem.create_dir(folder)
+        """Writes the staged rows to a folder, and returns the names of its files. Raises OSError or StorageError."""
+        make_folder(parse_path(self.root) / folder)
         plans = _plan_files(chunks, folder)
         written = set()
         if data_object.is_on_ray:
             written = self._write_on_ray(plans, f"raylm-save-{data_object.name}")
             if len(written) < len(plans):
-                logger.info("%s: some nodes can't write to %s, so the driver does", data_object.where, folder)
+                where = format_path(self.root)
+                logger.info("%s: some nodes can't write to %s, so the driver does", data_object.where, where)
         for plan in plans:
             if plan.path not in written:
                 self._write_file(plan)
@@ -128,7 +135,7 @@ class CopyWriter:
             for chunk in _cut_chunks(encode_object(block, columns, working_dir)):
                 result = chunk
                 if isinstance(chunk, Chunk):
-                    with suppress(OSError):
+                    with suppress(OSError, StorageError):
                         result = self._stage(chunk)
                 yield pa.Table.from_pylist([pack_value(result)])
 
@@ -144,52 +151,51 @@ class CopyWriter:
         """Returns the paths that the tasks were able to write."""
 
         def write_parquet(plan: _FilePlan) -> Iterator[str]:
-            with suppress(OSError):
+            with suppress(OSError, StorageError):
                 self._write_file(plan)
                 yield plan.path
 
         return set(stream_values(from_values(plans).flat_map(as_stage(write_parquet)), name=name))
 
     def _stage(self, chunk: Chunk) -> Chunk:
-        with self.filesystem.open_output_stream(f"{self.staging}/{chunk.name}") as stream:
-            stream.write(chunk.content)
+        (parse_path(self.root) / self.staging / chunk.name).write_bytes(chunk.content)
         return replace(chunk, content=b"")
 
     def _write_file(self, plan: _FilePlan) -> None:
         """A file that already has the right rows is left alone, because runs and results identify it by its bytes."""
-        lines = list(self._read_staged(plan))
+        root = parse_path(self.root)
+        lines = list(_read_staged(root / self.staging, plan))
         digest = _hash_lines(lines)
-        if self._hash_file(plan.path) == digest:
+        if _hash_file(root / plan.path) == digest:
             return
         # Parquet files are told apart by their footer and a sample of their bytes. The digest makes that exact.
         schema = pa.schema({JSON_COLUMN: pa.string()}, metadata={"digest": digest})
-        partial = f"{self.staging}/{uuid.uuid4().hex}"
-        with pq.ParquetWriter(
-            partial, schema, self.filesystem, compression="zstd", use_dictionary=False, write_statistics=False
-        ) as writer:
+        partial = root / self.staging / uuid.uuid4().hex
+        with (
+            partial.open("wb") as file,
+            pq.ParquetWriter(file, schema, compression="zstd", use_dictionary=False, write_statistics=False) as writer,
+        ):
             for group in _group_lines(lines, _ROW_GROUP_BYTES):
                 writer.write_table(pa.table({JSON_COLUMN: group}, schema))
-        if self.filesystem.type_name == "local":
-            with open(partial, "rb") as file:
-                os.fsync(file.fileno())
-        self.filesystem.move(partial, plan.path)
+        move_file(partial, root / plan.path)
 
-    def _read_staged(self, plan: _FilePlan) -> Iterator[bytes]:
-        offset = 0
-        for chunk in plan.chunks:
-            with self.filesystem.open_input_stream(f"{self.staging}/{chunk.name}") as stream:
-                text = pa.decompress(stream.read(), chunk.num_bytes, "zstd", asbytes=True)
-            for line in text.splitlines():
-                offset += len(line) + 1
-                if plan.start < offset <= plan.stop:
-                    yield line
 
-    def _hash_file(self, path: str) -> str | None:
-        """Returns the hash of a file's rows, or None if it's missing or damaged."""
-        with suppress(OSError, ValueError), self.filesystem.open_input_file(path) as stream:
-            column = pq.ParquetFile(stream).read().column(0)
-            return _hash_lines(cell.as_py().encode() for cell in column)
-        return None
+def _read_staged(staging: AnyPath, plan: _FilePlan) -> Iterator[bytes]:
+    offset = 0
+    for chunk in plan.chunks:
+        text = pa.decompress((staging / chunk.name).read_bytes(), chunk.num_bytes, "zstd", asbytes=True)
+        for line in text.splitlines():
+            offset += len(line) + 1
+            if plan.start < offset <= plan.stop:
+                yield line
+
+
+def _hash_file(file: AnyPath) -> str | None:
+    """Returns the hash of a file's rows, or None if it's missing or damaged."""
+    with suppress(OSError, ValueError):
+        column = pq.ParquetFile(pa.BufferReader(file.read_bytes())).read(use_threads=False).column(0)
+        return _hash_lines(cell.as_py().encode() for cell in column)
+    return None
 
 
 def _cut_chunks(rows: Iterable[str]) -> Iterator[Chunk | RowProblem]:

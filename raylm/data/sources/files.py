@@ -19,17 +19,17 @@ from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     BUFFER_BYTES,
     WEB_SCHEMES,
+    as_data_error,
     as_os_error,
     describe_io_error,
     format_path,
     get_object_key,
     get_scheme,
-    open_object,
-    read_version,
-    resolve_filesystem,
     with_key,
 )
 from raylm.storage.hub_files import HUB_SCHEME, get_commit, list_hub_files, split_hub_url
+from raylm.storage.remote_path import RemotePath
+from raylm.storage.streams import open_object, read_version
 from raylm.utils.ray_jobs import is_in_job_folder
 
 README = "README.md"
@@ -155,20 +155,18 @@ def _expand_hub(path: str, suffixes: tuple[str, ...], revision: str | None) -> L
 
 
 def _expand_remote(path: str, suffixes: tuple[str, ...]) -> Listing:
-    from pyarrow import fs
-
-    filesystem, inner_path = resolve_filesystem(path)
-    if filesystem.get_file_info(inner_path).type == fs.FileType.File:
+    if RemotePath.from_url(path).is_file():
         return Listing(format_path(path), {path: path})
-    folder = re.split(r"[^/]*[*\[]", inner_path, maxsplit=1)[0].rstrip("/")  # the part before the first wildcard
-    entries = filesystem.get_file_info(fs.FileSelector(folder, recursive=True, allow_not_found=True))
-    names = sorted(entry.path for entry in entries if entry.type == fs.FileType.File)
-    if folder == inner_path:
-        names = [name for name in names if _is_dataset_file(name[len(folder) + 1 :], suffixes)]
+    key = get_object_key(path).rstrip("/")
+    prefix = re.split(r"[^/]*[*\[]", key, maxsplit=1)[0]  # the folders before the first wildcard
+    pattern = key.removeprefix(prefix)
+    folder = RemotePath.from_url(with_key(path, prefix))
+    names = sorted(folder.list_sizes())
+    if pattern:
+        names = [name for name in match_names(pattern, names) if "/." not in f"/{name}"]
     else:
-        names = [name for name in match_names(inner_path, names) if "/." not in name[len(folder) :]]
-    paths = {name[len(folder) + 1 :]: with_key(path, name.partition("/")[2]) for name in names}
-    return Listing(format_path(path), paths, is_folder=folder == inner_path)
+        names = [name for name in names if _is_dataset_file(name, suffixes)]
+    return Listing(format_path(path), {name: (folder / name).url for name in names}, is_folder=not pattern)
 
 
 def _is_dataset_file(relative: str, suffixes: tuple[str, ...]) -> bool:
@@ -197,12 +195,8 @@ def open_bytes(path: str) -> io.BufferedReader:
 
 def check_readable(path: str) -> None:
     """Raises DataError if a file cannot be opened."""
-    try:
+    with as_data_error(path, "read"):
         open_object(path).close()
-    except OSError as error:
-        raise DataError(
-            format_path(path), f"cannot be read: {describe_io_error(error)}.", "Check the path and permissions."
-        ) from None
 
 
 def get_file_size(path: str) -> int | None:
@@ -219,12 +213,8 @@ def fingerprint_file(path: str) -> str:
     `read_version`. Ray unpacks the files of a job with a new time, so a checksum of all bytes takes its place there.
     """
     if get_scheme(path):
-        try:
+        with as_data_error(path, "read"):
             return read_version(path)
-        except OSError as error:
-            raise DataError(
-                format_path(path), f"cannot be read: {describe_io_error(error)}.", "Check the URL."
-            ) from None
     status = Path(path).stat()
     digest = hashlib.sha256()
     with open(path, "rb") as file:

@@ -37,14 +37,8 @@ from raylm.data.sources.readers import ReadOptions
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.data.stages import as_stage, from_values, stream_values
 from raylm.errors import DataError
-from raylm.storage.filesystem import (
-    ARROW_SCHEMES,
-    as_os_error,
-    format_path,
-    get_object_key,
-    get_scheme,
-    resolve_filesystem,
-)
+from raylm.storage.filesystem import ARROW_SCHEMES, as_data_error, format_path, get_object_key, get_scheme
+from raylm.storage.remote_path import parse_path, read_file_size
 from raylm.utils.cluster import call_on_nodes, list_other_nodes
 
 READ_THREADS = 8
@@ -330,13 +324,8 @@ def _find_stored_size(file: SourceFile) -> int | None:
     """Returns the bytes of a local file or an object. None for the web and the Hub. Raises DataError."""
     if get_scheme(file.path) not in ("", *ARROW_SCHEMES):
         return None
-    try:
-        with as_os_error():
-            filesystem, path = resolve_filesystem(file.path)
-            size: int | None = filesystem.get_file_info(path).size
-    except OSError as error:
-        raise DataError(format_path(file.path), f"cannot be read: {error}.") from None
-    return size
+    with as_data_error(file.path, "read"):
+        return read_file_size(parse_path(file.path))
 
 
 def _read_version(file: SourceFile) -> str:

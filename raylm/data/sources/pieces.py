@@ -21,7 +21,8 @@ from raylm.data.schema import RowProblem
 from raylm.data.sources.raw_tables import build_raw_table, set_file
 from raylm.data.sources.readers import RawRow, read_line, read_record_batches, reject_lfs_pointer, split_lines
 from raylm.errors import DataError
-from raylm.storage.filesystem import BUFFER_BYTES, as_os_error, describe_io_error, format_path, open_random_access
+from raylm.storage.filesystem import BUFFER_BYTES, as_os_error, describe_io_error, format_path
+from raylm.storage.streams import open_random_access
 
 
 @dataclass(frozen=True, slots=True)

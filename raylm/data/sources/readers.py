@@ -22,7 +22,8 @@ from raylm.data.sources.spreadsheets import read_sheet
 from raylm.data.sources.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
 from raylm.errors import DataError, suggest_name
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
-from raylm.storage.filesystem import as_os_error, describe_io_error, format_path, open_random_access
+from raylm.storage.filesystem import as_os_error, describe_io_error, format_path
+from raylm.storage.streams import open_random_access
 
 if TYPE_CHECKING:
     import pyarrow as pa

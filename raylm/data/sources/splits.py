@@ -17,7 +17,8 @@ import yaml
 
 from raylm.data.sources.files import README, Listing, get_suffix, match_names
 from raylm.errors import DataError, first_line, suggest_name
-from raylm.storage.filesystem import as_os_error, open_object
+from raylm.storage.filesystem import as_os_error
+from raylm.storage.streams import open_object
 
 SAVED_STATE = "state.json"
 """Lists the files of a dataset written by `datasets.save_to_disk`."""

@@ -32,7 +32,7 @@ from raylm.runs.checkpoints.layout import (
     remove_checkpoint,
 )
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, retry
+from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, make_folder, retry, write_file
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -148,8 +148,7 @@ class CheckpointWriter:
 
     def _write_rank_files(self, folder: AnyPath, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]]) -> None:
         """Writes this rank's shard, and then its receipt, which describes the shard or says why there is none."""
-        if isinstance(folder, Path):
-            folder.mkdir(parents=True, exist_ok=True)
+        make_folder(folder)
         name = self._name_shard(self._rank)
         receipt = folder / f"{name}.json"
         try:
@@ -228,15 +227,11 @@ def _delete_unlisted_files(folder: AnyPath, meta: CheckpointMeta) -> None:
 
 
 def _write_json(path: AnyPath, content: Mapping[str, object]) -> None:
-    data = json.dumps(content, indent=1).encode()
-    if isinstance(path, Path):
-        write_atomically(path, data)
-    else:
-        path.write_bytes(data)
+    write_file(path, json.dumps(content, indent=1).encode())
 
 
 def _wait_for_content(path: AnyPath) -> bytes:
-    while not (path.is_file() and (content := path.read_bytes())):  # on Azure, a file is empty until it's closed
+    while not (path.is_file() and (content := path.read_bytes())):  # an interrupted upload can leave an empty file
         time.sleep(_POLL_S)
     return content
 

@@ -1,0 +1,80 @@
+"""Reads a dataset's files wherever they are: on disk, in object storage, on the web (through fsspec) or on the Hub."""
+
+import shutil
+import tempfile
+from io import RawIOBase
+from typing import TYPE_CHECKING, BinaryIO
+
+from raylm.storage.filesystem import (
+    BUFFER_BYTES,
+    CONNECT_S,
+    WEB_SCHEMES,
+    as_os_error,
+    check_url,
+    get_object_key,
+    get_scheme,
+)
+from raylm.storage.hub_files import HUB_SCHEME, HubFile, get_commit
+from raylm.storage.remote_path import RemotePath, parse_path, read_file_version
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
+    from pyarrow import NativeFile
+
+_WEB_SILENCE_S = 60
+
+
+def open_object(path: str) -> "RawIOBase | NativeFile":
+    """Opens a local file, an object, a Hub file or a web file for reading, unbuffered. Raises OSError and DataError."""
+    if not get_scheme(path):
+        return open(path, "rb", buffering=0)
+    if get_scheme(path) == HUB_SCHEME:
+        return HubFile(path)
+    check_url(path)
+    with as_os_error():
+        if get_scheme(path) in WEB_SCHEMES:
+            return _open_web(path).open(path, "rb", block_size=0)
+        return RemotePath.from_url(path).open_reader()
+
+
+def open_random_access(path: str) -> "BinaryIO | RawIOBase | NativeFile":
+    """Opens a file for random access, which Parquet needs. Raises OSError and DataError.
+
+    Web files are first copied to the temporary folder, because not every server supports partial requests.
+    """
+    import pyarrow as pa
+
+    if not get_scheme(path):
+        return pa.OSFile(path)
+    if get_scheme(path) not in WEB_SCHEMES:
+        return open_object(path)
+    copy = tempfile.TemporaryFile()  # noqa: SIM115  (the reader closes it)
+    with open_object(path) as stream:
+        shutil.copyfileobj(stream, copy, BUFFER_BYTES)
+    copy.seek(0)
+    return copy
+
+
+def read_version(path: str) -> str:
+    """Returns a string that changes when the object or file changes; empty if a web server sends no such information.
+
+    Raises OSError and DataError.
+    """
+    if get_scheme(path) == HUB_SCHEME:
+        return get_commit(path) or ""
+    with as_os_error():
+        if get_scheme(path) in WEB_SCHEMES:
+            info = _open_web(path).info(path)
+            marks = [str(info[name]) for name in ("ETag", "Last-Modified", "Content-MD5", "Digest") if info.get(name)]
+            return ":".join([str(info.get("size")), *marks]) if marks else ""
+        return read_file_version(parse_path(path))
+
+
+def _open_web(path: str) -> "AbstractFileSystem":
+    import fsspec
+    from aiohttp import ClientTimeout
+
+    # By default, aiohttp limits a download to five minutes, and decompresses .gz files with a Content-Encoding.
+    timeout = ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=_WEB_SILENCE_S)
+    is_packed = get_object_key(path).lower().endswith((".gz", ".zst", ".bz2"))
+    return fsspec.filesystem(get_scheme(path), client_kwargs={"timeout": timeout, "auto_decompress": not is_packed})
