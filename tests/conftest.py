@@ -269,9 +269,9 @@ def bucket(s3_server: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @pytest.fixture(scope="session")
-def gcs_server() -> Iterator[str]:
+def gcs_emulator() -> Iterator[str]:
     """Host and port of a local Google Cloud Storage server (gcp-storage-emulator)."""
-    command = [sys.executable, "-P", str(Path(__file__).with_name("gcs_server.py"))]
+    command = [sys.executable, "-P", str(Path(__file__).with_name("gcs_emulator.py"))]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
         assert server.stdout
         yield f"127.0.0.1:{int(server.stdout.readline())}"
@@ -285,7 +285,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> AnyPath:
         request.getfixturevalue("bucket")
         return RemotePath.from_url("s3://data/store")
     if request.param == "gs":
-        host = request.getfixturevalue("gcs_server")
+        host = request.getfixturevalue("gcs_emulator")
         urlopen(f"http://{host}/wipe?keep-buckets=true").close()
         return RemotePath.from_url(f"gs://anonymous@data/store?scheme=http&endpoint_override={host}")
     (tmp_path / "store").mkdir()

@@ -91,13 +91,15 @@ def test_where_the_cache_lies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     assert resolve_cache_root(True) == str(tmp_path / "y"), "the feeder may have another working directory"
 
 
-def test_a_cache_that_cannot_be(bucket: Any, gcs_server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cache_that_cannot_be(
+    bucket: Any, gcs_emulator: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "file").write_text("")
     problems = {
         str(tmp_path / "file"): "cannot be used for the cache",
         "ftp://host/x": "is not in object storage",
         "s3://absent-bucket/x": "s3://absent-bucket/x: cannot be used for the cache: .*bucket does not exist",
-        f"gs://anonymous@absent/x?scheme=http&endpoint_override={gcs_server}": "the cache: there is no such bucket",
+        f"gs://anonymous@absent/x?scheme=http&endpoint_override={gcs_emulator}": "the cache: there is no such bucket",
     }
     for root, problem in problems.items():
         with pytest.raises(DataError, match=problem):
