@@ -266,9 +266,9 @@ def bucket(s3_server: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @pytest.fixture
-def hub() -> Iterator[FakeHub]:
+def hub(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeHub]:
     """A local Hugging Face Hub with the private dataset org/rows, to which this process is logged in."""
-    with serve_hub() as fake_hub:
+    with serve_hub(tmp_path_factory.mktemp("hub")) as fake_hub:
         yield fake_hub
 
 

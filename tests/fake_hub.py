@@ -1,12 +1,15 @@
 """A local Hugging Face Hub with one private dataset, org/rows. Like the real one, it redirects downloads to a CDN."""
 
+import hashlib
 import json
 import re
 import secrets
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler
+from pathlib import Path
 from urllib.parse import unquote
 
 import pytest
@@ -21,11 +24,16 @@ class FakeHub:
     commits: dict[str, dict[str, bytes]] = field(default_factory=dict)
     sent_bytes: int = 0
     is_cdn_down: bool = False
+    repository: str = "org/rows"
+    requests: Counter[str] = field(default_factory=Counter)
+    """Requests by kind: revision, tree, resolve or cdn. The real Hub limits all but the last."""
+    failures: dict[str, int] = field(default_factory=dict)
+    """The status with which the next request of a kind fails."""
 
     def commit(self, files: dict[str, bytes]) -> str:
         """Replaces the files on the main branch, and returns the new commit."""
         sha = secrets.token_hex(20)
-        self.commits[sha] = files
+        self.commits[sha] = {".gitattributes": b"", **files}
         return sha
 
 
@@ -33,9 +41,13 @@ class _Handler(BaseHTTPRequestHandler):
     hub: FakeHub
 
     def do_GET(self) -> None:
-        path = unquote(self.path.partition("?")[0])
+        path = unquote(self.path.partition("?")[0]).replace(self.hub.repository, "org/rows")
         commits = self.hub.commits
-        if match := re.fullmatch(r"/cdn/.*?/resolve/(\w+)/(.+)", path):
+        kind = next((kind for kind in ("cdn", "resolve", "tree") if f"/{kind}/" in path), "revision")
+        self.hub.requests[kind] += 1
+        if status := self.hub.failures.pop(kind, None):
+            self._send(status)
+        elif match := re.fullmatch(r"/cdn/.*?/resolve/(\w+)/(.+)", path):
             self._send_range(commits[match[1]][match[2]])
         elif self.headers["Authorization"] != f"Bearer {TOKEN}":
             self._send(401)
@@ -43,12 +55,21 @@ class _Handler(BaseHTTPRequestHandler):
             sha = match[1] or list(commits)[-1]
             self._send(200 if sha in commits else 404, json.dumps({"id": "org/rows", "sha": sha}).encode())
         elif match := re.fullmatch(r"/api/datasets/org/rows/tree/(\w+)", path):
-            entries = [{"type": "file", "path": name, "size": 1, "oid": ""} for name in commits[match[1]]]
+            entries = [
+                {"type": "file", "path": name, "size": len(content), "oid": hashlib.sha1(content).hexdigest()}
+                for name, content in commits[match[1]].items()
+            ]
             self._send(200, json.dumps(entries).encode())
         elif match := re.fullmatch(r"/datasets/org/rows/resolve/(\w+)/(.+)", path):
             cdn = self.headers["Host"].replace("127.0.0.1", "http://localhost")
-            size = str(len(commits[match[1]][match[2]]))
-            self._send(302, headers={"Location": f"{cdn}/cdn{self.path}?signature=secret", "X-Linked-Size": size})
+            content = commits[match[1]][match[2]]
+            headers = {
+                "Location": f"{cdn}/cdn{self.path}?signature=secret",
+                "X-Linked-Size": str(len(content)),
+                "X-Linked-Etag": hashlib.sha256(content).hexdigest(),
+                "X-Repo-Commit": match[1],
+            }
+            self._send(302, headers=headers)
         else:
             self._send(404)
 
@@ -62,9 +83,9 @@ class _Handler(BaseHTTPRequestHandler):
         if self.hub.is_cdn_down or "Authorization" in self.headers:  # the token must not follow the redirect
             self._send(410)
             return
-        first, last = map(int, re.findall(r"\d+", self.headers["Range"]))
+        first, last = map(int, re.findall(r"\d+", self.headers["Range"] or f"0-{len(content) - 1}"))
         self.hub.sent_bytes += last + 1 - first
-        self._send(206, content[first : last + 1])
+        self._send(206 if self.headers["Range"] else 200, content[first : last + 1])
 
     def _send(self, status: int, body: bytes = b"", headers: dict[str, str] | None = None) -> None:
         self.send_response(status)
@@ -75,8 +96,8 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def serve_hub() -> Iterator[FakeHub]:
-    """Starts the Hub, and points this process at it."""
+def serve_hub(cache: Path) -> Iterator[FakeHub]:
+    """Starts the Hub, and points this process at it and at an empty cache."""
     from huggingface_hub import constants
 
     class Handler(_Handler):
@@ -87,5 +108,6 @@ def serve_hub() -> Iterator[FakeHub]:
         patch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
         patch.setattr(constants, "ENDPOINT", url)
         patch.setattr(constants, "HF_HUB_OFFLINE", False)
+        patch.setattr(constants, "HF_HUB_CACHE", str(cache))
         patch.setenv("HF_TOKEN", TOKEN)
         yield Handler.hub

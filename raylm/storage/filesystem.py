@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from urllib.parse import parse_qsl, urlsplit
 
 from raylm.errors import DataError, first_line
-from raylm.storage.hub_files import HUB_SCHEME, HubFile, get_commit
+from raylm.storage.hub_files import HUB_SCHEME, get_commit, open_hub_file
 from raylm.storage.urls import has_hidden_part, hide_secrets
 from raylm.utils.ray_jobs import make_job_paths_relative
 
@@ -132,7 +132,7 @@ def open_object(path: str) -> "RawIOBase | NativeFile":
     if not get_scheme(path):
         return open(path, "rb", buffering=0)
     if get_scheme(path) == HUB_SCHEME:
-        return HubFile(path)
+        return open_hub_file(path)
     check_url(path)
     with as_os_error():
         if get_scheme(path) in WEB_SCHEMES:
@@ -149,7 +149,7 @@ def open_random_access(path: str) -> "BinaryIO | NativeFile":
     import shutil
 
     if get_scheme(path) == HUB_SCHEME:
-        return HubFile(path)
+        return open_hub_file(path)
     if get_scheme(path) not in WEB_SCHEMES:
         system, inner = resolve_filesystem(path)
         return system.open_input_file(inner)

@@ -1,22 +1,46 @@
-"""Lists the files of a Hugging Face Hub dataset, and reads them with range requests.
+"""Reads Hugging Face Hub datasets through `huggingface_hub` and its cache, which holds each commit's listing and files.
 
-A file's URL is `hf://ORG/NAME/PATH?revision=COMMIT`. Every node reads the same version, while messages and records,
-which drop the query, keep the same name across commits. The token comes from each node's own login or `HF_TOKEN`.
-
-`HfFileSystem` would list the repository again in every Ray task, and the Hub limits those API calls much more tightly
-than downloads.
+A file's URL is `hf://ORG/NAME/PATH?revision=COMMIT`. Any node can open it with its own cache and token, while messages
+and records, which drop the query, keep the same name across commits. Opening a file downloads it, except for Parquet,
+which is streamed unless its whole dataset was small enough to download.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import cache
-from io import SEEK_CUR, SEEK_END, SEEK_SET, RawIOBase
-from typing import Any
+import glob
+import logging
+import os
+import shutil
+import time
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import cache, partial
+from io import RawIOBase
+from itertools import accumulate
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
 
+from raylm.errors import DataError
+from raylm.storage.parquet_stream import ParquetStream
 from raylm.storage.urls import HUB_TIMEOUT_S
+from raylm.utils.formatting import format_gib
+
+if TYPE_CHECKING:
+    from huggingface_hub import RepoFile
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
 
 HUB_SCHEME = "hf"
 _REVISION = "?revision="
+_MAX_PARQUET_BYTES = 10 * 2**30
+"""Larger Parquet datasets are streamed even if they'd fit, so that a preview or a short run needn't wait for them."""
+_QUIET_BYTES = 10 * 2**20
+"""Smaller downloads aren't logged."""
+_NUM_THREADS = 8
+_RETRY_DELAYS_S = (1, 2, 4)
+_TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
+_LOGIN = "A private or gated dataset needs `hf auth login` or HF_TOKEN on every node"
 
 
 def split_hub_url(url: str) -> tuple[str, str]:
@@ -32,67 +56,218 @@ def get_commit(url: str) -> str | None:
 
 def list_hub_files(repository: str, revision: str | None) -> dict[str, str]:
     """Returns the pinned URL of each file by its path in the repository, sorted. Raises ConnectionError."""
-    from huggingface_hub import HfApi
-
+    if "/" not in repository:
+        raise ConnectionError("the name needs its owner, as in hf://ORG/NAME")
     with _as_connection_error():
-        info = HfApi().dataset_info(repository, revision=revision, timeout=HUB_TIMEOUT_S)
-        names = _list_names(info.id, info.sha)
-    return {name: f"{HUB_SCHEME}://{info.id}/{name}{_REVISION}{info.sha}" for name in names}
+        commit = _retry(partial(_resolve_commit, repository, revision))
+    names = sorted(_list_commit(repository, commit, _get_cache()))
+    return {name: f"{HUB_SCHEME}://{repository}/{name}{_REVISION}{commit}" for name in names}
 
 
-class HubFile(RawIOBase):
-    """A seekable file on the Hub. Each read is one request for exactly those bytes. Raises ConnectionError."""
+def find_hub_entry(url: str) -> "RepoFile":
+    """Returns a file's entry in its commit's listing, with its size and hash. Raises ConnectionError."""
+    repository, name = split_hub_url(url)
+    return _list_commit(repository, get_commit(url), _get_cache())[name]
 
-    def __init__(self, url: str) -> None:
-        from huggingface_hub import get_hf_file_metadata, hf_hub_url
 
-        with _as_connection_error():
-            self._url = hf_hub_url(*split_hub_url(url), repo_type="dataset", revision=get_commit(url))
-            size = get_hf_file_metadata(self._url, retry_on_errors=True).size
-        if size is None:
-            raise ConnectionError("the Hub didn't send the file's size")
-        self._size = size
-        self._position = 0
+def open_hub_file(url: str) -> RawIOBase:
+    """Opens a file for random access, unbuffered. Raises ConnectionError, or DataError if it can't be downloaded."""
+    if _is_parquet(url) and not _is_cached(url):
+        return ParquetStream(url, find_hub_entry(url).size, _read_range)
+    download_files([url])
+    return open(_fetch_file(url), "rb", buffering=0)
 
-    def readable(self) -> bool:
-        return True
 
-    def seekable(self) -> bool:
-        return True
+def is_read_from_cache(path: str) -> bool:
+    """Returns whether a path is a Hub file that this node reads from its cache instead of streaming it."""
+    return bool(get_commit(path)) and (not _is_parquet(path) or _is_cached(path))
 
-    def seek(self, offset: int, whence: int = SEEK_SET) -> int:
-        origins = {SEEK_SET: 0, SEEK_CUR: self._position, SEEK_END: self._size}
-        self._position = max(0, origins[whence] + offset)
-        return self._position
 
-    def readall(self) -> bytes:
-        return self.read(max(0, self._size - self._position)) or b""  # the default would request 8 KiB at a time
+def prepare_dataset(paths: Sequence[str]) -> None:
+    """Makes sure that all of a dataset's Hub files can be read later, and ignores other paths.
 
-    def readinto(self, buffer: Any) -> int:
-        from huggingface_hub import constants
-        from huggingface_hub.utils import build_hf_headers, http_backoff  # type: ignore[attr-defined]
+    Raises:
+        DataError: Parquet can be neither downloaded nor streamed, or the other files won't fit on the disk.
+    """
+    download_small_parquet(paths)
+    missing = _measure_missing(paths)
+    _check_room({url: size for url, size in missing.items() if not _is_parquet(url)})
+    if streamed := [url for url in missing if _is_parquet(url)]:
+        from huggingface_hub import is_offline_mode
 
-        target = memoryview(buffer)
-        num_bytes = min(len(target), self._size - self._position)
-        if num_bytes <= 0:
-            return 0
-        byte_range = f"bytes={self._position}-{self._position + num_bytes - 1}"
-        with _as_connection_error():
-            headers = {**build_hf_headers(), "Range": byte_range, "Accept-Encoding": "identity"}
-            response = http_backoff("GET", self._url, headers=headers, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT)
-            response.raise_for_status()
-        if len(response.content) != num_bytes:
-            raise ConnectionError("the server at HF_ENDPOINT doesn't support range requests")
-        target[:num_bytes] = response.content
-        self._position += num_bytes
-        return num_bytes
+        where = _name_dataset(streamed[0])
+        problem = f"has {format_gib(sum(missing.values()))} GiB of Parquet that must be streamed from the Hub."
+        if is_offline_mode():
+            repository = split_hub_url(where)[0]
+            pattern = os.path.commonprefix([split_hub_url(url)[1] for url in streamed])  # noqa: RUF071
+            options = f"--repo-type dataset --revision {get_commit(streamed[0])} --include '{pattern}*'"
+            raise DataError(where, problem, f"Unset HF_HUB_OFFLINE, or first run `hf download {repository} {options}`.")
+        _log_once(f"{where} {problem}")
+
+
+def download_small_parquet(paths: Iterable[str]) -> None:
+    """Downloads all of a dataset's Parquet files from the Hub, or none if they're too large. Raises DataError."""
+    missing = _measure_missing(filter(_is_parquet, paths))
+    # Tokens and checkpoints often go to the same disk.
+    if missing and sum(missing.values()) <= min(_MAX_PARQUET_BYTES, _measure_free_bytes() // 2):
+        download_files(missing)
+
+
+def download_files(urls: Iterable[str]) -> None:
+    """Downloads the files of one dataset that this node's cache lacks. Raises DataError."""
+    missing = _measure_missing(urls)
+    if not missing:
+        return
+    _check_room(missing)
+    num_bytes = sum(missing.values())
+    if num_bytes > _QUIET_BYTES:
+        logger.info("downloading %s GiB of %s to %s", format_gib(num_bytes), _name_dataset(min(missing)), _get_cache())
+    with ThreadPoolExecutor(_NUM_THREADS) as threads:
+        list(threads.map(_fetch_file, missing))
+
+
+def _resolve_commit(repository: str, revision: str | None) -> str:
+    """Returns a revision's commit, or the last known one if the Hub is unavailable."""
+    from huggingface_hub import HfApi, is_offline_mode
+    from huggingface_hub.errors import RevisionResolutionError
+
+    api = HfApi()
+    resolve = partial(api.resolve_revision, repository, repo_type="dataset", revision=revision)
+    known = None
+    with suppress(RevisionResolutionError):
+        known = resolve(local_files_only=True).resolved
+    if known and (known == revision or is_offline_mode()):
+        return known
+    try:  # `resolve_revision` alone would hang behind a firewall, and fail at the rate limit
+        latest = api.dataset_info(repository, revision=revision, timeout=HUB_TIMEOUT_S).sha
+    except Exception as error:
+        if not known or _get_status(error) not in (None, *_TRANSIENT_STATUSES):
+            raise
+        _log_once(f"{repository}: {_describe_failure(error)}, so the cached commit {known} is used")
+        return known
+    return known if known and known == latest else resolve().resolved  # which also stores it
 
 
 @cache
-def _list_names(repository: str, commit: str) -> list[str]:
-    from huggingface_hub import HfApi
+def _list_commit(repository: str, commit: str, folder: Path) -> dict[str, "RepoFile"]:
+    from huggingface_hub import get_cached_repo_tree, snapshot_download
+    from huggingface_hub.errors import CachedRepoTreeNotFoundError
+    from huggingface_hub.utils.tqdm import disable_progress_bars
 
-    return sorted(HfApi().list_repo_files(repository, repo_type="dataset", revision=commit))
+    read_tree = partial(get_cached_repo_tree, repository, repo_type="dataset", revision=commit, cache_dir=folder)
+    with _as_connection_error():
+        try:
+            entries = read_tree()
+        except CachedRepoTreeNotFoundError:
+            # Only a snapshot stores the listing. Fetching this file, which the Hub adds itself, also proves access.
+            download = partial(snapshot_download, repository, repo_type="dataset", revision=commit, cache_dir=folder)
+            with disable_progress_bars():
+                _retry(lambda: download(allow_patterns=".gitattributes"))
+            entries = read_tree()
+    return {entry.path: entry for entry in entries}
+
+
+def _fetch_file(url: str) -> str:
+    """Returns a file's path in the cache, downloading it if necessary."""
+    from huggingface_hub import hf_hub_download
+
+    try:
+        with _as_connection_error():
+            return _retry(lambda: hf_hub_download(*split_hub_url(url), repo_type="dataset", revision=get_commit(url)))
+    except ConnectionError as error:
+        raise DataError(url.partition(_REVISION)[0], f"cannot be downloaded: {error}.") from None
+
+
+def _read_range(url: str, start: int, stop: int) -> bytes:
+    """Makes one request. `HfFileSystem` would add API calls in every process, which the Hub limits more tightly."""
+    from huggingface_hub import constants, hf_hub_url
+    from huggingface_hub.utils import build_hf_headers, http_backoff  # type: ignore[attr-defined]
+
+    with _as_connection_error():
+        address = hf_hub_url(*split_hub_url(url), repo_type="dataset", revision=get_commit(url))
+        headers = {**build_hf_headers(), "Range": f"bytes={start}-{stop - 1}", "Accept-Encoding": "identity"}
+        response = http_backoff("GET", address, headers=headers, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT)
+        response.raise_for_status()
+    if len(response.content) != stop - start:
+        raise ConnectionError("the server at HF_ENDPOINT doesn't support range requests")
+    return response.content
+
+
+def _check_room(sizes: Mapping[str, int]) -> None:
+    num_bytes = sum(sizes.values())
+    if not num_bytes or num_bytes <= (free_bytes := _measure_free_bytes()):
+        return
+    problem = f"needs a {format_gib(num_bytes)} GiB download, but {_get_cache()} has {format_gib(free_bytes)} GiB free."
+    remedy = "Free up space, or set HF_HUB_CACHE to a folder on a larger disk."
+    urls = sorted(sizes)
+    if len(urls) > 1:
+        num_fitting = bisect_right(list(accumulate(sizes[url] for url in urls)), free_bytes // 2)
+        pattern = _suggest_shards(urls[0], urls[max(1, num_fitting)])
+        remedy += f" To use only some shards, set the path to a pattern such as {pattern} without `config` or `split`."
+    raise DataError(_name_dataset(urls[0]), problem, remedy)
+
+
+def _suggest_shards(first: str, excluded: str) -> str:
+    """Returns a pattern that matches the first of some sorted URLs, but none from `excluded` on."""
+    path = first.partition(_REVISION)[0]
+    stem, suffix = os.path.splitext(path)
+    length = len(os.path.commonprefix([first, excluded])) + 1  # noqa: RUF071  (a pattern can split a name)
+    if length > len(stem):
+        return glob.escape(path)
+    return f"{glob.escape(stem[:length])}{'*/' * stem[length:].count('/')}*{suffix}"
+
+
+def _measure_missing(paths: Iterable[str]) -> dict[str, int]:
+    """Returns the size of each Hub file that isn't in this node's cache."""
+    return {path: find_hub_entry(path).size for path in paths if get_commit(path) and not _is_cached(path)}
+
+
+def _measure_free_bytes() -> int:
+    return shutil.disk_usage(next(filter(Path.exists, [_get_cache(), *_get_cache().parents]))).free
+
+
+def _get_cache() -> Path:
+    from huggingface_hub import constants
+
+    return Path(constants.HF_HUB_CACHE)
+
+
+def _is_cached(url: str) -> bool:
+    from huggingface_hub import try_to_load_from_cache
+
+    return isinstance(try_to_load_from_cache(*split_hub_url(url), revision=get_commit(url), repo_type="dataset"), str)
+
+
+def _is_parquet(url: str) -> bool:
+    return split_hub_url(url)[1].lower().endswith(".parquet")
+
+
+def _name_dataset(url: str) -> str:
+    return f"{HUB_SCHEME}://{split_hub_url(url)[0]}"
+
+
+@cache
+def _log_once(message: str) -> None:
+    logger.info("%s", message)
+
+
+def _retry(request: Callable[[], T]) -> T:
+    """Fills two gaps in the library's retries: server errors while resolving a revision, and those from the CDN."""
+    from huggingface_hub.errors import HfHubHTTPError, RevisionResolutionError
+
+    for delay_s in _RETRY_DELAYS_S:
+        try:
+            return request()
+        except (HfHubHTTPError, RevisionResolutionError) as error:
+            if _get_status(error) not in _TRANSIENT_STATUSES:
+                raise
+            time.sleep(delay_s)
+    return request()
+
+
+def _get_status(error: BaseException) -> int | None:
+    response = getattr(error, "response", None) or getattr(error.__cause__, "response", None)
+    return response.status_code if response else None
 
 
 @contextmanager
@@ -101,8 +276,16 @@ def _as_connection_error() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # the Hub library and its HTTP client have no common error class
-        status = getattr(getattr(error, "response", None), "status_code", None)
-        problem = f"the Hub returned {status}" if status else f"the request failed ({type(error).__name__})"
-        if status in (401, 403):
-            problem += ". A private or gated dataset needs `hf auth login` or HF_TOKEN on every node"
-        raise ConnectionError(problem) from None
+        raise ConnectionError(_describe_failure(error)) from None
+
+
+def _describe_failure(error: Exception) -> str:
+    from huggingface_hub import is_offline_mode
+
+    if is_offline_mode():
+        return f"it isn't in {_get_cache()}, and HF_HUB_OFFLINE is set. Run once without HF_HUB_OFFLINE to download it"
+    if status := _get_status(error):
+        return f"the Hub returned {status}" + (f". {_LOGIN}" if status in (401, 403) else "")
+    if isinstance(error, OSError) and error.strerror:
+        return f"{_get_cache()} can't be written ({error.strerror}). Set HF_HUB_CACHE to another folder"
+    return f"the request failed ({type(error.__cause__ or error).__name__})"

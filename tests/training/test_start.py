@@ -354,3 +354,17 @@ def test_a_resumed_run_keeps_its_hub_dataset_s_commit(start: Start, hub: FakeHub
     second = hub.commit({"train.jsonl": (tmp_path / "other.jsonl").read_bytes()})
     assert start(settings, {"training.resume": "auto"}).config.data.train[0].revision == first
     assert start(settings, {"run.output": "new"}).config.data.train[0].revision == second
+
+
+def test_a_hub_dataset_works_offline_after_one_run(
+    start: Start, hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = hub.commit({"train.jsonl": (tmp_path / "rows.jsonl").read_bytes()})
+    settings = {"data.train": "hf://org/rows", "data.cache": False}
+    save(start(settings), 1)
+    hub.requests.clear()
+    start(settings, {"training.resume": "auto"})
+    assert not hub.requests, "an outage can't stop a resume"
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    for change in ({"training.resume": "auto"}, {"run.output": "new"}):
+        assert start(settings, change).config.data.train[0].revision == commit

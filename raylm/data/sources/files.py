@@ -144,9 +144,7 @@ def _expand_hub(path: str, suffixes: tuple[str, ...], revision: str | None) -> L
     try:
         urls = list_hub_files(repository, revision or get_commit(path))
     except ConnectionError as error:
-        download = f"hf download {repository} --repo-type dataset --local-dir FOLDER"
-        remedy = f"Check the name and `revision`. To work offline, use the folder from `{download}`."
-        raise DataError(format_path(path), f"cannot be listed: {error}.", remedy) from None
+        raise DataError(format_path(path), f"cannot be listed: {error}.", "Check the name and `revision`.") from None
     prefix = f"{inner}/" if inner else ""
     if names := [name.removeprefix(prefix) for name in urls if name.startswith(prefix)]:
         paths = {name: urls[prefix + name] for name in names if _is_dataset_file(name, suffixes)}

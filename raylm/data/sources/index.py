@@ -35,7 +35,7 @@ from raylm.data.sources.pieces import (
 from raylm.data.sources.raw_tables import RAW_SCHEMA, make_row_keys, select_rows
 from raylm.data.sources.readers import ReadOptions
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
-from raylm.data.stages import as_stage, from_values, stream_values
+from raylm.data.stages import as_stage, from_values, place_reads, stream_values
 from raylm.errors import DataError
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
@@ -45,11 +45,12 @@ from raylm.storage.filesystem import (
     get_scheme,
     resolve_filesystem,
 )
+from raylm.storage.hub_files import download_files, find_hub_entry, get_commit, is_read_from_cache
 from raylm.utils.cluster import call_on_nodes, list_other_nodes
 
 READ_THREADS = 8
 """Number of concurrent file or piece reads, to hide object storage latency."""
-_VERSION = 6
+_VERSION = 7
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
 """Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""
@@ -93,6 +94,9 @@ class PieceSource:
 
     def list_pieces(self) -> list[DataPiece]:
         """Returns the pieces of all files, in order. Large files need Ray. Raises DataError."""
+        if not self.config.max_rows:  # which may need only the first files
+            for _, files in groupby(self.files, lambda file: file.source):
+                download_files(file.path for file in files if is_read_from_cache(file.path))
         groups = self._group_files()
         with ThreadPoolExecutor(READ_THREADS) as threads:
             plans = dict(zip(groups, threads.map(self._plan_group, groups), strict=True))
@@ -150,7 +154,7 @@ class PieceSource:
         """Returns whether the pieces must be read on this node, because another one doesn't see their files."""
         import ray
 
-        if any(piece.is_copy for piece in pieces):
+        if any(piece.is_copy or is_read_from_cache(self.files[piece.file].path) for piece in pieces):
             return True
         paths = [path for path in {self.files[piece.file].path for piece in pieces} if not get_scheme(path)]
         # Tasks may have another working directory, and a cluster that has scaled to zero has no nodes to ask.
@@ -203,7 +207,8 @@ class PieceSource:
     def _plan_tasks(self, group: tuple[int, ...]) -> list[_IndexTask]:
         files = [self.files[index] for index in group]
         if self._is_parquet(group):
-            return [_IndexTask(group, _REMOTE_FOOTER_COST if get_scheme(files[0].path) else _LOCAL_FOOTER_COST)]
+            is_remote = get_scheme(files[0].path) and not is_read_from_cache(files[0].path)
+            return [_IndexTask(group, _REMOTE_FOOTER_COST if is_remote else _LOCAL_FOOTER_COST)]
         sizes = [_find_stored_size(file) for file in files]
         if None in sizes:
             return [_IndexTask(group)]
@@ -224,7 +229,9 @@ class PieceSource:
 
         numbers = range(len(tasks))
         if _needs_ray(tasks):
-            dataset = from_values(numbers, block_bytes=2**20).flat_map(as_stage(index_pieces))
+            is_local = any(is_read_from_cache(self.files[index].path) for task in tasks for index in task.files)
+            placement = place_reads(is_local=True, is_background=False) if is_local else {}
+            dataset = from_values(numbers, block_bytes=2**20).flat_map(as_stage(index_pieces), **placement)
             return stream_values(dataset, name="raylm-index")
         return chain.from_iterable(map(index_pieces, numbers))
 
@@ -327,7 +334,9 @@ def _is_plain_json_lines(path: str) -> bool:
 
 
 def _find_stored_size(file: SourceFile) -> int | None:
-    """Returns the bytes of a local file or an object. None for the web and the Hub. Raises DataError."""
+    """Returns a file's size in bytes, or None on the web. Raises DataError."""
+    if get_commit(file.path):
+        return find_hub_entry(file.path).size
     if get_scheme(file.path) not in ("", *ARROW_SCHEMES):
         return None
     try:

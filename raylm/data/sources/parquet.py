@@ -2,6 +2,9 @@
 
 A file is identified by its size, its footer and a few samples of its bytes, so a run starts without reading it, and a
 copy is the same file. The cost: an edit that changes none of the three goes unnoticed.
+
+Large Hub files save requests instead: the Hub's hash identifies them, and their pieces are whole row groups. That holds
+whether they're streamed or downloaded, so free disk space never changes a run's batches.
 """
 
 import hashlib
@@ -26,6 +29,7 @@ from raylm.data.sources.raw_tables import make_sample_generator
 from raylm.data.sources.readers import PARQUET_OPTIONS, read_record_batches, reject_lfs_pointer
 from raylm.data.sources.resolve import SourceFile
 from raylm.storage.filesystem import WEB_SCHEMES, format_path, get_scheme
+from raylm.storage.hub_files import find_hub_entry, get_commit
 
 _NUM_SAMPLES = 4
 _SAMPLE_BYTES = 512 * 2**10
@@ -36,6 +40,8 @@ _BATCH_BYTES = 256 * 2**10
 _MEASURED_ROWS = 32
 _MAX_MEASURED_GAP = 256
 _MEASURED_BYTES = 2**20
+_MAX_UNSPLIT_PIECES = 4
+"""A Hub file's row group stays whole unless it's larger than this many pieces."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +102,7 @@ class ParquetSource:
         """Yields the first row, the end and the estimated bytes of each piece, before `data.sample` applies. Small row
         groups are joined, and large ones are split."""
         target_bytes = math.ceil(self.config.max_piece_bytes / self.config.sample)
+        max_unsplit_bytes = _MAX_UNSPLIT_PIECES * target_bytes if _is_large_hub_file(self.file.path) else 0
         wanted = range(footer.metadata.num_rows)[self.file.options.start : self.file.options.stop]
         start = wanted.start
         stop = start
@@ -105,7 +112,9 @@ class ParquetSource:
             end = min(group_end, wanted.stop)
             while stop < end:
                 row_bytes = max(min_row_bytes, group.total_byte_size // group.num_rows)
-                count = min(end - stop, math.ceil((target_bytes - num_bytes) / row_bytes))
+                count = end - stop
+                if group.num_rows * row_bytes > max_unsplit_bytes:
+                    count = min(count, math.ceil((target_bytes - num_bytes) / row_bytes))
                 stop += count
                 num_bytes += count * row_bytes
                 if num_bytes >= target_bytes or stop == wanted.stop:
@@ -180,11 +189,16 @@ def _replace_views(field: pa.Field) -> pa.Field:
     return field
 
 
+def _is_large_hub_file(path: str) -> bool:
+    return bool(get_commit(path)) and find_hub_entry(path).size > _NUM_SAMPLES * _SAMPLE_BYTES
+
+
 @lru_cache(maxsize=32)
 def _read_footer(path: str, version: str) -> _Footer:
     """version: only part of the cache's key."""
     with open_in_place(path, format_path(path)) as stream:
-        reject_lfs_pointer(stream)
+        if not _is_large_hub_file(path):  # it can't be a pointer, and looking would fetch a row group
+            reject_lfs_pointer(stream)
         metadata = pq.read_metadata(stream)
     sizes = (metadata.row_group(number).num_rows for number in range(metadata.num_row_groups))
     return _Footer(metadata, list(accumulate(sizes, initial=0)))
@@ -193,6 +207,8 @@ def _read_footer(path: str, version: str) -> _Footer:
 @lru_cache(maxsize=1024)
 def _identify(path: str, version: str) -> str:
     """Returns a hash of a file's size, its footer and samples of its bytes, which cover all of a small file."""
+    if _is_large_hub_file(path):
+        return compute_key(format_path(path), find_hub_entry(path).blob_id)
     metadata = _read_footer(path, version).metadata
     footer_bytes = metadata.serialized_size + 8  # it ends with its length and "PAR1"
     with open_in_place(path, format_path(path)) as stream:

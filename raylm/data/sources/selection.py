@@ -15,6 +15,7 @@ from raylm.data.sources.files import Listing, expand_path, fingerprint_file
 from raylm.data.sources.readers import READERS, ReadOptions, count_rows
 from raylm.data.sources.splits import SAVED_STATE, Layout, guess_split, read_layout
 from raylm.errors import DataError, first_line
+from raylm.storage.hub_files import download_small_parquet, prepare_dataset
 from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
@@ -58,6 +59,7 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
         selected = {path for path, _ in selection.parts}
         skipped = join_names([name for name in layout.names if listing.locate(name) not in selected])
         _warn_once(f"{listing.where}: split={selection.split} skips {skipped}. {_suggest_patterns(listing, layout)}")
+    prepare_dataset([path for path, _ in selection.parts])
     return selection
 
 
@@ -110,11 +112,15 @@ def _select_term(term: str, folder: Listing, splits: dict[str, list[str]]) -> li
     try:
         instruction = ReadInstruction.from_spec(term)
         needs_total = "%" in bounds or "-" in bounds  # train[:1000] shouldn't open every file
+        if needs_total:
+            prepare_dataset(paths)
         total = sum(_count_rows(path, fingerprint_file(path)) for path in paths) if needs_total else sys.maxsize
         (rows,) = instruction.to_absolute({name: total})
     except ValueError as error:
         problem = f"split={term} is invalid: {first_line(error).rstrip('.')}."
         raise DataError(folder.where, problem, f"Write a slice as {name}[:1000] or {name}[10%:20%].") from None
+    if rows.from_:
+        download_small_parquet(paths)  # an offline run must count the skipped rows too
     return list(_slice_files(paths, rows.from_, rows.to))
 
 

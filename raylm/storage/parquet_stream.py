@@ -1,0 +1,98 @@
+"""Streams a Parquet file from a server that limits requests, with one request per row group.
+
+Arrow reads each column separately, a page at a time. Its `pre_buffer` option joins those reads, but holds every row
+group it was asked for in memory, however large. Here, a process keeps at most 16 blocks of 16 MiB.
+"""
+
+from bisect import bisect_right
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import lru_cache
+from io import SEEK_CUR, SEEK_END, SEEK_SET, BytesIO, RawIOBase
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
+ReadRange = Callable[[str, int, int], bytes]
+"""Returns a URL's bytes from a start up to, but excluding, a stop."""
+_TAIL_BYTES = 64 * 2**10
+"""How much Arrow reads to find the footer."""
+_MIN_BLOCK_BYTES = 256 * 2**10
+_MAX_BLOCK_BYTES = 16 * 2**20
+
+
+@dataclass(frozen=True, slots=True)
+class _Layout:
+    """borders: the offset of each block, and then of the tail. tail: the end of the file, including the footer."""
+
+    borders: list[int]
+    tail: bytes
+
+
+class ParquetStream(RawIOBase):
+    """A seekable Parquet file at a URL whose content never changes."""
+
+    def __init__(self, url: str, size: int, read_range: ReadRange) -> None:
+        self._url = url
+        self._size = size
+        self._read_range = read_range
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = SEEK_SET) -> int:
+        origins = {SEEK_SET: 0, SEEK_CUR: self._position, SEEK_END: self._size}
+        self._position = max(0, origins[whence] + offset)
+        return self._position
+
+    def readinto(self, buffer: "WriteableBuffer") -> int:
+        target = memoryview(buffer)
+        num_bytes = 0
+        while num_bytes < len(target) and self._position < self._size:
+            part = self._read_rest_of_block()[: len(target) - num_bytes]
+            target[num_bytes : num_bytes + len(part)] = part
+            num_bytes += len(part)
+            self._position += len(part)
+        return num_bytes
+
+    def _read_rest_of_block(self) -> memoryview:
+        layout = _read_layout(self._read_range, self._url, self._size)
+        following = bisect_right(layout.borders, self._position)
+        start = layout.borders[following - 1]
+        block = layout.tail
+        if following < len(layout.borders):
+            block = _read_block(self._read_range, self._url, start, layout.borders[following])
+        return memoryview(block)[self._position - start :]
+
+
+@lru_cache(maxsize=16)
+def _read_block(read_range: ReadRange, url: str, start: int, stop: int) -> bytes:
+    return read_range(url, start, stop)
+
+
+@lru_cache(maxsize=32)
+def _read_layout(read_range: ReadRange, url: str, size: int) -> _Layout:
+    """Divides a file into one block per row group, joining small row groups and splitting large ones."""
+    import pyarrow.parquet as pq
+
+    tail = read_range(url, max(0, size - _TAIL_BYTES), size)
+    footer_bytes = int.from_bytes(tail[-8:-4], "little") + 8
+    if tail.endswith(b"PAR1") and len(tail) < footer_bytes <= size:
+        tail = read_range(url, size - footer_bytes, size - len(tail)) + tail
+    metadata = pq.read_metadata(BytesIO(tail))
+    tail_start = size - len(tail)
+    starts = [0]
+    for number in range(metadata.num_row_groups):
+        chunk = metadata.row_group(number).column(0)
+        offset = chunk.dictionary_page_offset or chunk.data_page_offset
+        if starts[-1] + _MIN_BLOCK_BYTES <= offset < tail_start:
+            starts.append(offset)
+    spans = pairwise([*starts, tail_start])
+    borders = [border for start, stop in spans for border in range(start, stop, _MAX_BLOCK_BYTES)]
+    return _Layout([*borders, tail_start], tail)
