@@ -71,10 +71,10 @@ def find_hub_entry(url: str) -> "RepoFile":
 
 
 def open_hub_file(url: str) -> RawIOBase:
-    """Opens a file for random access, unbuffered. Raises ConnectionError, or DataError if it can't be downloaded."""
+    """Opens a file for random access, unbuffered. Raises ConnectionError, or DataError if it won't fit."""
     if _is_parquet(url) and not _is_cached(url):
         return ParquetStream(url, find_hub_entry(url).size, _read_range)
-    download_files([url])
+    _announce_download(_measure_missing([url]))
     return open(_fetch_file(url), "rb", buffering=0)
 
 
@@ -116,14 +116,20 @@ def download_small_parquet(paths: Iterable[str]) -> None:
 def download_files(urls: Iterable[str]) -> None:
     """Downloads the files of one dataset that this node's cache lacks. Raises DataError."""
     missing = _measure_missing(urls)
-    if not missing:
-        return
-    _check_room(missing)
-    num_bytes = sum(missing.values())
+    _announce_download(missing)
+    try:
+        with ThreadPoolExecutor(_NUM_THREADS) as threads:
+            list(threads.map(_fetch_file, missing))
+    except ConnectionError as error:
+        raise DataError(_name_dataset(min(missing)), f"cannot be downloaded: {error}.") from None
+
+
+def _announce_download(sizes: Mapping[str, int]) -> None:
+    """Logs a large download. Raises DataError if it won't fit."""
+    _check_room(sizes)
+    num_bytes = sum(sizes.values())
     if num_bytes > _QUIET_BYTES:
-        logger.info("downloading %s GiB of %s to %s", format_gib(num_bytes), _name_dataset(min(missing)), _get_cache())
-    with ThreadPoolExecutor(_NUM_THREADS) as threads:
-        list(threads.map(_fetch_file, missing))
+        logger.info("downloading %s GiB of %s to %s", format_gib(num_bytes), _name_dataset(min(sizes)), _get_cache())
 
 
 def _resolve_commit(repository: str, revision: str | None) -> str:
@@ -171,11 +177,8 @@ def _fetch_file(url: str) -> str:
     """Returns a file's path in the cache, downloading it if necessary."""
     from huggingface_hub import hf_hub_download
 
-    try:
-        with _as_connection_error():
-            return _retry(lambda: hf_hub_download(*split_hub_url(url), repo_type="dataset", revision=get_commit(url)))
-    except ConnectionError as error:
-        raise DataError(url.partition(_REVISION)[0], f"cannot be downloaded: {error}.") from None
+    with _as_connection_error():
+        return _retry(lambda: hf_hub_download(*split_hub_url(url), repo_type="dataset", revision=get_commit(url)))
 
 
 def _read_range(url: str, start: int, stop: int) -> bytes:
