@@ -229,10 +229,10 @@ class PieceSource:
 
         numbers = range(len(tasks))
         if _needs_ray(tasks):
+            dataset = from_values(numbers, block_bytes=2**20)  # starts Ray, which `place_reads` needs
             is_local = any(is_read_from_cache(self.files[index].path) for task in tasks for index in task.files)
-            placement = place_reads(is_local=True, is_background=False) if is_local else {}
-            dataset = from_values(numbers, block_bytes=2**20).flat_map(as_stage(index_pieces), **placement)
-            return stream_values(dataset, name="raylm-index")
+            placement = place_reads(is_local=True) if is_local else {}
+            return stream_values(dataset.flat_map(as_stage(index_pieces), **placement), name="raylm-index")
         return chain.from_iterable(map(index_pieces, numbers))
 
     def _cut(self, task: _IndexTask) -> Iterator[tuple[DataPiece, bytes]]:
