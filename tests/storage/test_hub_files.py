@@ -18,7 +18,8 @@ from raylm.errors import DataError
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.tasks import load_tasks
 from raylm.storage import parquet_stream
-from raylm.storage.filesystem import format_path, open_random_access, read_version
+from raylm.storage.filesystem import format_path
+from raylm.storage.streams import open_random_access, read_version
 from raylm.training.resolve import resolve
 from tests.data.remote_support import FORMATS, LINES, ROWS, paths, read, stopped_by, values_of
 from tests.data.support import make_piece_source

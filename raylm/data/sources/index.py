@@ -37,15 +37,9 @@ from raylm.data.sources.readers import ReadOptions
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
 from raylm.errors import DataError
-from raylm.storage.filesystem import (
-    ARROW_SCHEMES,
-    as_os_error,
-    format_path,
-    get_object_key,
-    get_scheme,
-    resolve_filesystem,
-)
+from raylm.storage.filesystem import ARROW_SCHEMES, as_data_error, format_path, get_object_key, get_scheme
 from raylm.storage.hub_files import download_files, find_hub_entry, get_commit, is_read_from_cache
+from raylm.storage.remote_path import parse_path, read_file_size
 from raylm.utils.cluster import call_on_nodes, list_other_nodes
 
 READ_THREADS = 8
@@ -339,13 +333,8 @@ def _find_stored_size(file: SourceFile) -> int | None:
         return find_hub_entry(file.path).size
     if get_scheme(file.path) not in ("", *ARROW_SCHEMES):
         return None
-    try:
-        with as_os_error():
-            filesystem, path = resolve_filesystem(file.path)
-            size: int | None = filesystem.get_file_info(path).size
-    except OSError as error:
-        raise DataError(format_path(file.path), f"cannot be read: {error}.") from None
-    return size
+    with as_data_error(file.path, "read"):
+        return read_file_size(parse_path(file.path))
 
 
 def _read_version(file: SourceFile) -> str:
