@@ -8,6 +8,7 @@ which is streamed unless its whole dataset was small enough to download.
 import glob
 import logging
 import os
+import posixpath
 import shutil
 import time
 from bisect import bisect_right
@@ -46,7 +47,8 @@ _LOGIN = "A private or gated dataset needs `hf auth login` or HF_TOKEN on every 
 def split_hub_url(url: str) -> tuple[str, str]:
     """Returns the repository of an `hf://` URL and the path inside it, which may be empty."""
     parts = url.partition("://")[2].removeprefix("datasets/").partition(_REVISION)[0].strip("/").split("/")
-    return "/".join(parts[:2]), "/".join(parts[2:])
+    name = "/".join(parts[2:])
+    return "/".join(parts[:2]), posixpath.normpath(name) if name else ""
 
 
 def get_commit(url: str) -> str | None:
@@ -65,13 +67,16 @@ def list_hub_files(repository: str, revision: str | None) -> dict[str, str]:
 
 
 def find_hub_entry(url: str) -> "RepoFile":
-    """Returns a file's entry in its commit's listing, with its size and hash. Raises ConnectionError."""
+    """Returns a file's entry in its commit's listing, with its size and hash. Raises OSError."""
     repository, name = split_hub_url(url)
-    return _list_commit(repository, get_commit(url), _get_cache())[name]
+    entries = _list_commit(repository, get_commit(url), _get_cache())
+    if name not in entries:  # a row can name any image
+        raise FileNotFoundError(name)
+    return entries[name]
 
 
 def open_hub_file(url: str) -> RawIOBase:
-    """Opens a file for random access, unbuffered. Raises ConnectionError, or DataError if it won't fit."""
+    """Opens a file for random access, unbuffered. Raises OSError, or DataError if it won't fit."""
     if _is_parquet(url) and not _is_cached(url):
         return ParquetStream(url, find_hub_entry(url).size, _read_range)
     _announce_download(_measure_missing([url]))
@@ -222,7 +227,8 @@ def _suggest_shards(first: str, excluded: str) -> str:
 
 def _measure_missing(paths: Iterable[str]) -> dict[str, int]:
     """Returns the size of each Hub file that isn't in this node's cache."""
-    return {path: find_hub_entry(path).size for path in paths if get_commit(path) and not _is_cached(path)}
+    sizes = {path: find_hub_entry(path).size for path in paths if get_commit(path)}
+    return {url: size for url, size in sizes.items() if not _is_cached(url)}
 
 
 def _measure_free_bytes() -> int:

@@ -112,6 +112,19 @@ def test_a_private_dataset_asks_for_a_token(hub: FakeHub, monkeypatch: pytest.Mo
     assert "HF_TOKEN on every node" in stopped_by("hf://org/rows")
 
 
+@pytest.mark.parametrize("name", ["absent.png", "../a.png"])
+def test_a_file_that_is_not_in_the_commit_is_not_found(hub: FakeHub, name: str) -> None:
+    with pytest.raises(FileNotFoundError):
+        open_random_access(f"hf://org/rows/{name}?revision={hub.commit({})}")
+
+
+@pytest.mark.parametrize("name", ["./a.png", "data/../a.png"])
+def test_an_image_s_relative_path_is_resolved(hub: FakeHub, name: str) -> None:
+    commit = hub.commit({"a.png": b"pixels"})
+    with open_random_access(f"hf://org/rows/{name}?revision={commit}") as image:
+        assert image.read() == b"pixels"
+
+
 def test_a_name_without_its_owner_is_refused(hub: FakeHub) -> None:
     assert "hf://ORG/NAME" in stopped_by("hf://rows")
 
