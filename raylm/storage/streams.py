@@ -14,7 +14,7 @@ from raylm.storage.filesystem import (
     get_object_key,
     get_scheme,
 )
-from raylm.storage.hub_files import HUB_SCHEME, HubFile, get_commit
+from raylm.storage.hub_files import HUB_SCHEME, get_commit, open_hub_file
 from raylm.storage.remote_path import RemotePath, parse_path, read_file_version
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def open_object(path: str) -> "RawIOBase | NativeFile":
     if not get_scheme(path):
         return open(path, "rb", buffering=0)
     if get_scheme(path) == HUB_SCHEME:
-        return HubFile(path)
+        return open_hub_file(path)
     check_url(path)
     with as_os_error():
         if get_scheme(path) in WEB_SCHEMES:
