@@ -156,7 +156,8 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
 
     from raylm.data.batching.batch import collate
     from raylm.optim.build import build_optimizer
-    from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, open_state, read_meta
+    from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, read_meta
+    from raylm.runs.checkpoints.reader import SavedState
     from raylm.runs.checkpoints.writer import CheckpointWriter
     from raylm.runs.run_dir import RunDir
     from raylm.training.export import export_checkpoint
@@ -199,7 +200,7 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     del strategy
     strategy = load("model")
     with Peak() as resuming:
-        strategy.load_state(open_state(path, read_meta(path), rank=rank, world_size=ranks))
+        strategy.load_state(SavedState(path, read_meta(path)))
     del strategy
     exported = export(path, "full"), export(save(load("model", "dora"), "dora"), "dora")
     return rank, loading.mib, share, resuming.mib + share, *exported  # resuming finds the weights loaded

@@ -31,7 +31,8 @@ from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.models.weight_files import get_file_layout, read_headers
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.layout import SavedState, read_meta
+from raylm.runs.checkpoints.layout import read_meta
+from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import restore_weights
 
 if current_platform.is_cpu():

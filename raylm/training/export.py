@@ -40,15 +40,14 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
-    SavedState,
     find_checkpoint,
     format_checkpoint_name,
     list_checkpoints,
-    open_state,
     read_meta,
     select_best_checkpoint,
 )
-from raylm.runs.checkpoints.state import State, check_weight_shapes, restore_weights
+from raylm.runs.checkpoints.reader import SavedState
+from raylm.runs.checkpoints.state import State, check_weight_shapes
 from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_events
 from raylm.runs.progress import watch_export
 from raylm.runs.reports.model_card import write_model_card
@@ -57,8 +56,9 @@ from raylm.runs.storage import store_model
 from raylm.runs.untrusted import replace_model_trust
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.files import write_atomically
+from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath
-from raylm.training.callbacks.ema import read_trained_weight, restore_averages
+from raylm.training.callbacks.ema import WEIGHT_KINDS, read_trained_weight
 from raylm.training.fingerprint import fingerprint_export_inputs
 from raylm.utils.display import ReadableResult
 
@@ -149,19 +149,15 @@ def select_checkpoint(config: TrainConfig, run: RunDir) -> AnyPath | None:
     return run.checkpoints / format_checkpoint_name((best or metas[-1]).step)
 
 
-def export_checkpoint(
-    config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, check_digests: bool = True
-) -> ExportResult:
+def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: AnyPath) -> ExportResult:
     """Writes the model of a checkpoint, and its adapter if the method has one.
 
     The base model is memory-mapped. Weights are read, merged and written one decoder block at a time, so the full model
-    is never in memory.
-
-    check_digests: False if the checkpoint was just written or verified. Hashing reads the optimizer state too,
-    so it's skipped in object storage, which has its own checksums.
+    is never in memory. That takes several passes, so weights in object storage are downloaded to the local disk first.
     """
     meta = read_meta(checkpoint)
-    state = open_state(checkpoint, meta) if check_digests and not run.uri else SavedState(checkpoint, meta)
+    state = SavedState(checkpoint, meta)
+    download_bytes = state.count_download_bytes(WEIGHT_KINDS)
     model_config = config.model.model_copy(update={"attention": "auto"})  # the setting of the run may need a GPU
     needs_experts = config.method.merges or bool(config.training.freeze)  # else the checkpoint has all of them
     base = load_for_sharding(
@@ -172,17 +168,30 @@ def export_checkpoint(
         rows=lambda shape: slice(None if needs_experts else 0),
         experts_folder=run.path if needs_experts else None,
     )
+    _check_disk_space(config, run, base, download_bytes)
     model = prepare_model(base, config)
     _check_unchanged(config, model, checkpoint, meta)
     trainable = LossModule(model).named_trainable_parameters()
-    if not config.method.merges:
-        check_weight_shapes({name: parameter.shape for name, parameter in trainable}, state)
-        return _export_model(config, run, model, meta, state)
-    for _, parameter in trainable:
-        parameter.data = parameter.data.float()  # modules_to_save has the data type of the base
-    restore_weights(trainable, state)
-    restore_averages(trainable, state, config)
+    check_weight_shapes({name: parameter.shape for name, parameter in trainable}, state)
+    with work_folder(run.path / "weights") as folder:
+        state.fetch(WEIGHT_KINDS, folder)
+        if not config.method.merges:
+            return _export_model(config, run, model, meta, state)
+        for name, parameter in trainable:
+            parameter.data = read_trained_weight(state, name, config).to(torch.float32, copy=True)
     return _export_model(config, run, model, meta, {})
+
+
+def _check_disk_space(config: TrainConfig, run: RunDir, base: nn.Module, download_bytes: int) -> None:
+    """Raises ModelError if the export and the downloaded weights don't fit on the local disk."""
+    dtype = resolve_export_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores)
+    num_bytes = download_bytes + sum(weight.numel() for weight in base.parameters()) * dtype.itemsize
+    free_bytes = shutil.disk_usage(run.path).free
+    if free_bytes < num_bytes:
+        problem = f"has {free_bytes / 1e6:,.1f} MB of free space, but the export needs {num_bytes / 1e6:,.1f} MB."
+        action = "free up disk space or point XDG_CACHE_HOME to a larger disk" if run.uri else "free up disk space"
+        remedy = f"The checkpoint is complete: {action}, then run `raylm export {run.store}`."
+        raise ModelError(str(run.path), problem, remedy)
 
 
 def _check_unchanged(config: TrainConfig, model: nn.Module, checkpoint: AnyPath, meta: CheckpointMeta) -> None:
@@ -221,7 +230,7 @@ def _export_model(
     tokenizer, end_tokens = prepare_export_tokenizer(config, uses_fallback=uses_fallback)
     base = None
     with warn_if_unreadable("the exported model"):
-        _check_disk_space(config, run, model)
+        _check_room_for_experts(config, run, model)
         base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
     trained = _measure_trained_model(config, model, base, state, tokenizer, _Progress(run).advance)
     events = read_events(run.path)
@@ -252,7 +261,7 @@ def _export_model(
     return ExportResult(meta.step, store_model(run, run.export), adapter_dir, written.dtype, written.kept_ratio)
 
 
-def _check_disk_space(config: TrainConfig, run: RunDir, model: nn.Module) -> None:
+def _check_room_for_experts(config: TrainConfig, run: RunDir, model: nn.Module) -> None:
     """Raises ModelError if the temporary files with the experts of the base would leave no room for the export."""
     num_in_experts = sum(weight.numel() for weight in model.parameters() if weight.ndim == 3)
     num_weights = sum(weight.numel() for weight in model.parameters())

@@ -39,8 +39,8 @@ class Killer(Callback):
         serialize = shard.serialize_shard
         steps = itertools.count(2, 2)
 
-        def die_in_step_6(tensors):
-            chunks = serialize(tensors)
+        def die_in_step_6(tensors, **options):
+            chunks = serialize(tensors, **options)
             yield from itertools.islice(chunks, 5)
             if next(steps) == 6:
                 while not (run.job.run.checkpoints / "step-00000006").glob("*.safetensors"):  # the other rank's shard
@@ -72,7 +72,7 @@ SETTINGS = (
 def summarize(run: Path) -> dict[str, object]:
     metas = map(read_meta, list_checkpoints(run / "checkpoints"))
     return {
-        "checkpoints": {meta.step: [file["sha256"] for file in meta.files.values()] for meta in metas},
+        "checkpoints": {meta.step: [file["header_sha256"] for file in meta.files.values()] for meta in metas},
         "losses": [(line["step"], line.get("train/loss"), line.get("eval/loss")) for line in read_metrics(run)],
         "rows": read_trained_rows(RunDir(run)).tobytes(),
         "weights": (run / "export/model.safetensors").read_bytes(),

@@ -94,7 +94,7 @@ def test_a_full_disk(config: TrainConfig, step: int) -> None:
 
 
 def test_a_checkpoint_that_cannot_be_written(config: TrainConfig, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(*_: Any) -> None:
+    def fail(*_: Any, **options: bool) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as patch:

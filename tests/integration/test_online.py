@@ -19,7 +19,6 @@ import raylm
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.rollouts.engine import PolicyWeights, Prompt, RolloutRequest, start_engines
-from raylm.runs.checkpoints.layout import compute_sha256
 from raylm.runs.metrics import read_metrics
 from tests import in_process
 from tests.settings import PLAIN_FULL
@@ -254,12 +253,12 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
             member.kill()
     process.wait()
     answered = complete_lines()
-    digests = {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}
-    assert digests
+    batches = {path: path.read_bytes() for path in run.glob("rollouts/batch-*")}
+    assert batches
     in_process.train(tmp_path / "run.yaml", ["training.resume=auto"])
     gap = "train/sampling_logp_difference"
     assert max(line[gap] for line in read_metrics(run) if gap in line) < 1e-3
-    assert digests.items() <= {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}.items()
+    assert batches.items() <= {path: path.read_bytes() for path in run.glob("rollouts/batch-*")}.items()
     rows = [row for path in run.glob("rollouts/batch-*") for row in feather.read_table(path).to_pylist()]
     assert {(row["status"], row["text"].count("and then?")) for row in rows} == {("scored", 1)}
     recorded = [row["completion_ids"] for row in rows]

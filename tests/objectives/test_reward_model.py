@@ -21,7 +21,8 @@ from raylm.models.lora.load import continue_adapter, load_base_with_adapter
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.reward_model import RewardModelObjective, compute_sequence_scores
-from raylm.runs.checkpoints.layout import list_checkpoints, open_state, read_meta
+from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
+from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
 from raylm.training.checks.run import check_before_start
@@ -82,7 +83,7 @@ def test_an_exported_reward_model_has_the_scores_of_the_trained_one(
     assert lines[-1]["train/loss"] < lines[0]["train/loss"]
     checkpoint = list_checkpoints(tmp_path / "run/checkpoints")[-1]
     model = prepare_model(load_model(config.model, CPU, scores=True), config)
-    restore_weights(LossModule(model).named_trainable_parameters(), open_state(checkpoint, read_meta(checkpoint)))
+    restore_weights(LossModule(model).named_trainable_parameters(), SavedState(checkpoint, read_meta(checkpoint)))
     with torch.no_grad():
         expected = LossModule(model).eval()
         with expected.override_objective(compute_sequence_scores):

@@ -2,15 +2,17 @@
 
 import itertools
 import json
+import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load
 from torch import Tensor
 
 import raylm
-from raylm.errors import CheckpointError, RunDirError
+from raylm.errors import CheckpointError, ModelError, RunDirError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints import shard
 from raylm.runs.metrics import read_metrics
@@ -22,6 +24,7 @@ from raylm.training.callbacks.heartbeat import Heartbeat
 from raylm.training.result import TrainResult
 from tests import in_process
 from tests.conftest import PAIRS, write_conversations
+from tests.downloads import record_checkpoint_downloads
 from tests.settings import PLAIN_FULL
 from tests.training.support import Rows, make_config, run_in_process
 from tests.waiting import wait_until
@@ -183,6 +186,53 @@ def test_a_node_with_another_cache_folder_can_export(
     assert read_attempts(parse_path(URI))[0].settings["run"]["output"] == "one"
 
 
+@pytest.mark.parametrize(
+    "method",
+    [
+        ["lora.target_modules=[q_proj,k_proj,v_proj,o_proj,up_proj,down_proj]"],
+        [
+            "training.method=lisa",
+            "lora.target_modules=all-linear",
+            "lisa.num_active_layers=1",
+            "training.precision=bf16",
+        ],
+    ],
+)
+def test_resuming_and_exporting_download_what_they_need_once(
+    method: list[str], train: Train, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    train(*method, "training.max_steps=1", "export.enabled=false")
+    (file,) = (parse_path(URI) / "checkpoints/step-00000001").glob("*.safetensors")
+    content = file.read_bytes()
+    sizes = {name: tensor.nbytes for name, tensor in load(content).items()}
+    header_bytes = len(content) - sum(sizes.values())
+    weight_bytes = sum(size for name, size in sizes.items() if name.startswith("model/"))
+
+    with record_checkpoint_downloads() as exporting:
+        raylm.export(URI)
+    assert sum(exporting.sizes) == header_bytes + weight_bytes
+    assert len(exporting.sizes) <= 3
+    assert not list(tmp_path.rglob("*.safetensors"))
+
+    export = read_files(parse_path(URI) / "export")
+    export_bytes = sum(tensor.nbytes for tensor in load(export["model.safetensors"]).values())
+    usage = shutil.disk_usage(tmp_path)._replace(free=export_bytes + weight_bytes - 1)
+    with monkeypatch.context() as patch, record_checkpoint_downloads() as refused:
+        patch.setattr(shutil, "disk_usage", lambda _: usage)
+        with pytest.raises(ModelError, match=f"the export needs .* XDG_CACHE_HOME .* `raylm export {URI}`"):
+            raylm.export(URI)
+    assert refused.sizes == [header_bytes]
+    assert read_files(parse_path(URI) / "export") == export
+
+    before_step(monkeypatch, 2, lambda: 1 / 0)
+    with record_checkpoint_downloads() as resuming, pytest.raises(ZeroDivisionError):
+        train(*method)
+    print("COUNTS", len(resuming.urls), resuming.sizes, len(exporting.urls))
+    assert sum(resuming.sizes) == len(content)
+    assert len(resuming.sizes) <= 6
+    assert len(resuming.urls) <= 100
+
+
 class GoodEnough(Callback):
     def after_step(self, run: Run, result: StepResult) -> None:
         run.stop("good enough")
@@ -205,8 +255,8 @@ def test_written_bytes_are_heartbeats(tiny_model_dir: Path, tmp_path: Path, monk
     beats: list[str] = []
     serialize = shard.serialize_shard
 
-    def trickle(tensors: Mapping[str, Tensor]) -> Iterator[memoryview]:
-        chunks = serialize(tensors)
+    def trickle(tensors: Mapping[str, Tensor], **options: bool) -> Iterator[memoryview]:
+        chunks = serialize(tensors, **options)
         for chunk in itertools.islice(chunks, 2):
             beats.clear()
             yield chunk

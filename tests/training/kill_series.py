@@ -18,7 +18,8 @@ from pathlib import Path
 
 import torch
 
-from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoint_folders, open_state, read_meta
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoint_folders, read_meta
+from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.metrics import read_metrics
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -66,7 +67,7 @@ def main(model: str, run_dir: str, kills: int, seed: int) -> None:
 def _check(run: Path) -> None:
     if (run / "checkpoints").is_dir():
         for path in list_checkpoint_folders(run / "checkpoints"):
-            open_state(path, read_meta(path))  # raises an error if a file is damaged
+            dict(SavedState(path, read_meta(path)))  # raises an error if a file is damaged
 
 
 if __name__ == "__main__":

@@ -22,7 +22,8 @@ from raylm.objectives.load import load_weights
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_policy_use
 from raylm.runs.attempts import Attempt
-from raylm.runs.checkpoints.layout import open_state, read_meta
+from raylm.runs.checkpoints.layout import read_meta
+from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.run_dir import MARKER, RunDir, dump_stored_settings
 from raylm.training.auto_steps import choose_steps
@@ -187,7 +188,7 @@ class Killed(BaseException):
 
 def read_checkpoint(path: Path) -> dict[str, torch.Tensor]:
     """Returns all tensors of a checkpoint."""
-    return dict(open_state(path, read_meta(path)))
+    return dict(SavedState(path, read_meta(path)))
 
 
 def num_elements(optimizer: Any) -> int:

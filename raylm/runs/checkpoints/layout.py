@@ -1,29 +1,23 @@
-"""Finds, reads and deletes checkpoints, in a folder or in object storage. writer.py writes them.
+"""Finds and deletes checkpoints, in a folder or in object storage. writer.py and reader.py handle their tensors.
 
 A checkpoint is a folder such as `step-00000020`. Each rank has a file in it, `state-00001-of-00002.safetensors`, with
 pieces of named tensors (runs/checkpoints/state.py) under the keys `NAME@START`. checkpoint.json has the step, the
-settings of the run, the shape of each tensor, and the size and SHA-256 of each file. Folders without it, or with files
+settings of the run, the shape of each tensor, and the size and digest of each file. Folders without it, or with files
 of other sizes, are incomplete and ignored.
 """
 
 import contextlib
-import hashlib
 import json
 import math
 import shutil
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from raylm.errors import CheckpointError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY, Attempt
-from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, PathT, RemotePath, retry
+from raylm.storage.remote_path import AnyPath, PathT, RemotePath
 from raylm.version import __version__
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 META_FILE = "checkpoint.json"
 
@@ -49,7 +43,7 @@ class CheckpointMeta:
 
     step: number of optimizer steps done.
     eval_loss: nats per token, None if the step was not evaluated.
-    files: name -> `bytes` and `sha256`.
+    files: name -> `bytes`, `header_bytes` and `header_sha256`, in rank order. A header has its tensors' checksums.
     shapes: name of a tensor -> its full shape.
     score: the best checkpoint has the lowest one.
     metric: the score's name, see `Attempt.score_name`.
@@ -79,12 +73,12 @@ def list_checkpoint_folders(root: PathT) -> list[PathT]:
 
 def list_checkpoints(root: PathT) -> list[PathT]:
     """Returns the complete checkpoints of a run, oldest first. Checks file sizes, not digests."""
-    return [path for path in list_checkpoint_folders(root) if _is_complete(path)]
+    return [path for path in list_checkpoint_folders(root) if _read_if_complete(path)]
 
 
 def find_newest_checkpoint(root: PathT) -> PathT | None:
     """Returns the newest complete checkpoint, or None."""
-    return next(iter(reversed(list_checkpoints(root))), None)
+    return next((path for path in reversed(list_checkpoint_folders(root)) if _read_if_complete(path)), None)
 
 
 def select_best_checkpoint(checkpoints: Iterable[CheckpointMeta]) -> CheckpointMeta | None:
@@ -112,94 +106,15 @@ def find_checkpoint(root: PathT, step: int | str) -> PathT:
 
 def read_meta(path: AnyPath) -> CheckpointMeta:
     """Reads checkpoint.json. Raises CheckpointError if the checkpoint is missing, incomplete or has another format."""
-    if not path.is_dir():
+    raw = _read_if_complete(path)
+    if raw is None and not path.is_dir():
         raise CheckpointError(str(path), "there is no such checkpoint.", "Set training.resume=auto or a step-… folder.")
-    if not _is_complete(path):
+    if raw is None:
         raise CheckpointError(str(path), "is not a complete checkpoint.", "Choose another with training.resume=PATH.")
-    raw = json.loads((path / META_FILE).read_bytes())
     if raw["format"] != FORMAT:
         raise CheckpointError(str(path), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
     attempts = tuple(map(Attempt.from_json, raw["attempts"]))
     return CheckpointMeta(**{**raw, "attempts": attempts})
-
-
-def open_state(path: AnyPath, meta: CheckpointMeta, *, rank: int = 0, world_size: int = 1) -> "SavedState":
-    """Opens a checkpoint's tensors for lazy reading. Each rank verifies a share of the file digests.
-
-    Raises CheckpointError if a file is damaged.
-    """
-    _check_digests(path, meta, sorted(meta.files)[rank::world_size])
-    return SavedState(path, meta)
-
-
-class SavedState(Mapping[str, "Tensor"]):
-    """Full tensors by name, on the CPU. Each is joined from its pieces on access."""
-
-    def __init__(self, path: AnyPath, meta: CheckpointMeta) -> None:
-        """Raises CheckpointError if a tensor has no pieces or no shape."""
-        from raylm.runs.checkpoints.shard import ShardReader
-
-        self._shapes = meta.shapes
-        self._pieces: dict[str, list[tuple[int, ShardReader, str]]] = {}
-        for name in sorted(meta.files):
-            file = ShardReader(path / name)
-            for key in file.lengths:
-                tensor, _, start = key.rpartition("@")
-                self._pieces.setdefault(tensor, []).append((int(start), file, key))
-        if self._pieces.keys() != self._shapes.keys():
-            name = sorted(self._pieces.keys() ^ self._shapes.keys())[0]
-            raise CheckpointError(str(path), f"is missing the values or shape of {name}.", "Use another checkpoint.")
-        self._path = path
-
-    def __getitem__(self, name: str) -> "Tensor":
-        shape = self._shapes[name]
-        return self.read_range(name, 0, math.prod(shape)).view(shape)
-
-    def read_range(self, name: str, start: int, count: int) -> "Tensor":
-        """Reads just `count` elements of a tensor, starting at `start`: (count,) in row-major order."""
-        import torch
-
-        if count == 0:
-            return torch.empty(0)
-        reads = []
-        position = start
-        end = start + count
-        for first, file, key in sorted(self._pieces[name], key=lambda piece: piece[0]):
-            stop = min(end, first + file.lengths[key])
-            if first <= position < stop:
-                reads.append(partial(file.read, key, position - first, stop - position))
-                position = stop
-        if position != end:
-            raise CheckpointError(
-                str(self._path), f"is missing elements of {name}, starting at {position}.", "Use another checkpoint."
-            )
-        if len(reads) == 1:
-            return reads[0]()
-        with ThreadPoolExecutor() as threads:  # in object storage, each piece is a request
-            return torch.cat(list(threads.map(lambda read: read(), reads)))
-
-    def shape(self, name: str) -> tuple[int, ...]:
-        """Returns the full shape of a tensor."""
-        return tuple(self._shapes[name])
-
-    def __contains__(self, name: object) -> bool:
-        return name in self._pieces  # the default would read the tensor
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._pieces)
-
-    def __len__(self) -> int:
-        return len(self._pieces)
-
-
-def _check_digests(path: AnyPath, meta: CheckpointMeta, names: list[str]) -> None:
-    for name in names:
-        if retry(compute_sha256, path / name) != meta.files[name]["sha256"]:
-            raise CheckpointError(
-                str(path),
-                f"{name} is damaged: its SHA-256 doesn't match.",
-                "Delete the folder so that training.resume=auto uses an older checkpoint.",
-            )
 
 
 def prune_checkpoints(root: AnyPath, *, keep_last: int, keep_best: bool) -> None:
@@ -229,22 +144,15 @@ def remove_checkpoint(path: AnyPath) -> None:
     shutil.rmtree(hidden, ignore_errors=True)
 
 
-def _is_complete(path: AnyPath) -> bool:
+def _read_if_complete(path: AnyPath) -> dict[str, Any] | None:
+    """Returns the content of checkpoint.json, or None if the checkpoint is incomplete."""
     try:
-        files = json.loads((path / META_FILE).read_text())["files"]
+        raw: dict[str, Any] = json.loads((path / META_FILE).read_text())
+        files = raw["files"]
         if isinstance(path, RemotePath):
             sizes = path.list_sizes()
         else:
             sizes = {name: (path / name).stat().st_size for name in files}
-        return all(sizes[name] == entry["bytes"] for name, entry in files.items())
+        return raw if all(sizes[name] == entry["bytes"] for name, entry in files.items()) else None
     except (OSError, ValueError, KeyError, TypeError):
-        return False
-
-
-def compute_sha256(path: AnyPath) -> str:
-    """Returns the SHA-256 of a file as a hexadecimal string."""
-    digest = hashlib.sha256()
-    with path.open("rb") as file:
-        while chunk := file.read(CHUNK_BYTES):
-            digest.update(chunk)
-    return digest.hexdigest()
+        return None

@@ -2,18 +2,33 @@
 
 The safetensors library needs a local file or a second copy in memory, and a 70B model's shards may fit in neither. The
 format is simple: the header's length in 8 bytes, a JSON header, and the tensors' bytes.
+
+Tensors of one kind (`get_kind`) and width form a section, in the model's order. They're loaded in that order too, so
+one request can fetch many of them. The header has a checksum for every MiB of each tensor, which lets a rank verify
+what it reads without downloading the rest of the file.
 """
 
+import hashlib
+import itertools
 import json
+import math
 import mmap
-from collections.abc import Iterator, Mapping
+import zlib
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
 
 import torch
 from torch import Tensor
 
+from raylm.errors import CheckpointError
 from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, retry
 
 _LENGTH_BYTES = 8
+_CHECKED_BYTES = 2**20
+"""How much of a tensor one checksum covers."""
+_MAX_UNUSED_BYTES = 2 * 2**20
+"""Downloading this much takes about as long as starting another request."""
 _DTYPES = {
     "F64": torch.float64,
     "F32": torch.float32,
@@ -29,50 +44,171 @@ _DTYPES = {
 _DTYPE_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
 
 
-def serialize_shard(tensors: Mapping[str, Tensor]) -> Iterator[memoryview]:
-    """Yields the file's content in chunks, without copying it. tensors: flat and on the CPU."""
-    keys = sorted(tensors, key=lambda key: (-tensors[key].itemsize, key))  # widest first, so that all are aligned
+def get_kind(name: str) -> str:
+    """Returns `model` for a weight, or the optimizer's key for its state, such as `exp_avg` (see state.py)."""
+    parts = name.split("/")
+    return parts[-1] if parts[0] == "optimizer" else parts[0]
+
+
+def serialize_shard(tensors: Mapping[str, Tensor], *, has_checksums: bool = True) -> Iterator[memoryview]:
+    """Yields the header, and then the content of flat CPU tensors in chunks, without copying it."""
+    keys = sorted(tensors, key=lambda key: _get_section_key(key, tensors[key].dtype))
     entries = {}
     offset = 0
     for key in keys:
         tensor = tensors[key]
-        offsets = [offset, offset + tensor.nbytes]
-        entries[key] = {"dtype": _DTYPE_NAMES[tensor.dtype], "shape": [len(tensor)], "data_offsets": offsets}
+        entries[key] = {
+            "dtype": _DTYPE_NAMES[tensor.dtype],
+            "shape": [len(tensor)],
+            "data_offsets": [offset, offset + tensor.nbytes],
+            "crc32": _compute_checksums(_view_bytes(tensor)) if has_checksums else [],
+        }
         offset += tensor.nbytes
     header = json.dumps(entries).encode()
     header += b" " * (-len(header) % _LENGTH_BYTES)
     yield memoryview(len(header).to_bytes(_LENGTH_BYTES, "little") + header)
     for key in keys:
-        values = tensors[key].contiguous()
-        # PyTorch calls a single element contiguous whatever its stride, but `view` needs a stride of 1.
-        for chunk in values.as_strided(values.shape, (1,)).view(torch.uint8).split(CHUNK_BYTES):
-            yield chunk.numpy().data
+        yield from _split(_view_bytes(tensors[key]), CHUNK_BYTES)
+
+
+@dataclass(slots=True)
+class _Section:
+    """Consecutive tensors of one kind and width, and the last range that was downloaded from them."""
+
+    kind: str
+    bounds: list[int]
+    """The file offset of each tensor, and the end of the last one."""
+    buffer: bytes = field(default=b"", repr=False)
+    buffer_start: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    """A tensor in the header. `start` and `end` are file offsets."""
+
+    dtype: torch.dtype
+    start: int
+    end: int
+    checksums: list[int]
+    section: _Section
 
 
 class ShardReader:
-    """Reads ranges of a file's tensors. A local file is memory-mapped."""
+    """Reads and verifies ranges of a file's tensors. A local file is memory-mapped."""
 
-    def __init__(self, path: AnyPath) -> None:
-        self._source: RemotePath | memoryview
-        if isinstance(path, RemotePath):
-            self._source = path
-        else:
-            with path.open("rb") as file:
-                self._source = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
-        header_bytes = int.from_bytes(self._read_bytes(0, _LENGTH_BYTES), "little")
-        self._header = json.loads(bytes(self._read_bytes(_LENGTH_BYTES, header_bytes)))
-        self._data_start = _LENGTH_BYTES + header_bytes
-        self.lengths: dict[str, int] = {key: entry["shape"][0] for key, entry in self._header.items()}
+    def __init__(self, path: AnyPath, *, header_bytes: int, header_sha256: str) -> None:
+        """Reads the header. Raises CheckpointError if it's damaged."""
+        self._path = path
+        self._source = path if isinstance(path, RemotePath) else _map_file(path)
+        header = self._read_bytes(0, header_bytes)
+        if hashlib.sha256(header).hexdigest() != header_sha256:
+            raise self._explain_damage()
+        self._entries: dict[str, _Entry] = {}
+        self._sections: dict[tuple[int, str], _Section] = {}
+        self.lengths: dict[str, int] = {}
         """Each tensor's number of elements."""
+        for key, entry in json.loads(bytes(header[_LENGTH_BYTES:])).items():
+            dtype = _DTYPES[entry["dtype"]]
+            start, end = (header_bytes + offset for offset in entry["data_offsets"])
+            section_key = _get_section_key(key, dtype)
+            section = self._sections.setdefault(section_key, _Section(section_key[1], [start]))
+            section.bounds.append(end)
+            self._entries[key] = _Entry(dtype, start, end, entry["crc32"], section)
+            self.lengths[key] = entry["shape"][0]
 
-    def read(self, key: str, start: int, count: int) -> Tensor:
-        """Returns `count` elements of a tensor from `start` on, (count,)."""
-        entry = self._header[key]
-        dtype = _DTYPES[entry["dtype"]]
-        offset = self._data_start + entry["data_offsets"][0] + start * dtype.itemsize
-        return torch.frombuffer(self._read_bytes(offset, count * dtype.itemsize), dtype=dtype)
+    def read(self, key: str, start: int, count: int, *, buffer_bytes: int = CHUNK_BYTES) -> Tensor:
+        """Returns `count` elements of a tensor from `start` on, (count,).
 
-    def _read_bytes(self, start: int, count: int) -> memoryview | bytearray:
+        In object storage, it reads ahead by up to `buffer_bytes` per section. Raises CheckpointError for damaged data.
+        """
+        entry = self._entries[key]
+        first_block, skipped_bytes = divmod(start * entry.dtype.itemsize, _CHECKED_BYTES)
+        end_block = math.ceil((start + count) * entry.dtype.itemsize / _CHECKED_BYTES)
+        offset = entry.start + first_block * _CHECKED_BYTES
+        end = min(entry.start + end_block * _CHECKED_BYTES, entry.end)
         if isinstance(self._source, RemotePath):
-            return bytearray(retry(self._source.read_bytes, start, count))
-        return self._source[start : start + count]
+            unused_ratio = 1 - count / self.lengths[key]
+            data = memoryview(bytearray(self._read_ahead(entry.section, offset, end, unused_ratio, buffer_bytes)))
+        else:
+            data = self._source[offset:end]
+        if entry.checksums and _compute_checksums(data) != entry.checksums[first_block:end_block]:
+            raise self._explain_damage()
+        if count == self.lengths[key] and not isinstance(self._source, RemotePath):
+            entry.checksums.clear()  # an export reads each weight several times
+        return torch.frombuffer(data, dtype=entry.dtype, offset=skipped_bytes, count=count)
+
+    def list_downloads(self, kinds: Collection[str]) -> list[range]:
+        """Returns the byte ranges of the tensors of some kinds, or nothing for a local file."""
+        if not isinstance(self._source, RemotePath):
+            return []
+        sections = [section for section in self._sections.values() if section.kind in kinds]
+        return [range(section.bounds[0], section.bounds[-1]) for section in sections]
+
+    def download(self, kinds: Collection[str], folder: Path) -> None:
+        """Copies the tensors of some kinds to a sparse file in `folder`. From then on, only they can be read."""
+        spans = [span for span in self.list_downloads(kinds) if span]
+        if not spans:
+            return
+        with (folder / self._path.name).open("wb") as file:
+            for span in spans:
+                file.seek(span.start)
+                for start in span[::CHUNK_BYTES]:
+                    file.write(self._read_bytes(start, min(start + CHUNK_BYTES, span.stop)))
+        self._source = _map_file(folder / self._path.name)
+
+    def _read_ahead(
+        self, section: _Section, start: int, end: int, unused_ratio: float, buffer_bytes: int
+    ) -> bytes | memoryview:
+        """Returns a range of bytes, and buffers the next tensors unless the caller would skip too much of them.
+
+        The buffer only moves forward, so reading out of order can't download a section over and over.
+        """
+        if start < section.buffer_start or end > section.buffer_start + len(section.buffer):
+            if start < section.buffer_start or end - start > buffer_bytes:
+                return self._read_bytes(start, end)
+            buffer_end = end
+            for first, last in itertools.pairwise(section.bounds):
+                if last <= end:
+                    continue
+                if last - start > buffer_bytes or (last - first) * unused_ratio > _MAX_UNUSED_BYTES:
+                    break
+                buffer_end = last
+            section.buffer = bytes(self._read_bytes(start, buffer_end))
+            section.buffer_start = start
+        return memoryview(section.buffer)[start - section.buffer_start : end - section.buffer_start]
+
+    def _read_bytes(self, start: int, end: int) -> bytes | memoryview:
+        if isinstance(self._source, RemotePath):
+            return retry(self._source.read_bytes, start, end - start)
+        return self._source[start:end]
+
+    def _explain_damage(self) -> CheckpointError:
+        return CheckpointError(
+            str(self._path.parent),
+            f"{self._path.name} is damaged: its checksum doesn't match.",
+            "Delete the folder so that training.resume=auto uses an older checkpoint.",
+        )
+
+
+def _get_section_key(key: str, dtype: torch.dtype) -> tuple[int, str]:
+    """Sorts the widest types first, so that all tensors are aligned."""
+    return -dtype.itemsize, get_kind(key.rpartition("@")[0])
+
+
+def _map_file(path: Path) -> memoryview:
+    with path.open("rb") as file:
+        return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+
+
+def _view_bytes(tensor: Tensor) -> memoryview:
+    values = tensor.contiguous()
+    # PyTorch calls a single element contiguous whatever its stride, but `view` needs a stride of 1.
+    return memoryview(values.as_strided(values.shape, (1,)).view(torch.uint8).numpy().data)
+
+
+def _split(data: memoryview, num_bytes: int) -> list[memoryview]:
+    return [data[start : start + num_bytes] for start in range(0, len(data), num_bytes)]
+
+
+def _compute_checksums(data: memoryview) -> list[int]:
+    return [zlib.crc32(block) for block in _split(data, _CHECKED_BYTES)]

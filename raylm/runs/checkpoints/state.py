@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from raylm.errors import CheckpointError
-from raylm.runs.checkpoints.layout import SavedState
+from raylm.runs.checkpoints.reader import SavedState
 
 NamedParameters = Sequence[tuple[str, nn.Parameter]]
 
@@ -40,7 +40,7 @@ def select_rank_pieces(state: Mapping[str, Tensor], *, rank: int, world_size: in
     """Selects the tensors a rank writes when all ranks hold full tensors, balancing the bytes across ranks."""
     by_size = sorted(state, key=lambda name: (-state[name].nbytes, name))
     owners = assign_owners({name: state[name].nbytes for name in by_size}, world_size)
-    return {name: Piece(state[name], 0, tuple(state[name].shape)) for name in by_size if owners[name] == rank}
+    return {name: Piece(state[name], 0, tuple(state[name].shape)) for name in state if owners[name] == rank}
 
 
 def assign_owners(sizes: Mapping[str, int], world_size: int) -> dict[str, int]:
@@ -86,7 +86,8 @@ def read_range(state: State, name: str, start: int, count: int) -> Tensor:
     return state[name].flatten().narrow(0, start, count)
 
 
-def _read_full(state: State, name: str, parameter: nn.Parameter) -> Tensor:
+def read_full(state: State, name: str, parameter: nn.Parameter) -> Tensor:
+    """Reads a full tensor to a parameter's device."""
     return state[name].to(parameter.device)
 
 
@@ -96,7 +97,7 @@ def restore_state(
     optimizer: Optimizer,
     state: State,
     *,
-    read: ReadTensor = _read_full,
+    read: ReadTensor = read_full,
     only: str | None = None,
 ) -> None:
     """Restores weights and optimizer state. only: restores only optimizer tensors with this key.
@@ -134,7 +135,7 @@ def list_optimizer_slots(state: Mapping[str, Tensor]) -> dict[str, dict[str, str
 
 
 @torch.no_grad()
-def restore_weights(trainable: NamedParameters, state: State, *, read: ReadTensor = _read_full) -> None:
+def restore_weights(trainable: NamedParameters, state: State, *, read: ReadTensor = read_full) -> None:
     """Restores the weights of a state, but not the optimizer state. Raises CheckpointError."""
     check_weight_shapes({name: parameter.shape for name, parameter in trainable}, state)
     for name, parameter in trainable:

@@ -10,6 +10,7 @@ Ray Train's checkpoint upload would replace only the receipts, and a worker that
 
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import shutil
@@ -65,7 +66,7 @@ class CheckpointWriter:
 
         token: a new random string, the same on all ranks.
         asynchronous: whether `save` returns before the checkpoint is written.
-        durable: whether checkpoints must survive this process, and have digests.
+        durable: whether checkpoints must survive this process, and have checksums.
         keep_last: number of checkpoints to keep, None for all.
         keep_best: whether the best checkpoint is kept in addition.
         store_history: called before this rank's shard counts, so a checkpoint is never ahead of the stored metrics.
@@ -166,24 +167,21 @@ class CheckpointWriter:
         """Returns the shard's entry in `CheckpointMeta.files`."""
         from raylm.runs.checkpoints.shard import serialize_shard
 
-        digest = hashlib.sha256()
+        chunks = serialize_shard(tensors, has_checksums=self._durable)
+        header = next(chunks)
         size = 0
         flushed = 0
         with path.open("wb") as file:
-            for chunk in serialize_shard(tensors):
+            for chunk in itertools.chain([header], chunks):
                 file.write(chunk)
-                if self._durable:
-                    digest.update(chunk)
                 size += len(chunk)
                 if size - flushed >= CHUNK_BYTES:
                     file.flush()
                     flushed = size
                 self.written_bytes += len(chunk)
-        if not self._durable:
-            return {"bytes": size}
-        if isinstance(path, Path):
+        if self._durable and isinstance(path, Path):
             _flush(path)
-        return {"bytes": size, "sha256": digest.hexdigest()}
+        return {"bytes": size, "header_bytes": len(header), "header_sha256": hashlib.sha256(header).hexdigest()}
 
     def _complete(self, folder: AnyPath, target: AnyPath, meta: CheckpointMeta) -> None:
         """Waits for all shards, however long they take: the watchdog finds stuck ranks (callbacks/heartbeat.py)."""
@@ -199,8 +197,8 @@ class CheckpointWriter:
 
 
 def _split_shard(name: str, tensors: "dict[str, Tensor]") -> "dict[str, dict[str, Tensor]]":
-    """Returns the tensors of each file, by file name."""
-    files: dict[str, dict[str, Tensor]] = {name: {}}
+    """Returns the tensors of each file, by file name. A rank without tensors has no file."""
+    files: dict[str, dict[str, Tensor]] = {}
     offset = 0
     for key, tensor in tensors.items():
         number = offset // MAX_FILE_BYTES

@@ -8,7 +8,8 @@ from collections.abc import Callable
 import torch
 
 from raylm.errors import CheckpointError
-from raylm.runs.checkpoints.layout import CheckpointMeta, open_state, read_meta
+from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
+from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED
@@ -36,9 +37,7 @@ class Checkpoints(Callback):
         strategy = run.strategy
         config = run.config.checkpoint
         if job.start_from:
-            state = open_state(
-                job.start_from, retry(read_meta, job.start_from), rank=strategy.rank, world_size=strategy.world_size
-            )
+            state = SavedState(job.start_from, retry(read_meta, job.start_from))
             strategy.load_state(state)
             if run.scaler:
                 run.scaler.load_state(state)

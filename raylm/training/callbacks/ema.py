@@ -11,12 +11,14 @@ from torch import Tensor
 
 from raylm.config.train import TrainConfig
 from raylm.optim.build import get_averaging_beta
-from raylm.runs.checkpoints.state import EMA, NamedParameters, State
+from raylm.runs.checkpoints.state import EMA, State
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.strategies.base import Strategy
 
 ITERATE = "z"
 """Name of the second iterate in the state of a schedule-free optimizer."""
+WEIGHT_KINDS = ("model", EMA, ITERATE)
+"""The kinds of tensors that `read_trained_weight` needs from a checkpoint."""
 
 
 class MovingAverage(Callback):
@@ -78,13 +80,6 @@ def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[No
                 _swap(parameter, weights)
             for parameter, weights in backups:
                 parameter.copy_(weights)
-
-
-@torch.no_grad()
-def restore_averages(trainable: NamedParameters, state: State, config: TrainConfig) -> None:
-    """Replaces the restored weights with the checkpoint's averages, if averaging is on."""
-    for name, parameter in trainable:
-        parameter.copy_(read_trained_weight(state, name, config))
 
 
 def read_trained_weight(state: State, name: str, config: TrainConfig) -> Tensor:

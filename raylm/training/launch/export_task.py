@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError
-from raylm.runs.checkpoints.layout import parse_checkpoint_step
 from raylm.runs.control import REQUESTED
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import EXPORTING
@@ -51,24 +50,18 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
     with record_failure(job.run):
         checkpoint = retry(select_checkpoint, job.config, job.run) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
-        # The workers have hashed the checkpoint that they started from, and all that they wrote.
-        start_step = job.attempts[-1].first_step if job.attempts else 0
-        is_older = checkpoint != job.start_from and parse_checkpoint_step(checkpoint) < start_step
-        return run_export(job.config, job.run, checkpoint, check_digests=is_older, node_id=result.node_id)
+        return run_export(job.config, job.run, checkpoint, node_id=result.node_id)
 
 
-def run_export(
-    config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, check_digests: bool = True, node_id: str | None = None
-) -> "ExportResult":
+def run_export(config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, node_id: str | None = None) -> "ExportResult":
     """Exports a checkpoint in this process, or in a Ray task on a cluster. Both raise the same errors.
 
-    check_digests: see `export_checkpoint`.
     node_id: the node to prefer.
     """
     if not is_on_cluster():
         with _LOCAL_EXPORT:
-            return _export_here(config, run, checkpoint, check_digests, is_driver=True)
-    exported = _export_on_cluster(config, run, checkpoint, check_digests, node_id)
+            return _export_here(config, run, checkpoint, is_driver=True)
+    exported = _export_on_cluster(config, run, checkpoint, node_id)
     if not run.uri:
         wait_for_results(run, lambda: None if run.export.is_dir() else "the exported model")
     return exported
@@ -89,9 +82,7 @@ def choose_export_node(
     return max(nodes, key=rate).id
 
 
-def _export_on_cluster(
-    config: TrainConfig, run: RunDir, checkpoint: AnyPath, check_digests: bool, node_id: str | None
-) -> "ExportResult":
+def _export_on_cluster(config: TrainConfig, run: RunDir, checkpoint: AnyPath, node_id: str | None) -> "ExportResult":
     """Runs the task, and repeats it up to `cluster.max_failures` times if its process or its node is lost.
 
     Ray's own retries would repeat a task that runs out of memory forever, and its soft node affinity would fall back to
@@ -109,9 +100,7 @@ def _export_on_cluster(
     while True:
         node = choose_export_node(list_nodes(), config.cluster.placement, node_id, lost)
         on_node = NodeAffinitySchedulingStrategy(node, soft=False)
-        task = remote.options(scheduling_strategy=on_node).remote(
-            config, run, checkpoint, check_digests, driver, threads
-        )
+        task = remote.options(scheduling_strategy=on_node).remote(config, run, checkpoint, driver, threads)
         try:
             exported: ExportResult = get_results([task])[0]
             return exported
@@ -137,7 +126,6 @@ def _export_in_task(
     config: TrainConfig,
     run: RunDir,
     checkpoint: AnyPath,
-    check_digests: bool,
     driver: "ActorHandle | None",
     threads: int | None,
 ) -> "ExportResult":
@@ -147,16 +135,14 @@ def _export_in_task(
     torch.set_num_threads(threads or count_cpus())  # Ray's default is one thread
     try:
         with send_small_files(run, driver) if driver and not run.attempt_marker.is_file() else nullcontext():
-            return _export_here(config, run, checkpoint, check_digests, is_driver=False)
+            return _export_here(config, run, checkpoint, is_driver=False)
     except Exception as error:
         if not isinstance(error, RaylmError):  # the driver does not get the traceback
             error.add_note(f"Raised by the export on {socket.gethostname()}:\n{traceback.format_exc()}")
         raise
 
 
-def _export_here(
-    config: TrainConfig, run: RunDir, checkpoint: AnyPath, check_digests: bool, *, is_driver: bool
-) -> "ExportResult":
+def _export_here(config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, is_driver: bool) -> "ExportResult":
     import torch
 
     from raylm.training.export import export_checkpoint
@@ -164,7 +150,7 @@ def _export_here(
     try:
         # Loading a model draws random numbers, and the driver is the user's process.
         with log_to_events(run.path, rank=0, is_driver=is_driver), torch.random.fork_rng(devices=[]):
-            return export_checkpoint(config, run, checkpoint, check_digests=check_digests)
+            return export_checkpoint(config, run, checkpoint)
     except Exception as error:
         explained = explain_in_phase(error, config, phase=EXPORTING, where=f"the export on {socket.gethostname()}")
         if explained is error:

@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from raylm.data.batching.batch import PackedBatch
 from raylm.objectives.load import FrozenModel, freeze_model
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.state import Piece, collect_state, restore_state, select_rank_pieces
+from raylm.runs.checkpoints.state import Piece, collect_state, read_full, restore_state, select_rank_pieces
 from raylm.training.strategies.parking import Parking
 
 if TYPE_CHECKING:
@@ -186,9 +186,8 @@ class Strategy:
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Restores the weights and the optimizer state. state: full tensors by name, which may be read on access."""
-        restore_state(self.module.named_trainable_parameters(), self.optimizer, state)
-        if self.parking:
-            self.parking.load_values(lambda key, _: state[key])
+        read = self.parking.keep_loaded_values(read_full) if self.parking else read_full
+        restore_state(self.module.named_trainable_parameters(), self.optimizer, state, read=read)
 
 
 def select_trained(

@@ -11,7 +11,6 @@ need memory for full gradients.
 import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -237,9 +236,8 @@ class FsdpStrategy(Strategy):
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Restores this rank's shards of the weights and the optimizer state."""
         only = EMA if self._sharded_optimizer else None
-        restore_state(self.module.named_trainable_parameters(), self.optimizer, state, read=self._read_shard, only=only)
-        if self.parking:
-            self.parking.load_values(partial(self._read_shard, state))
+        read = self.parking.keep_loaded_values(self._read_shard) if self.parking else self._read_shard
+        restore_state(self.module.named_trainable_parameters(), self.optimizer, state, read=read, only=only)
         if self._sharded_optimizer:
             self._sharded_optimizer.load(state)
 

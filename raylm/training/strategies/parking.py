@@ -5,7 +5,7 @@ The exact values wait in host memory until the block is selected again. Discardi
 would lose updates too small for the compute dtype to represent.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import torch
@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 from raylm.models.precision import convert_weights, select_autocast_matrices
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.state import Piece, assign_owners
+from raylm.runs.checkpoints.state import Piece, ReadTensor, State, assign_owners
 from raylm.utils.dtypes import DTYPES
 
 
@@ -79,17 +79,21 @@ class Parking:
                 piece = self._make_piece(self.host_values[name], piece)
             if piece:
                 exact[key] = replace(piece, is_constant=True)
-        return exact
+        keys = (f"model/{name}" for name, _ in self._model.named_parameters())
+        return {key: exact[key] for key in keys if key in exact} | exact  # in the order in which they're loaded
 
-    def load_values(self, read: Callable[[str, nn.Parameter], Tensor]) -> None:
-        """Keeps the exact values of a checkpoint, whose weights have been copied into the parked matrices.
-
-        read: returns the tensor of the state with a key, sharded like a parameter.
-        """
+    def keep_loaded_values(self, read: ReadTensor) -> ReadTensor:
+        """Wraps the function that reads a checkpoint, to keep the exact values of the parked matrices as they load."""
         self.host_values.clear()
-        for name in self._list_parked():
-            values = read(f"model/{name}", self._model.get_parameter(name))
-            self._keep(name, values, copy=True)  # it may be mapped from a checkpoint, which is deleted later
+        parked = {f"model/{name}": name for name in self._list_parked()}
+
+        def read_and_keep(state: State, key: str, parameter: nn.Parameter) -> Tensor:
+            values = read(state, key, parameter)
+            if key in parked:
+                self._keep(parked[key], values, copy=True)  # it may be mapped from a checkpoint, which is deleted later
+            return values
+
+        return read_and_keep
 
     def _is_trained(self, name: str) -> bool:
         return bool(self._model.get_parameter(name).requires_grad)

@@ -16,11 +16,11 @@ from raylm.runs.checkpoints.layout import (
     find_newest_checkpoint,
     format_state_file_name,
     list_checkpoints,
-    open_state,
     prune_checkpoints,
     read_meta,
     select_best_checkpoint,
 )
+from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import Piece, select_rank_pieces
 from raylm.runs.checkpoints.writer import CheckpointWriter
 
@@ -40,7 +40,7 @@ def test_a_checkpoint_round_trips(tmp_path: Path) -> None:
     assert path.name == "step-00000020"
     meta = read_meta(path)
     assert (meta.step, meta.eval_loss) == (20, 0.5)
-    loaded = open_state(path, meta)
+    loaded = SavedState(path, meta)
     assert all(torch.equal(loaded[name], STATE[name]) for name in STATE)
     assert not list(tmp_path.glob(".step-*"))
 
@@ -72,7 +72,7 @@ def test_damaged_weights_are_found(tmp_path: Path) -> None:
     content[-1] ^= 1
     (path / STATE_FILE).write_bytes(content)
     with pytest.raises(CheckpointError, match=f"{STATE_FILE} is damaged"):
-        open_state(path, read_meta(path))
+        dict(SavedState(path, read_meta(path)))
 
 
 FULL_DISK = """
@@ -80,6 +80,7 @@ import resource, signal, sys, torch
 from pathlib import Path
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import CheckpointMeta
+from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.checkpoints.state import Piece
 
@@ -101,7 +102,7 @@ def test_a_full_disk_keeps_the_previous_checkpoint(tmp_path: Path) -> None:
     assert "step-00000002: cannot be written: " in done.stdout, done.stderr
     assert "Free disk space and continue with training.resume=auto" in done.stdout
     assert [path.name for path in tmp_path.iterdir()] == ["step-00000001"]
-    assert open_state(tmp_path / "step-00000001", read_meta(tmp_path / "step-00000001"))["a"].sum() == 200_000
+    assert SavedState(tmp_path / "step-00000001", read_meta(tmp_path / "step-00000001"))["a"].sum() == 200_000
 
 
 def test_a_file_that_cannot_be_flushed_is_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,7 +196,7 @@ def test_the_pieces_of_three_ranks_are_one_checkpoint(tmp_path: Path) -> None:
         writer.wait()
     path = find_newest_checkpoint(tmp_path)
     assert path is not None
-    state = open_state(path, read_meta(path))
+    state = SavedState(path, read_meta(path))
     assert torch.equal(state["model/w"], torch.arange(10.0).reshape(5, 2))
     assert torch.equal(state["model/b"], torch.ones(3))
     assert state["optimizer/w/step"].shape == ()
@@ -217,7 +218,7 @@ def test_files_of_a_group_that_died_do_not_mix_in(tmp_path: Path) -> None:
         writer.wait()
     path = find_newest_checkpoint(tmp_path)
     assert path is not None
-    assert open_state(path, read_meta(path))["a"].tolist() == [1, 1, 1, 1]
+    assert SavedState(path, read_meta(path))["a"].tolist() == [1, 1, 1, 1]
     assert len(list(tmp_path.iterdir())) == 1
 
 
@@ -243,7 +244,7 @@ def test_what_changes_while_it_is_written_is_not_in_it(tmp_path: Path) -> None:
     writer.wait()
     for step, value in ((1, 0.0), (2, 1.0)):
         path = tmp_path / f"step-{step:08d}"
-        assert open_state(path, read_meta(path))["a"].unique().tolist() == [value]
+        assert SavedState(path, read_meta(path))["a"].unique().tolist() == [value]
 
 
 def test_constant_pieces_are_written_without_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -259,7 +260,7 @@ def test_constant_pieces_are_written_without_a_copy(tmp_path: Path, monkeypatch:
     threads[0].start()
     writer.wait()
     path = tmp_path / "step-00000001"
-    written = {name: values.tolist() for name, values in open_state(path, read_meta(path)).items()}
+    written = {name: values.tolist() for name, values in SavedState(path, read_meta(path)).items()}
     assert written == {"copied": [0, 0], "constant": [1, 1]}
 
 
@@ -270,7 +271,7 @@ def test_pieces_that_are_missing_are_found(tmp_path: Path) -> None:
         writer.wait()
         path = tmp_path / f"step-{step:08d}"
         with pytest.raises(CheckpointError, match=r"is missing elements of a"):
-            open_state(path, read_meta(path))["a"]
+            SavedState(path, read_meta(path))["a"]
 
 
 def test_ranks_share_what_all_hold_evenly() -> None:

@@ -4,14 +4,16 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import load, save_file
+from safetensors.torch import load
 
 from raylm.errors import CheckpointError, StorageError
-from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, list_checkpoints, open_state, read_meta
-from raylm.runs.checkpoints.shard import ShardReader, serialize_shard
+from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, list_checkpoints, read_meta
+from raylm.runs.checkpoints.reader import SavedState
+from raylm.runs.checkpoints.shard import serialize_shard
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.storage.remote_path import RemotePath
+from tests.downloads import record_checkpoint_downloads
 
 
 @pytest.fixture
@@ -25,7 +27,7 @@ def save(writer: CheckpointWriter, value: float, *, step: int = 1, start: int = 
 
 def read_last(root: RemotePath) -> list[float]:
     path = find_checkpoint(root, "last")
-    return open_state(path, read_meta(path))["a"].tolist()
+    return SavedState(path, read_meta(path))["a"].tolist()
 
 
 def test_shards_are_safetensors_files(tmp_path: Path) -> None:
@@ -33,9 +35,11 @@ def test_shards_are_safetensors_files(tmp_path: Path) -> None:
     tensors = {str(dtype): torch.arange(3).to(dtype) for dtype in dtypes}
     views = {"empty": torch.zeros(0), "strided": torch.arange(6.0)[1::2], "one": torch.arange(6.0)[2::9]}
     torch.testing.assert_close(load(b"".join(serialize_shard(tensors | views))), tensors | views)
-    save_file(tensors, tmp_path / "shard")
+    pieces = {name: Piece(tensor, 0, (3,)) for name, tensor in tensors.items()}
+    CheckpointWriter(tmp_path, asynchronous=False).save(pieces, CheckpointMeta(1))
+    path = find_checkpoint(tmp_path, "last")
     for name, tensor in tensors.items():
-        torch.testing.assert_close(ShardReader(tmp_path / "shard").read(name, 1, 2), tensor[1:])
+        torch.testing.assert_close(SavedState(path, read_meta(path)).read_range(name, 1, 2), tensor[1:])
 
 
 def test_a_large_shard_is_split_into_files(root: RemotePath, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -45,7 +49,7 @@ def test_a_large_shard_is_split_into_files(root: RemotePath, monkeypatch: pytest
     CheckpointWriter(root, asynchronous=False).save(pieces, CheckpointMeta(1))
     path = find_checkpoint(root, "last")
     assert len(read_meta(path).files) == 3
-    torch.testing.assert_close(dict(open_state(path, read_meta(path))), tensors)
+    torch.testing.assert_close(dict(SavedState(path, read_meta(path))), tensors)
 
 
 def test_a_checkpoint_counts_only_with_all_shards_of_its_own_group(root: RemotePath) -> None:
@@ -86,3 +90,67 @@ def test_an_outage_is_not_an_empty_folder(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr("raylm.storage.filesystem._ATTEMPTS", 1)
     with pytest.raises(StorageError, match="s3://data/run: cannot be read"):
         list_checkpoints(RemotePath.from_url("s3://data/run?endpoint_override=127.0.0.1:9&scheme=http"))
+
+
+NAMES = [f"model/{number}" for number in range(30)] + [f"optimizer/{number}/exp_avg" for number in range(30)]
+TENSORS = dict(zip(NAMES, torch.arange(60 * 512.0).view(60, 512), strict=True))
+
+
+@pytest.fixture
+def sharded(root: RemotePath, monkeypatch: pytest.MonkeyPatch) -> SavedState:
+    """TENSORS, written by four ranks in pieces of 512 bytes, with four checksums each."""
+    monkeypatch.setattr("raylm.runs.checkpoints.shard._CHECKED_BYTES", 128)
+    writers = [CheckpointWriter(root, rank=rank, world_size=4, asynchronous=False) for rank in range(4)]
+    for rank in (3, 2, 1, 0):
+        pieces = {name: Piece(tensor.chunk(4)[rank], 128 * rank, (512,)) for name, tensor in TENSORS.items()}
+        writers[rank].save(pieces, CheckpointMeta(1))
+    path = find_checkpoint(root, "last")
+    return SavedState(path, read_meta(path))
+
+
+@pytest.mark.parametrize(
+    ("start", "count", "limits", "num_files", "expected"),
+    [
+        pytest.param(256, 128, {}, 1, [30 * 512] * 2, id="same ranks"),
+        pytest.param(256, 256, {}, 2, [30 * 512] * 4, id="fewer ranks"),
+        pytest.param(300, 50, {}, 1, [30 * 512 - 128] * 2, id="more ranks"),
+        pytest.param(300, 50, {"shard._MAX_UNUSED_BYTES": 100}, 1, [256] * 60, id="more ranks, large tensors"),
+        pytest.param(0, 512, {"reader._BUFFER_BYTES": 4 * 5120}, 4, [5120] * 24, id="larger than the buffer"),
+    ],
+)
+def test_a_rank_downloads_only_its_rows_in_few_requests(
+    start: int,
+    count: int,
+    limits: dict[str, int],
+    num_files: int,
+    expected: list[int],
+    sharded: SavedState,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for name, value in limits.items():
+        monkeypatch.setattr(f"raylm.runs.checkpoints.{name}", value)
+    with record_checkpoint_downloads() as downloads:
+        for name, tensor in TENSORS.items():
+            assert torch.equal(sharded.read_range(name, start, count), tensor[start : start + count])
+    assert len(set(downloads.urls)) == num_files
+    assert downloads.sizes[num_files:] == expected, "after the headers"
+
+
+def test_fetched_weights_need_no_more_requests(sharded: SavedState, tmp_path: Path) -> None:
+    assert sharded.count_download_bytes(["model"]) == 30 * 2048
+    with record_checkpoint_downloads() as downloads:
+        sharded.fetch(["model"], tmp_path)
+        assert all(torch.equal(sharded[name], TENSORS[name]) for name in NAMES[:30])
+    assert downloads.sizes == [30 * 512] * 4
+
+
+@pytest.mark.parametrize("position", [20, -1], ids=["header", "weights"])
+def test_a_damaged_object_is_found(position: int, sharded: SavedState, root: RemotePath, tmp_path: Path) -> None:
+    (file,) = find_checkpoint(root, "last").glob("*00003-of-*")
+    content = bytearray(file.read_bytes())
+    content[position] ^= 1
+    file.write_bytes(bytes(content))
+    with pytest.raises(CheckpointError, match=f"{file.name} is damaged"):
+        sharded.read_range("model/29", 500, 12)
+    with pytest.raises(CheckpointError, match=f"{file.name} is damaged"):
+        sharded.fetch(["model"], tmp_path)

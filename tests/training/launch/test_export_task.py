@@ -62,7 +62,7 @@ def assert_has_weights(export: Path, checkpoint: Path) -> None:
 
 def damage_digest(checkpoint: Path) -> None:
     meta = checkpoint / "checkpoint.json"
-    meta.write_text(meta.read_text().replace('"sha256": "', '"sha256": "0'))
+    meta.write_text(meta.read_text().replace('"header_sha256": "', '"header_sha256": "0'))
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_only_a_checkpoint_that_the_workers_have_not_hashed_is_hashed(job: Worke
     assert exported.step == 1
     attempt = Attempt(number=1, first_step=2, num_steps=2, settings={}, fingerprint={})
     resumed = replace(job, start_from=find_checkpoint(job.run.checkpoints, 2), attempts=(attempt,))
-    with pytest.raises(CheckpointError, match="SHA-256 doesn't match"):
+    with pytest.raises(CheckpointError, match="checksum doesn't match"):
         export_trained_model(resumed, WorkerResult(2, None))
 
 
@@ -168,7 +168,7 @@ def test_a_lost_task_is_repeated_and_raises_its_own_error(job: WorkerJob, monkey
         wait_until(lambda: find_processes("ray::_export_in_task"), "the task runs")[0].kill()
 
     threading.Thread(target=kill_task, daemon=True).start()
-    with pytest.raises(CheckpointError, match="SHA-256 doesn't match") as caught:
+    with pytest.raises(CheckpointError, match="checksum doesn't match") as caught:
         run_export(job.config, job.run, checkpoint)
     assert type(caught.value) is CheckpointError
     assert "The export was lost and is restarting" in read_events(job.run.path)[-1]["warning"]

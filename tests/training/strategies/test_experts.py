@@ -13,7 +13,8 @@ from raylm.models.load import _JoinedExperts, load_model
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import _make_row_selector
-from raylm.runs.checkpoints.layout import list_checkpoints, open_state, read_meta
+from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
+from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
 from raylm.training.export import export_checkpoint
@@ -86,7 +87,7 @@ def test_an_exported_checkpoint_has_the_trained_experts(method: list[str], tmp_p
     run_in_process(config, Rows())
     checkpoint = list_checkpoints(tmp_path / "run/checkpoints")[-1]
     trained = prepare_model(load_model(config.model, torch.device("cpu")), config)
-    restore_weights(LossModule(trained).named_trainable_parameters(), open_state(checkpoint, read_meta(checkpoint)))
+    restore_weights(LossModule(trained).named_trainable_parameters(), SavedState(checkpoint, read_meta(checkpoint)))
     result = export_checkpoint(config, RunDir(tmp_path / "run"), checkpoint)
     exported, report = AutoModelForCausalLM.from_pretrained(result.export_dir, output_loading_info=True)
     assert not any(report.values())
