@@ -350,8 +350,8 @@ class CheckpointConfig(BaseConfig):
     """Checkpoints for resuming a run."""
 
     interval_steps: Annotated[int, Field(ge=1)] | None = None
-    """Steps between checkpoints. A final checkpoint is also saved. If no interval is set: every 500 steps, and at least
-    every 30 minutes."""
+    """Steps between checkpoints. A final checkpoint is also saved. If no interval is set: every 10 minutes, or less
+    often if writing would take over 5% of the time."""
     saves_per_epoch: Annotated[int, Field(ge=1)] | None = None
     """Checkpoints per epoch, instead of `interval_steps`. The last one is at the end of the epoch."""
     interval_minutes: Annotated[float, Field(gt=0)] | None = None
@@ -359,7 +359,7 @@ class CheckpointConfig(BaseConfig):
     keep_last: int = Field(default=2, ge=1)
     """Number of recent checkpoints to keep."""
     keep_best: bool = True
-    """Also keep the best checkpoint according to `metric`."""
+    """Also keep the best checkpoint according to `metric`. Checkpoints that are saved by time don't compete."""
     metric: str = "eval/loss"
     """Metric that selects the best checkpoint, such as `eval/piqa/accuracy`. Early stopping and `export.which=best` use
     it too."""

@@ -12,6 +12,7 @@ import contextlib
 import hashlib
 import itertools
 import json
+import math
 import os
 import shutil
 import threading
@@ -86,6 +87,9 @@ class CheckpointWriter:
         self._error: CheckpointError | None = None
         self.written_bytes = 0
         """Grows as long as a write makes progress."""
+        self.write_s = 0.0
+        """How long the last checkpoint took, or infinity while it's being written. Rank 0's time covers all ranks."""
+        self._started_at = 0.0
         if rank == 0:
             retry(_delete_leftovers, root)
 
@@ -95,6 +99,8 @@ class CheckpointWriter:
         last: True if the pieces won't change before they're written, so they need no copy. Raises CheckpointError.
         """
         self.wait()
+        self._started_at = time.monotonic()
+        self.write_s = math.inf
         shapes = {name: list(piece.shape) for name, piece in pieces.items()}
         training_continues = self._asynchronous and not last
         changing: dict[str, Tensor] = {}
@@ -133,6 +139,7 @@ class CheckpointWriter:
                     write_atomically(self._step_file, str(meta.step))
                 if self._keep_last is not None:
                     retry(partial(prune_checkpoints, self._root, keep_last=self._keep_last, keep_best=self._keep_best))
+            self.write_s = time.monotonic() - self._started_at
         except Exception as error:
             if self._rank == 0 and isinstance(folder, Path):
                 shutil.rmtree(folder, ignore_errors=True)

@@ -101,7 +101,9 @@ class Run:
     stopped: str | None = None
     """Why the run ends after this step, or None. Either None or set on all ranks, but the text can differ."""
     save_requested: bool = False
-    """True if `save` was called on this rank in the current step."""
+    """True if `save` was called on this rank in the current step, or on any rank once saving has begun."""
+    needs_backup: bool = False
+    """True if the clock or a preemption calls for a checkpoint after this step. That alone can't make it the best."""
     requested_stop: str = ""
     """The reason passed to the first `stop` call on this rank."""
     is_urgent: bool = False

@@ -12,15 +12,15 @@ from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
-from raylm.runs.control import REQUESTED
+from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.storage import check_ownership
 from raylm.storage.remote_path import retry
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
 
-DEFAULT_INTERVAL_STEPS = 500
-MAX_UNSAVED_S = 1800.0
-"""Maximum wall time between two checkpoints, if the user has set no interval."""
+DEFAULT_INTERVAL_S = 600.0
+MAX_WRITING_RATIO = 0.05
+"""The default interval grows so that writing takes at most this share of the time."""
 _POLL_S = 0.2
 
 
@@ -43,13 +43,12 @@ class Checkpoints(Callback):
                 run.scaler.load_state(state)
         self._interval = Interval(
             run,
-            steps=config.interval_steps or DEFAULT_INTERVAL_STEPS,
+            steps=config.interval_steps,
             per_epoch=config.saves_per_epoch,
             minutes=config.interval_minutes,
         )
         self._has_time_limit = job.is_trial or not config.has_interval
         self._saved_at = time.monotonic()
-        self._is_only_for_time = False
         if strategy.rank == 0:  # its writer deletes unfinished uploads
             retry(check_ownership, job.run)
         # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
@@ -70,20 +69,18 @@ class Checkpoints(Callback):
         self._writer.check()
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        """Requests a checkpoint at the end of an interval, and if the next step would end after MAX_UNSAVED_S."""
+        """Requests a checkpoint at the end of an interval. The loop passes rank 0's request on to the other ranks."""
         if self._interval.is_due(run, result):
-            run.save()
-        elif self._has_time_limit and run.strategy.rank == 0:  # the loop passes the request on to the other ranks
-            self._is_only_for_time = time.monotonic() - self._saved_at + result.seconds > MAX_UNSAVED_S
-            if self._is_only_for_time:
+            if run.config.checkpoint.interval_minutes:
+                run.needs_backup = True
+            else:
                 run.save()
+        elif self._has_time_limit and run.strategy.rank == 0:
+            interval_s = max(DEFAULT_INTERVAL_S, self._writer.write_s / MAX_WRITING_RATIO)
+            run.needs_backup = time.monotonic() - self._saved_at >= interval_s
 
     def save(self, run: Run) -> None:
         """Writes a checkpoint. After the last step, waits until the checkpoint is complete."""
-        # Without a score, so that the best checkpoint does not depend on the speed of the machine. With
-        # `exports_best`, each improvement is saved anyway.
-        is_unscored = self._is_only_for_time and not run.is_over and not run.config.exports_best
-        self._is_only_for_time = False
         self._saved_at = time.monotonic()
         if run.job.replay and not (run.job.replay.saves and run.is_over):
             return
@@ -93,8 +90,7 @@ class Checkpoints(Callback):
         pieces = run.strategy.collect_pieces()
         if run.scaler and run.strategy.rank == 0:
             pieces |= {name: Piece(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
-        # A run that is asked to stop ends one step later than it should, and without an evaluation.
-        score = None if is_unscored or run.stopped == REQUESTED else run.config.checkpoint.compute_score(run.metrics)
+        score = run.config.checkpoint.compute_score(run.metrics) if _can_be_best(run) else None
         metric = run.job.attempts[-1].score_name if run.job.attempts else run.config.checkpoint.metric
         loss = run.metrics.get("eval/loss")
         meta = CheckpointMeta(
@@ -127,3 +123,11 @@ class Checkpoints(Callback):
         """Waits for any pending checkpoint, even if the run failed."""
         with contextlib.suppress(CheckpointError):
             self._writer.wait()
+
+
+def _can_be_best(run: Run) -> bool:
+    """Returns whether this step's checkpoint gets a score: only if it would exist on a machine of any speed, and
+    without interruptions. With `exports_best`, every improvement is requested."""
+    if run.job.is_trial and run.stopped:  # it ends for good at its time limit, but a step too late on request
+        return run.stopped != REQUESTED
+    return run.save_requested or (run.is_over and run.stopped not in (REQUESTED, TIME_LIMIT))

@@ -85,8 +85,10 @@ class StopRequests(Callback):
         is_preempted = not self._has_saved and self._node_goes_away()
         if is_preempted:
             self._has_saved = True
-            run.save()
-        run.is_urgent = is_preempted or reason == REQUESTED
+            run.needs_backup = True
+        # Saving before the evaluation would leave a candidate for the best checkpoint without its score.
+        needs_score = run.config.checkpoint.keep_best and (run.save_requested or run.is_over or run.config.exports_best)
+        run.is_urgent = (is_preempted or reason == REQUESTED) and not needs_score
 
     def save(self, run: Run) -> None:
         """Makes a trial wait at its checkpoint until the sweep continues or stops it."""

@@ -88,6 +88,7 @@ def _build_step_result(run: Run, output: StepOutput, *, seconds: float, data_sec
 def _save(run: Run, callbacks: Sequence[Callback]) -> None:
     for callback in callbacks:
         _call(callback.save, run)
+    run.save_requested = False
 
 
 @contextmanager
@@ -132,8 +133,10 @@ def _call(method: Callable[..., None], *arguments: Run | StepResult) -> None:
 
 def _agree_to_save(run: Run) -> bool:
     """Combines the requests of all ranks to save or stop. Returns whether to write a checkpoint."""
-    save, stop = run.strategy.sum_numbers([run.save_requested, bool(run.requested_stop)]).tolist()
-    run.save_requested = False
+    requests = [run.save_requested, run.needs_backup, bool(run.requested_stop)]
+    save, backup, stop = run.strategy.sum_numbers(requests).tolist()
+    run.save_requested = bool(save)
+    run.needs_backup = False
     if stop and run.step < run.job.num_steps:
         run.stopped = run.requested_stop or "a callback on another rank requested it"
-    return bool(save) or run.is_over
+    return bool(save or backup) or run.is_over
