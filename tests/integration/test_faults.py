@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
+from safetensors.torch import load_file
 
 import raylm
 from raylm.errors import CheckpointError
@@ -69,13 +70,16 @@ def test_a_frozen_rank_is_named_and_the_run_goes_on(settings: dict[str, Any], tm
 
 
 def test_an_error_of_one_rank_ends_all_ranks(settings: dict[str, Any], tmp_path: Path) -> None:
-    """Only rank 0 checks the damaged file. Rank 1 waits for it in a collective, which could take half an hour."""
+    """Under ZeRO, only one rank reads the damaged optimizer state. The other waits for it in a collective, which could
+    take half an hour."""
     run = {"run.output": str(tmp_path / "run"), "training.max_steps": 1}
     in_process.train(settings, {**run, "cluster.num_workers": 1})
     (damaged,) = (tmp_path / "run").glob("checkpoints/step-*/state-00000-of-00001.safetensors")
     content = bytearray(damaged.read_bytes())
-    content[-1] ^= 1
+    moment = load_file(damaged)["optimizer/model.layers.0.input_layernorm.weight/exp_avg@0"]
+    content[content.index(moment.numpy().tobytes())] ^= 1
     damaged.write_bytes(content)
+    run |= {"training.strategy": "deepspeed", "deepspeed.stage": 2}
     with pytest.raises(CheckpointError, match=r"state-00000-of-00001\.safetensors is damaged"):
         raylm.train(settings, {**run, "training.max_steps": 2, "training.resume": "auto"})
     groups = [event for event in read_events(tmp_path / "run") if event["phase"] == "loading the model"]

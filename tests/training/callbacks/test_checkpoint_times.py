@@ -11,8 +11,8 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.control import STOP_FILE
 from raylm.training.callbacks import Callback, Run
 from raylm.training.callbacks.heartbeat import Heartbeat
-from tests.ranks import Ranks
-from tests.training.support import Rows, make_config, run_in_process, train_rank
+from tests.ranks import Ranks, train_rank
+from tests.training.support import Rows, make_config, run_in_process
 
 SETTINGS = (
     *("training.max_steps=6", "training.global_batch_size=2", "checkpoint.keep_last=9"),

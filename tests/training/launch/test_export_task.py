@@ -5,7 +5,6 @@ import os
 import shutil
 import signal
 import threading
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,6 @@ from safetensors.torch import load_file, save_file
 import raylm
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, TrainingError
-from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import EXPORT_PERCENT, JsonlTail, read_events
 from raylm.runs.run_dir import RunDir
@@ -99,15 +97,14 @@ def test_the_progress_rises_to_the_end(job: WorkerJob) -> None:
     assert not any(EXPORT_PERCENT in event for event in read_events(job.run.path))
 
 
-def test_only_a_checkpoint_that_the_workers_have_not_hashed_is_hashed(job: WorkerJob) -> None:
-    damage_digest(find_checkpoint(job.run.checkpoints, 1))
-    exported = export_trained_model(job, WorkerResult(2, None))
-    assert exported is not None
-    assert exported.step == 1
-    attempt = Attempt(number=1, first_step=2, num_steps=2, settings={}, fingerprint={})
-    resumed = replace(job, start_from=find_checkpoint(job.run.checkpoints, 2), attempts=(attempt,))
+def test_damaged_weights_are_never_exported(job: WorkerJob) -> None:
+    (file,) = find_checkpoint(job.run.checkpoints, 1).glob("*.safetensors")
+    content = bytearray(file.read_bytes())
+    content[content.index(load_file(file)["model/model.norm.weight@0"].numpy().tobytes())] ^= 1
+    file.write_bytes(content)
     with pytest.raises(CheckpointError, match="checksum doesn't match"):
-        export_trained_model(resumed, WorkerResult(2, None))
+        export_trained_model(job, WorkerResult(2, None))
+    assert not job.run.export.exists()
 
 
 def test_a_failed_export_is_explained_and_resuming_repeats_it(job: WorkerJob, monkeypatch: pytest.MonkeyPatch) -> None:
