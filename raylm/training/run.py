@@ -85,7 +85,10 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
             # fixed order, which `datasets=` wouldn't keep.
             with feed_workers(job, data) as worker_data, stop_on_signals(run.path):
                 if in_process:
+                    from raylm.utils.device import release_freed_memory  # imports PyTorch
+
                     result = train_in_process(job, worker_data)
+                    release_freed_memory()  # or the export's memory would come on top of it
                 else:
                     from ray.train.torch import TorchTrainer
 

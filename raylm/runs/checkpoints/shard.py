@@ -13,6 +13,7 @@ import itertools
 import json
 import math
 import mmap
+import weakref
 import zlib
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -99,7 +100,7 @@ class ShardReader:
     def __init__(self, path: AnyPath, *, header_bytes: int, header_sha256: str) -> None:
         """Reads the header. Raises CheckpointError if it's damaged."""
         self._path = path
-        self._source = path if isinstance(path, RemotePath) else _map_file(path)
+        self._source: RemotePath | mmap.mmap = path if isinstance(path, RemotePath) else _map_file(path)
         header = self._read_bytes(0, header_bytes)
         if hashlib.sha256(header).hexdigest() != header_sha256:
             raise self._explain_damage()
@@ -107,7 +108,7 @@ class ShardReader:
         self._sections: dict[tuple[int, str], _Section] = {}
         self.lengths: dict[str, int] = {}
         """Each tensor's number of elements."""
-        for key, entry in json.loads(bytes(header[_LENGTH_BYTES:])).items():
+        for key, entry in json.loads(header[_LENGTH_BYTES:]).items():
             dtype = _DTYPES[entry["dtype"]]
             start, end = (header_bytes + offset for offset in entry["data_offsets"])
             section_key = _get_section_key(key, dtype)
@@ -130,7 +131,7 @@ class ShardReader:
             unused_ratio = 1 - count / self.lengths[key]
             data = memoryview(bytearray(self._read_ahead(entry.section, offset, end, unused_ratio, buffer_bytes)))
         else:
-            data = self._source[offset:end]
+            data = _view_pages(self._source, offset, end)
         if entry.checksums and _compute_checksums(data) != entry.checksums[first_block:end_block]:
             raise self._explain_damage()
         if count == self.lengths[key] and not isinstance(self._source, RemotePath):
@@ -173,11 +174,11 @@ class ShardReader:
                 if last - start > buffer_bytes or (last - first) * unused_ratio > _MAX_UNUSED_BYTES:
                     break
                 buffer_end = last
-            section.buffer = bytes(self._read_bytes(start, buffer_end))
+            section.buffer = self._read_bytes(start, buffer_end)
             section.buffer_start = start
         return memoryview(section.buffer)[start - section.buffer_start : end - section.buffer_start]
 
-    def _read_bytes(self, start: int, end: int) -> bytes | memoryview:
+    def _read_bytes(self, start: int, end: int) -> bytes:
         if isinstance(self._source, RemotePath):
             return retry(self._source.read_bytes, start, end - start)
         return self._source[start:end]
@@ -195,9 +196,21 @@ def _get_section_key(key: str, dtype: torch.dtype) -> tuple[int, str]:
     return -dtype.itemsize, get_kind(key.rpartition("@")[0])
 
 
-def _map_file(path: Path) -> memoryview:
+def _map_file(path: Path) -> mmap.mmap:
     with path.open("rb") as file:
-        return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+
+
+def _view_pages(mapping: mmap.mmap, start: int, end: int) -> memoryview:
+    """Returns a range of a mapped file. Its pages count as this process's memory only while the view is in use."""
+    view = memoryview(mapping)[start:end]
+    first_page = math.ceil(start / mmap.PAGESIZE)
+    num_pages = end // mmap.PAGESIZE - first_page
+    if num_pages > 0:
+        weakref.finalize(
+            view, mapping.madvise, mmap.MADV_DONTNEED, first_page * mmap.PAGESIZE, num_pages * mmap.PAGESIZE
+        )
+    return view
 
 
 def _view_bytes(tensor: Tensor) -> memoryview:

@@ -7,6 +7,7 @@ import sys
 import threading
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
 
@@ -280,3 +281,17 @@ def test_ranks_share_what_all_hold_evenly() -> None:
     assert sorted(name for share in shares for name in share) == sorted(state)
     sizes = [sum(piece.values.numel() for piece in share.values()) for share in shares]
     assert max(sizes) - min(sizes) <= 50
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_tensor_takes_memory_only_while_it_is_used(tmp_path: Path) -> None:
+    def count_resident_bytes() -> int:
+        return sum(mapping.rss for mapping in psutil.Process().memory_maps() if str(tmp_path) in mapping.path)
+
+    CheckpointWriter(tmp_path, asynchronous=False).save({"a": Piece(torch.ones(2**20), 0, (2**20,))}, CheckpointMeta(1))
+    state = SavedState(tmp_path / "step-00000001", read_meta(tmp_path / "step-00000001"))
+    tensor = state["a"]
+    assert count_resident_bytes() >= tensor.nbytes
+    del tensor
+    assert count_resident_bytes() < 2**18
+    assert state["a"].sum() == 2**20
