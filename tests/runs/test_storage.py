@@ -192,7 +192,7 @@ def test_a_node_with_another_cache_folder_can_export(
         ["lora.target_modules=[q_proj,k_proj,v_proj,o_proj,up_proj,down_proj]"],
         [
             "training.method=lisa",
-            "lora.target_modules=all-linear",
+            "lora=null",
             "lisa.num_active_layers=1",
             "training.precision=bf16",
         ],
@@ -227,7 +227,6 @@ def test_resuming_and_exporting_download_what_they_need_once(
     before_step(monkeypatch, 2, lambda: 1 / 0)
     with record_checkpoint_downloads() as resuming, pytest.raises(ZeroDivisionError):
         train(*method)
-    print("COUNTS", len(resuming.urls), resuming.sizes, len(exporting.urls))
     assert sum(resuming.sizes) == len(content)
     assert len(resuming.sizes) <= 6
     assert len(resuming.urls) <= 100
