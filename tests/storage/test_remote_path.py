@@ -12,7 +12,8 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import CopyFolder, is_complete
 from raylm.data.sources.objects import DataObject
 from raylm.errors import ConfigError, StorageError
-from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, open_state, read_meta
+from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, read_meta
+from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.run_dir import delete_run
@@ -112,7 +113,7 @@ def test_checkpoints_are_found_pruned_and_deleted(store: AnyPath) -> None:
         writer.save({"a": Piece(torch.arange(4.0) * step, 0, (4,))}, CheckpointMeta(step, score=score))
     assert list_names(root) == ["step-00000001", "step-00000003"]
     last = find_checkpoint(root, "last")
-    assert open_state(last, read_meta(last)).read_range("a", 1, 2).tolist() == [3, 6]
+    assert SavedState(last, read_meta(last)).read_range("a", 1, 2).tolist() == [3, 6]
     fill(store, "rows/a", "mine/a")
     delete_run(store, keep=["datasets"])
     assert list_names(store) == ["mine"]
