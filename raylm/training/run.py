@@ -72,7 +72,7 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
         # Prepare the data: tokenize its first window. Ray Data does that for all but small files.
         scratch = stack.enter_context(work_folder(run.scratch))
         data = prepare_data(resolved, run.start, scratch, run=run, evaluates=replay is None)
-        if is_finished(resolved, run, resume_point, data):
+        if not replay and is_finished(resolved, run, resume_point, data, loaded.objects):
             return report_finished_run(run)
         job = begin_attempt(resolved, run, resume_point, data, resources)
         if not resume_point.checkpoint and not replay:

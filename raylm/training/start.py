@@ -8,15 +8,24 @@ import logging
 import re
 import shutil
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from raylm.config.data import DataConfig
+from raylm.data.sources.objects import DataObject
 from raylm.data.sources.resolve import name_files
 from raylm.data.templates.resolve import log_fallback_template
 from raylm.errors import CheckpointError
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
-from raylm.runs.attempts import Attempt, DatasetRecord, append_attempt, describe_changes, read_attempts
+from raylm.runs.attempts import (
+    Attempt,
+    DatasetRecord,
+    append_attempt,
+    describe_changes,
+    describe_code_changes,
+    read_attempts,
+)
+from raylm.runs.changes import SAME_STEPS
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter
@@ -25,6 +34,7 @@ from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
 from raylm.storage.urls import hide_secrets
 from raylm.training.auto_steps import choose_online_steps, describe_choice
+from raylm.training.copies import check_lazy_objects
 from raylm.training.datasets import PreparedData, make_reference_caches
 from raylm.training.fingerprint import fingerprint_data, fingerprint_inputs
 from raylm.training.job import Resources, WorkerJob
@@ -46,27 +56,30 @@ def check_resume(resolved: ResolvedRun, run: RunDir) -> ResumePoint:
     return point
 
 
-def is_finished(resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData) -> bool:
-    """Returns whether a resumed run has nothing left to train, export or send to its trackers. Raises CheckpointError
-    if the data has changed."""
-    end = read_end_event(run) if point.checkpoint else None
-    if end is None or end["steps"] != point.step:
+def is_finished(
+    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData, objects: Sequence[DataObject]
+) -> bool:
+    """Returns whether a resumed run has nothing left to train, export or send to its trackers.
+
+    Raises:
+        CheckpointError: No step is left, but the model was trained with other settings or rows. That includes the rows
+            of `objects`, the datasets passed from Python.
+    """
+    if not point.history:
         return False
     config = data.resolve_auto(resolved.config)
-    last = read_attempts(run.path)[-1]
+    last = [*point.history, *read_attempts(run.path)][-1]
     resolved = replace(resolved, config=config)
     attempt = _describe_attempt(resolved, point, data, number=last.number)
+    end = read_end_event(run) or {}
+    has_ended = end.get("steps") == point.step
+    if point.step < attempt.num_steps and not (has_ended and _stays_stopped(end.get("reason"), last, attempt)):
+        return False
     _check_unchanged(resolved, run, point, attempt.fingerprint, data)
-    reason = end.get("reason")
-    has_same_callbacks = attempt.code.get("training.callbacks") == last.code.get("training.callbacks")
-    is_ended_by_callback = has_same_callbacks and reason not in (None, REQUESTED, TIME_LIMIT)
-    is_trained = point.step >= attempt.num_steps or reason == NO_IMPROVEMENT or is_ended_by_callback
-    wants_same_model = (
-        attempt.score_name == last.score_name
-        and attempt.settings["export"] == last.settings["export"]
-        and config.training.early_stopping_patience == last.settings["training"]["early_stopping_patience"]
-    )
-    return is_trained and wants_same_model and has_all_results(config, run) and not has_unsent_metrics(config, run.path)
+    _check_same_training(run, point, attempt)
+    check_lazy_objects(objects, config, run)
+    wants_same_model = attempt.score_name == last.score_name and attempt.settings["export"] == last.settings["export"]
+    return has_ended and wants_same_model and has_all_results(config, run) and not has_unsent_metrics(config, run.path)
 
 
 def begin_attempt(
@@ -100,6 +113,38 @@ def begin_attempt(
     data.write_summary(run, data.report)
     EventsWriter(run.path).write("starting the workers")
     return job
+
+
+def _stays_stopped(reason: str | None, last: Attempt, attempt: Attempt) -> bool:
+    """Returns whether the reason that ended the last attempt early also applies to the new one."""
+    if reason in (None, REQUESTED, TIME_LIMIT) or attempt.score_name != last.score_name:
+        return False
+    if reason == NO_IMPROVEMENT:
+        patience = attempt.settings["training"]["early_stopping_patience"]
+        return bool(patience and patience <= last.settings["training"]["early_stopping_patience"])
+    return attempt.code.get("training.callbacks") == last.code.get("training.callbacks")
+
+
+def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt) -> None:
+    """Raises CheckpointError if an attempt without any steps asks for changes that only a step could apply."""
+    trained = point.history[-1]
+    changes = trained.compare(attempt.settings, attempt.fingerprint, SAME_STEPS)
+    # Offline runs use the rollout section only for evaluation.
+    sections = ("objective.", "rollout.") if attempt.is_online else ("objective.",)
+    code = {setting: digest for setting, digest in trained.code.items() if setting.startswith(sections)}
+    changes += describe_code_changes(code, attempt.code)
+    if attempt.num_steps not in (trained.num_steps, point.step):
+        changes.append(f"the number of steps was {trained.num_steps} and is now {attempt.num_steps}")
+    if not changes:
+        return
+    extension = f"set training.max_steps above {point.step}"
+    if point.step < attempt.num_steps:
+        extension = "raise training.early_stopping_patience or remove the callback that stopped it"
+    raise CheckpointError(
+        str(run.store),
+        f"training ended at step {point.step}, so these changes would have no effect: {'; '.join(changes)}.",
+        f"Undo them, or start over with training.resume=null and a new output. To train further, {extension}.",
+    )
 
 
 def _check_unchanged(

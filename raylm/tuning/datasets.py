@@ -10,6 +10,7 @@ from raylm.errors import ConfigError
 from raylm.runs.metrics import EVENTS_FILE
 from raylm.training.auto_steps import replace_auto
 from raylm.training.datasets import PreparedData, prepare_data
+from raylm.training.fingerprint import fingerprint_data, fingerprint_inputs
 from raylm.training.resolve import ResolvedRun
 from raylm.training.score_name import digest_scored_rows
 from raylm.tuning.space import Settings, format_settings
@@ -31,7 +32,8 @@ class SweepData:
         self._first_settings, _ = samples[0]
         self._batch_size: int | None = None
         """`auto` for the smallest dataset. All trials use it, or a search over the data would change two things."""
-        self.scored_rows = ""
+        self._scored_rows = ""
+        self._fingerprints: list[tuple[TrainConfig, dict[str, str]]] = []
         for settings, resolved in samples:
             key = compute_data_key(resolved.config)
             (scratch / key).mkdir(exist_ok=True)
@@ -40,8 +42,17 @@ class SweepData:
                 batch_size = data.resolve_auto(resolved.config).training.batch_size
                 self._batch_size = min(batch_size, self._batch_size or batch_size)
             self._check_rows(settings, replace_auto(resolved.config, global_batch_size=self._batch_size), data)
+            self._fingerprints.append((resolved.config, fingerprint_data(data.dataset, data.table)))
             if len(self._datasets) < _MAX_DATASETS:
                 self._datasets[key] = data
+
+    def compute_fingerprint(self) -> dict[str, str]:
+        """Returns a digest of each input that the trials are trained or scored on, by its name in messages."""
+        digests = {"the data behind the metric": {self._scored_rows}}
+        for config, data_fingerprint in self._fingerprints:
+            for name, digest in (fingerprint_inputs(config) | data_fingerprint).items():
+                digests.setdefault(name, set()).add(digest)
+        return {name: compute_key(sorted(values)) for name, values in digests.items()}
 
     def load(self, settings: Settings, resolved: ResolvedRun, folder: Path, scratch: Path) -> PreparedData:
         """Returns a trial's data, like `prepare_data`. Raises ConfigError if its score wouldn't be comparable."""
@@ -60,8 +71,8 @@ class SweepData:
         if metric.startswith("train/") and metric not in _SPEED_METRICS:  # it's measured on single batches
             length = data.resolve_auto(config).training.model_dump(include=_LENGTH_SETTINGS)
             digest = compute_key(data.table.compute_digest(), config.data.shuffle, config.run.seed, length)
-        self.scored_rows = self.scored_rows or digest
-        if digest != self.scored_rows:
+        self._scored_rows = self._scored_rows or digest
+        if digest != self._scored_rows:
             raise ConfigError(
                 "space",
                 f"{metric} would be measured on different rows or tokens for {format_settings(self._first_settings)} "

@@ -38,15 +38,17 @@ _MAX_FAILURES = 8
 class TrialRecorder(JsonLoggerCallback):
     """Keeps `trials` and their files up to date. As a logger, it also writes the results for Tune's `ResultGrid`."""
 
-    def __init__(self, configs: TrialConfigs, cluster: ClusterConfig, scored_rows: str, *, retry_failed: bool) -> None:
-        """Reads the earlier trials. Raises DataError if the rows they were scored on don't match `scored_rows`."""
+    def __init__(
+        self, configs: TrialConfigs, cluster: ClusterConfig, fingerprint: dict[str, str], *, retry_failed: bool
+    ) -> None:
+        """Reads the earlier trials. Raises DataError if their inputs don't match `fingerprint`."""
         super().__init__()
         self.configs = configs
         self.trials = read_trials(configs.sweep_dir)
         self.is_interrupted = False
         self.stopper = _Switch()
         self.cluster = cluster
-        self._scored_rows = scored_rows
+        self._fingerprint = fingerprint
         self._retries_failed = retry_failed
         self._num_trials = count_trials(configs)
         self._num_failures = 0
@@ -55,9 +57,10 @@ class TrialRecorder(JsonLoggerCallback):
         self._running: dict[int, RunProgress] = {}
         self._uploaders: dict[int, list[Uploader]] = {}
         self._reasons: dict[TuneTrial, str] = {}
-        if any(trial.reports and trial.scored_rows != scored_rows for trial in self.trials.values()):
-            problem = "has changed since the earlier trials, so their scores can't be compared with new ones."
-            raise DataError(f"the data behind {configs.metric}", problem, "Restore it, or start a new sweep.")
+        for name, digest in fingerprint.items():
+            if any(trial.reports and trial.fingerprint.get(name) != digest for trial in self.trials.values()):
+                problem = "has changed since the earlier trials, so their scores no longer apply."
+                raise DataError(name, problem, "Restore it, or start a new sweep with another output.")
 
     def __getstate__(self) -> dict[str, object]:
         return {}  # Tune pickles its callbacks, but never needs them back
@@ -178,7 +181,7 @@ class TrialRecorder(JsonLoggerCallback):
         join_uploaders([uploader for uploaders in self._uploaders.values() for uploader in uploaders])
 
     def _save(self, trial: Trial) -> None:
-        trial.scored_rows = self._scored_rows
+        trial.fingerprint = self._fingerprint
         trial.working_dir = self.configs.working_dir
         trial.sweep_s = time.monotonic() - self._started
         write_trial(self.configs.sweep_dir, trial)

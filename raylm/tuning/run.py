@@ -232,7 +232,7 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
             check_trial_nodes(runs, resources, scratch)
             logger.info("tokenizing")
             data = SweepData(samples, scratch)
-            recorder = TrialRecorder(configs, cluster, data.scored_rows, retry_failed=retry_failed)
+            recorder = TrialRecorder(configs, cluster, data.compute_fingerprint(), retry_failed=retry_failed)
         tree = config.model_dump(mode="json", exclude_unset=True) | {"metric": configs.metric, "mode": config.mode}
         write_atomically(configs.sweep_dir / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
         logger.info("%s: ranking trials by %s, running %d at a time", configs.sweep_dir, configs.metric, concurrency)

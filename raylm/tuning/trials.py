@@ -53,7 +53,7 @@ class Trial:
 
     state: `stopped` means stopped by the scheduler.
     reason: why it failed or ended early.
-    scored_rows: digest of the rows and tokens on which its metric is measured.
+    fingerprint: digests of the sweep's inputs, such as its training and validation rows.
     working_dir: where the sweep was started, for relative paths.
     sweep_s: the sweep's total running time when the file was written.
     """
@@ -63,7 +63,7 @@ class Trial:
     state: TrialState = "unfinished"
     reason: str = ""
     reports: list[TrialReport] = field(default_factory=list)
-    scored_rows: str = ""
+    fingerprint: dict[str, str] = field(default_factory=dict)
     working_dir: str = "."
     sweep_s: float = 0.0
     format: int = FORMAT

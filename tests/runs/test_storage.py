@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
+import datasets
 import pytest
 from torch import Tensor
 
@@ -37,7 +38,8 @@ def train(tiny_model_dir: Path, tmp_path: Path, bucket: object, monkeypatch: pyt
     settings = {
         **PLAIN_FULL,
         "model.path": str(tiny_model_dir),
-        "data": {"train": str(tmp_path / "rows.json"), "eval": str(tmp_path / "rows.json"), "max_seq_len": 64},
+        "data.train": str(tmp_path / "rows.json"),
+        "data": {"eval": str(tmp_path / "rows.json"), "max_seq_len": 64},
         "run": {"output": "one", "storage_path": "s3://data/runs"},
         "training": {"max_steps": 3, "global_batch_size": 1, "eval_interval_steps": 1, "resume": "auto"},
         "checkpoint": {
@@ -55,9 +57,9 @@ def train(tiny_model_dir: Path, tmp_path: Path, bucket: object, monkeypatch: pyt
     machines = itertools.count()
     monkeypatch.setattr("raylm.training.callbacks.completions._NUM_SAMPLES", 0)
 
-    def submit(*overrides: str, machine: str = "") -> TrainResult:
+    def submit(*overrides: str, machine: str = "", rows: object = None) -> TrainResult:
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / (machine or f"machine-{next(machines)}")))
-        return in_process.train(settings, overrides)
+        return in_process.train(settings | ({"data.train": rows} if rows else {}), overrides)
 
     return submit
 
@@ -133,6 +135,8 @@ def test_a_run_that_stopped_early_is_finished_unless_its_export_is_incomplete(tr
     finished = read_files(tmp_path / "one")
     assert train(*settings) == result
     assert read_files(tmp_path / "one") == finished
+    with pytest.raises(CheckpointError, match=r"steps was 3 and is now 9.*raise training\.early_stopping_patience"):
+        train(*settings, "max_steps=9")
     delete_path(tmp_path / "one/export/config.json")
     assert train(*settings).steps == 2
     assert (tmp_path / "one/export/config.json").is_file()
@@ -140,6 +144,37 @@ def test_a_run_that_stopped_early_is_finished_unless_its_export_is_incomplete(tr
     write_conversations(tmp_path / "rows.json", PAIRS[1:5])
     with pytest.raises(CheckpointError, match="data"):
         train(*settings, "training.early_stopping_patience=5")
+
+
+def test_a_finished_run_is_not_the_result_of_other_settings(train: Train, tmp_path: Path) -> None:
+    settings = (f"run.storage_path={tmp_path}", "export.enabled=false")
+    result = train(*settings)
+    for change, message in {
+        "learning_rate=0.01": "learning_rate was .* and is now 0.01",
+        "schedule=wsd": "schedule.name was",
+        "max_steps=2": "number of steps was 3 and is now 2",
+    }.items():
+        with pytest.raises(CheckpointError, match=f"ended at step 3, .*{message}.*max_steps above 3"):
+            train(*settings, change)
+    assert train(*settings, "micro_batch_tokens=64", "checkpoint.keep_last=5") == result
+    (tmp_path / "one/events.jsonl").unlink()  # a run that's killed while exporting has no end event
+    with pytest.raises(CheckpointError, match="learning_rate was"):
+        train(settings[0], "learning_rate=0.01")
+    for _ in range(2):
+        assert train(*settings, "learning_rate=0.01", "max_steps=4").steps == 4
+
+
+def test_a_finished_run_is_not_the_result_of_other_lazy_rows(train: Train, tmp_path: Path) -> None:
+    def submit(texts: str) -> TrainResult:
+        rows = datasets.Dataset.from_dict({"text": [f"row {text}" for text in texts]}).to_iterable_dataset()
+        return train(f"run.storage_path={tmp_path}", "export.enabled=false", "max_steps=1", rows=rows)
+
+    result = submit("abc")
+    finished = read_files(tmp_path / "one")
+    with pytest.raises(CheckpointError, match=r"data\.train\.0: differs in rows"):
+        submit("abd")
+    assert submit("abc") == submit("cab") == result
+    assert read_files(tmp_path / "one") == finished
 
 
 def test_settings_are_compared_before_the_first_checkpoint(train: Train, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -98,7 +98,8 @@ def test_other_rows_in_memory_stop_a_resume(tmp_path: Path) -> None:
     start(tmp_path, rows("ab"))
     copies = list_copies(tmp_path)
     with pytest.raises(CheckpointError, match=rf"data.train.0: differs in rows.* resumed run's copy, {copies[0]}"):
-        start(tmp_path, rows("ba"), RESUME)
+        start(tmp_path, rows("abb"), RESUME)
+    assert start(tmp_path, rows("ba"), RESUME) == "ab"
     assert start(tmp_path, rows("ab"), RESUME) == "ab"
     assert list_copies(tmp_path) == copies
 
@@ -108,7 +109,7 @@ def test_a_stream_is_read_again_only_if_its_copy_is_missing(tmp_path: Path, capl
     assert start(tmp_path / "run", stream("abc"), limited) == "ab"
     moved = (tmp_path / "run").rename(tmp_path / "moved")
     assert start(moved, stream("cba"), limited) == "ab"
-    assert "data.train.0 won't be re-executed" in caplog.text
+    assert "data.train.0: any further steps use the rows saved in" in caplog.text
     with pytest.raises(CheckpointError, match=r"was copied with data\.max_rows=2"):
         start(moved, stream("abc"), RESUME)
     shutil.rmtree(moved / "datasets")

@@ -38,8 +38,10 @@ def load_sweep(sweep: dict[str, Any], overrides: dict[str, object] | None = None
     return TrialConfigs(config, Path(config.output))
 
 
-def make_recorder(configs: TrialConfigs, scored_rows: str = "", *, retry_failed: bool = False) -> TrialRecorder:
-    return TrialRecorder(configs, ClusterConfig(), scored_rows, retry_failed=retry_failed)
+def make_recorder(
+    configs: TrialConfigs, fingerprint: dict[str, str] | None = None, *, retry_failed: bool = False
+) -> TrialRecorder:
+    return TrialRecorder(configs, ClusterConfig(), fingerprint or {}, retry_failed=retry_failed)
 
 
 def make_reports(values: Sequence[float]) -> list[TrialReport]:

@@ -1,16 +1,19 @@
 """A sweep's state in its trials' folders, and the budget that's computed from it."""
 
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
 from ray.tune.experiment import Trial as TuneTrial
 
 from raylm.errors import DataError, RunDirError
+from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder
 from raylm.tuning.trainable import TrialFailedError
 from raylm.tuning.trials import Trial, rank_trials, read_trials, write_trial
-from tests.tuning.support import RATE, make_recorder, make_reports, make_trial_configs
+from tests.conftest import PAIRS, WriteDataset
+from tests.tuning.support import RATE, load_sweep, make_recorder, make_reports, make_trial_configs
 
 
 @pytest.mark.parametrize(("mode", "order"), [("min", [2, 3, 0, 1]), ("max", [3, 2, 0, 1])])
@@ -40,11 +43,21 @@ def test_earlier_attempts_count_toward_the_budget(limit: str, used: int, enough:
     assert make_recorder(make_trial_configs(tmp_path, budget={limit: enough})).may_add(1)
 
 
-def test_a_sweep_is_not_resumed_on_other_evaluation_rows(tmp_path: Path) -> None:
-    write_trial(tmp_path, Trial(0, {}, reports=make_reports([1]), scored_rows="a"))
-    make_recorder(make_trial_configs(tmp_path), "a")
-    with pytest.raises(DataError, match="has changed since the earlier trials"):
-        make_recorder(make_trial_configs(tmp_path), "b")
+@pytest.mark.parametrize(("changed", "name"), [("train", r"data\.train"), ("eval", "the data behind")])
+def test_a_sweep_is_not_resumed_on_other_rows(
+    changed: str, name: str, sweep: dict[str, Any], write_dataset: WriteDataset, tmp_path: Path
+) -> None:
+    def fingerprint() -> dict[str, str]:
+        return SweepData(configs.check(), tmp_path).compute_fingerprint()
+
+    configs = load_sweep(
+        sweep, {f"data.{key}": str(write_dataset(PAIRS[:8], f"{key}.json")) for key in ("train", "eval")}
+    )
+    write_trial(configs.sweep_dir, Trial(0, {}, "finished", reports=make_reports([1]), fingerprint=fingerprint()))
+    make_recorder(configs, fingerprint())
+    write_dataset(PAIRS[:7], f"{changed}.json")
+    with pytest.raises(DataError, match=f"{name}.* has changed since the earlier trials"):
+        make_recorder(configs, fingerprint())
 
 
 def start(recorder: TrialRecorder, number: int) -> TuneTrial:

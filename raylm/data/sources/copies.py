@@ -217,16 +217,22 @@ def _find_unfinished(copy: Path) -> Path | None:
     name = copy.name.rpartition("-")[0]
     for marker in sorted(copy.parent.glob(f"{name}-*.unfinished")):
         other = marker.with_suffix("")
-        if other != copy and is_complete(str(other)) and _sum_rows(other) == _sum_rows(copy):
+        if other != copy and is_complete(str(other)) and has_same_rows(str(other), str(copy)):
             return other
     return None
 
 
-def _sum_rows(copy: Path) -> int:
+def has_same_rows(copy: str, other: str) -> bool:
+    """Returns whether two complete copies have the same rows, in any order. Raises DataError."""
+    return find_digest(copy) == find_digest(other) or _sum_rows(copy) == _sum_rows(other)
+
+
+def _sum_rows(copy: str) -> int:
     """Returns a digest of a copy's rows that doesn't depend on their order."""
     from raylm.data.sources.readers import read_rows
 
-    texts = (row.text or row.problem for file in copy.glob("*.parquet") for row in read_rows(str(file)))
+    names = fnmatch.filter(_list_names(copy), "[!.]*.parquet")
+    texts = (row.text or row.problem for name in names for row in read_rows(join_url(copy, name)))
     return sum(int.from_bytes(hashlib.sha256(text.encode()).digest()) for text in texts)
 
 
