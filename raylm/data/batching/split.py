@@ -1,8 +1,8 @@
 """Splits off a validation set (`data.eval_ratio`) and subsamples the remaining rows (`data.train_ratio`).
 
-A row is held out if the hash of its prompt (data/formats/hashes.py) is in the lowest `eval_ratio` of all hash values.
-So all completions of a prompt land on the same side, and stay there in other runs and as the data grows. The cost: the
-fraction is only approximate.
+A row is held out if the hash of its opening prompt (data/formats/hashes.py) is in the lowest `eval_ratio` of all hash
+values. So all completions of a prompt and all rows of a conversation land on the same side, and stay there in other
+runs and as the data grows. The cost: the fraction is only approximate.
 """
 
 from collections.abc import Iterable
@@ -10,12 +10,14 @@ from dataclasses import dataclass, replace
 from itertools import chain
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from raylm.data.tokenization.table import TokenTable
 
 _NUM_HASHES = 2**64
 _FIXED_SHARE = 0.1
-"""A prompt that more than this share of a dataset's rows have is a fixed instruction, such as "Write a poem"."""
+"""A prefix of over this share of a dataset's conversations is a fixed instruction, like "Write a poem" or "Hi"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +25,8 @@ class HeldOutRows:
     """The rule that keeps rows out of training.
 
     limit: rows with a lower hash are held out.
-    instructions: uint64, the hashes of fixed instructions. Their rows are hashed whole, or they'd all be on one side.
+    instructions: uint64, the hashes of fixed instructions. A row's first other prefix decides, or all rows with the
+        instruction would be on one side.
     """
 
     limit: int
@@ -31,7 +34,12 @@ class HeldOutRows:
 
     def get_hashes(self, table: TokenTable) -> np.ndarray:
         """Returns (n,) uint64: the hash that decides each sequence's side."""
-        return np.where(np.isin(table.prompts, self.instructions), table.stored["whole"], table.prompts)
+        prefixes, counts = _flatten(table.stored["prefixes"])
+        ends = counts.cumsum()
+        may_decide = ~np.isin(prefixes, self.instructions)
+        may_decide[ends - 1] = True
+        candidates = np.flatnonzero(may_decide)
+        return np.asarray(prefixes[candidates[np.searchsorted(candidates, ends - counts)]])
 
     def find(self, table: TokenTable) -> np.ndarray:
         """Returns (n,) bool: True for the sequences of a window that must not be trained on."""
@@ -82,11 +90,20 @@ def select_part(table: TokenTable, ratio: float, *, seed: int) -> np.ndarray:
 
 
 def _find_fixed_instructions(table: TokenTable, ratio: float) -> np.ndarray:
-    """Returns the hashes of the prompts that are too frequent in their dataset to be held out as a whole."""
+    """Returns the hashes of the prefixes that are too frequent in their dataset to be held out as a whole."""
     first_sequences = np.unique(table.rows, return_index=True)[1]
     sources = table.weights.sources[first_sequences]
     instructions = [np.zeros(0, np.uint64)]
     for source in np.unique(sources):
-        prompts, counts = np.unique(table.prompts[first_sequences[sources == source]], return_counts=True)
-        instructions.append(prompts[counts > max(1, max(ratio, _FIXED_SHARE) * counts.sum())])
+        prefixes, counts = _flatten(table.stored["prefixes"].take(first_sequences[sources == source]))
+        # Only rows that no other row continues are counted, so that one long conversation doesn't look frequent.
+        whole_rows = counts.cumsum() - 1
+        is_counted = ~np.isin(prefixes[whole_rows], np.delete(prefixes, whole_rows))
+        hashes, frequencies = np.unique(prefixes[np.repeat(is_counted, counts)], return_counts=True)
+        instructions.append(hashes[frequencies > max(1, max(ratio, _FIXED_SHARE) * is_counted.sum())])
     return np.concatenate(instructions)
+
+
+def _flatten(lists: pa.ChunkedArray) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the uint64 values of all lists, and each list's length."""
+    return np.asarray(pc.list_flatten(lists), np.uint64), np.asarray(pc.list_value_length(lists), np.int64)

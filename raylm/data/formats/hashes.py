@@ -5,32 +5,57 @@ They ignore the tokenizer, the chat template and the row's format, so a prompt s
 
 import hashlib
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 
 from raylm.data.formats.parse import ParsedRow
 
 
 class SplitHashes(NamedTuple):
-    """64-bit hashes of a row's prompt, and of the whole row. Plain text and token ids are all prompt."""
+    """A row's 64-bit hashes.
+
+    prompt: covers everything before the last assistant turn. Plain text and token ids are all prompt.
+    prefixes: cover ever longer parts of the row, from the conversation's opening prompt to the whole row.
+    """
 
     prompt: int = 0
-    whole: int = 0
+    prefixes: tuple[int, ...] = ()
 
 
 def hash_row(row: ParsedRow, images: Sequence[str] = ()) -> SplitHashes:
     """Returns a row's hashes. images: the digest of each of its images."""
-    prompt, completions = _split_texts(row)
-    return SplitHashes(hash_texts([*prompt, *images]), hash_texts([*prompt, *images, *completions]))
+    return hash_conversation(*_split_row(row), images)
 
 
-def hash_texts(texts: Iterable[str]) -> int:
-    """Returns a uniformly distributed 64-bit hash."""
-    content = "\0".join(texts).encode(errors="surrogatepass")
-    return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
+def hash_conversation(
+    prompt: Sequence[Mapping[str, Any]], completions: Sequence[str], images: Sequence[str] = ()
+) -> SplitHashes:
+    """Returns the hashes of a row with these prompt messages, remaining texts and image digests."""
+    remaining_images = iter(images)
+    parts: list[list[str]] = [[]]
+    has_question = False
+    for message in prompt:
+        if len(parts) > 1 or (has_question and message["role"] == "assistant"):
+            parts.append([])
+        has_question = has_question or message["role"] == "user"
+        parts[-1] += _list_texts([message])
+        parts[-1] += islice(remaining_images, len(message.get("images", ())))
+    parts[-1] += remaining_images
+    prefixes = tuple(_hash_prefixes([*parts, completions] if completions else parts))
+    return SplitHashes(prefixes[len(parts) - 1], prefixes)
 
 
-def list_texts(messages: Iterable[Mapping[str, Any]]) -> list[str]:
+def _hash_prefixes(parts: Iterable[Sequence[str]]) -> Iterator[int]:
+    """After each part, yields a uniformly distributed hash of all texts so far."""
+    digest = hashlib.blake2b(digest_size=8)
+    for texts in parts:
+        digest.update("\0".join(texts).encode(errors="surrogatepass"))
+        yield int.from_bytes(digest.digest(), "little")
+        digest.update(b"\0")
+
+
+def _list_texts(messages: Iterable[Mapping[str, Any]]) -> list[str]:
     """Returns the contents and tool calls of messages."""
     texts = []
     for message in messages:
@@ -39,20 +64,24 @@ def list_texts(messages: Iterable[Mapping[str, Any]]) -> list[str]:
     return texts
 
 
-def _split_texts(row: ParsedRow) -> tuple[list[str], list[str]]:
-    """Returns the texts of the prompt, which ends before the last assistant turn, and all other texts."""
+def _split_row(row: ParsedRow) -> tuple[Sequence[Mapping[str, Any]], list[str]]:
+    """Returns the prompt, which ends before the last assistant turn, and all other texts."""
     if row.kind == "text":
-        return [row.text], []
+        return _as_prompt(row.text), []
     if row.kind == "tokens":
-        return [str(row.tokens[0])], []
+        return _as_prompt(str(row.tokens[0])), []
     if row.kind == "text2text":
-        return [row.text_pair[0]], [row.text_pair[1]]
+        return _as_prompt(row.text_pair[0]), [row.text_pair[1]]
     fields = row.fields
     if "outputs" in fields:
-        return [fields["input"]], [str(fields["outputs"])]
+        return _as_prompt(fields["input"]), [str(fields["outputs"])]
     if "prompt" in fields:
         completions = (message for key in ("completion", "chosen", "rejected") for message in fields.get(key, ()))
-        return list_texts(fields["prompt"]), list_texts(completions)
+        return fields["prompt"], _list_texts(completions)
     messages = fields["messages"]
     end = max(position for position, message in enumerate(messages) if message["role"] == "assistant")
-    return list_texts(messages[:end]), list_texts(messages[end:])
+    return messages[:end], _list_texts(messages[end:])
+
+
+def _as_prompt(text: str) -> list[dict[str, str]]:
+    return [{"role": "user", "content": text}]

@@ -13,7 +13,7 @@ import pyarrow as pa
 from raylm.config.data import DataConfig
 from raylm.config.objective import PROMPTS
 from raylm.data.formats.content import NO_REWARDS, PromptUse
-from raylm.data.formats.hashes import hash_texts, list_texts
+from raylm.data.formats.hashes import SplitHashes, hash_conversation
 from raylm.data.formats.parse import describe_column
 from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
@@ -77,11 +77,11 @@ class PromptReader:
         reason = ""
         problem = raw["problem"]
         reward_arguments = ""
-        prompt_hash = 0
+        hashes = SplitHashes()
         try:
             if raw["text"] is None:
                 raise RowProblem(problem)
-            ids, reward_arguments, prompt_hash = self._encode_prompt(raw["text"], raw["format"], file)
+            ids, reward_arguments, hashes = self._encode_prompt(raw["text"], raw["format"], file)
             columns |= self._find_unused_columns(raw["text"], raw["format"], file)
         except Exception as error:
             row_problem = as_row_problem(error)
@@ -91,8 +91,8 @@ class PromptReader:
         return {
             **columns,
             "digest": compute_row_digest(reward_arguments.encode(errors="surrogatepass")),
-            "prompt": prompt_hash,
-            "whole": hash_texts([raw["text"] or ""]),
+            "prompt": hashes.prompt,
+            "prefixes": hashes.prefixes,
             "length": len(ids),
             "loss_tokens": 0,
             "first": 0,
@@ -116,8 +116,8 @@ class PromptReader:
             "content_columns": content if self._files[file].is_guessed(row_format) else [],
         }
 
-    def _encode_prompt(self, text: str, row_format: str, file: int) -> tuple[list[int], str, int]:
-        """Returns the token ids of a row's prompt, the arguments of reward functions as JSON text, and its hash."""
+    def _encode_prompt(self, text: str, row_format: str, file: int) -> tuple[list[int], str, SplitHashes]:
+        """Returns the token ids of a row's prompt, the arguments of reward functions as JSON text, and its hashes."""
         parser = self._parsers[file]
         row = parser.load(text)
         prompt = parser.build_prompt(row, row_format)
@@ -130,7 +130,7 @@ class PromptReader:
             limit = "data.max_seq_len - rollout.max_tokens"
             raise UnusedRow("too_long", f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}.", len(ids))
         own_messages = [message for message in messages if message != {"role": "system", "content": parser.system}]
-        return ids, serialize_reward_arguments(row, messages, options), hash_texts(list_texts(own_messages))
+        return ids, serialize_reward_arguments(row, messages, options), hash_conversation(own_messages, [text])
 
 
 def serialize_reward_arguments(

@@ -39,7 +39,7 @@ _MIN_JUDGED_ROWS = 100
 """A partly read dataset counts as at least this large, so that one bad row among its first few can't stop a run."""
 CONTENT_COLUMNS = ["file", "index", "line", "omitted", "content_columns"]
 """The columns of HEAD_SCHEMA that reveal unused content."""
-_STORED_HEAD = ("file", "index", "line", "whole", "first", "value", "loss_tokens")
+_STORED_HEAD = ("file", "index", "line", "prefixes", "first", "value", "loss_tokens")
 """The columns of HEAD_SCHEMA that `TokenTable.stored` keeps."""
 _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
 

@@ -40,7 +40,7 @@ HEAD_SCHEMA = pa.schema(
         ("dropped_tokens", pa.int32()),
         ("digest", pa.uint64()),
         ("prompt", pa.uint64()),
-        ("whole", pa.uint64()),
+        ("prefixes", pa.list_(pa.uint64())),
         ("kind", pa.string()),
         ("first", pa.int32()),
         ("value", pa.float32()),
@@ -57,7 +57,7 @@ HEAD_SCHEMA = pa.schema(
 length: number of tokens, even for an overlong row whose tokens aren't stored.
 unit_length: see `TokenTable.unit_lengths`. Null for a sequence that's a whole example.
 digest: equal for equal tokens.
-prompt, whole: see SplitHashes.
+prompt, prefixes: see SplitHashes.
 kind, value: see RowConversations.
 first: length of the first of two sequences that are stored as one; 0 for a single sequence.
 uses_fallback_template: see `ChatTemplate.is_fallback`. Set only for the first sequence of a row.
@@ -340,7 +340,7 @@ def _build_heads(
         "first": tokenized.first_length,
         "unit_length": 0 if tokenized.has_split_turns else None,
         "prompt": tokenized.hashes.prompt,
-        "whole": tokenized.hashes.whole,
+        "prefixes": tokenized.hashes.prefixes,
         "reason": problem.reason if problem else "",
         "problem": str(problem or ""),
     }

@@ -31,7 +31,9 @@ def _table(whole: np.ndarray, prompts: np.ndarray | None = None, sources: np.nda
     zeros = np.zeros(len(whole), np.int32)
     weights = SourceWeights(zeros if sources is None else sources, np.ones(2))
     prompts = whole if prompts is None else prompts
-    return TokenTable(zeros, zeros, ROWS[: len(whole)], whole, prompts, weights, pa.table({"whole": whole}))
+    prefixes = [list(dict.fromkeys(pair)) for pair in zip(prompts.tolist(), whole.tolist(), strict=True)]
+    stored = pa.table({"prefixes": pa.array(prefixes, pa.list_(pa.uint64()))})
+    return TokenTable(zeros, zeros, ROWS[: len(whole)], whole, prompts, weights, stored)
 
 
 def _select(table: TokenTable, ratio: float) -> np.ndarray:
@@ -119,6 +121,41 @@ def test_the_same_rows_are_held_out_in_every_run(
         assert _list_rows(load_config(TrainConfig, _configure(tiny_model_dir, file), overrides), tmp_path)[0] == trained
     write_rows(file, map(make_row, range(130)))
     assert {row for row in _list_rows(_configure(tiny_model_dir, file), tmp_path)[1] if row[1] < 100} == evaluated
+
+
+@pytest.mark.parametrize(
+    ("opening", "num_chats", "objective"),
+    [
+        ([], 50, "sft"),
+        ([], 50, "dpo"),
+        ([], 4, "sft"),
+        ([{"role": "system", "content": "Help."}, bot("Welcome!")], 50, "sft"),
+        ([user("Hi"), bot("Hello!")], 50, "sft"),
+    ],
+)
+def test_all_rows_of_a_conversation_are_on_the_same_side(
+    tiny_model_dir: Path, tmp_path: Path, opening: list[dict[str, Any]], num_chats: int, objective: str
+) -> None:
+    """A chat log has a row for each request, with the history so far."""
+    rows = []
+    for number in range(num_chats):
+        messages = opening
+        for turn in range(4):
+            messages = [*messages, user(f"{number} {turn}"), bot("yes")]
+            pair = {"prompt": messages[:-1], "chosen": messages[-1:], "rejected": [bot("no")]}
+            rows.append(pair if objective == "dpo" else {"messages": messages})
+    config = _configure(tiny_model_dir, write_rows(tmp_path / "a.jsonl", rows))
+    trained, evaluated = _list_rows(load_config(TrainConfig, config, {"objective.name": objective}), tmp_path)
+    assert {index // 4 for _, index in trained}.isdisjoint(index // 4 for _, index in evaluated)
+    assert 0.05 < len(evaluated) / len(rows) <= 0.5
+
+
+def test_an_image_in_a_later_turn_does_not_move_a_conversation(vision_model_dir: Path, tmp_path: Path) -> None:
+    Image.new("RGB", (8, 8)).save(tmp_path / "a.bmp")
+    turns = [[user(f"<image>{number}"), bot("yes")] for number in range(20)]
+    rows = [{"messages": turn * count, "images": ["a.bmp"] * count} for turn in turns for count in (1, 2)]
+    _, evaluated = _list_rows(_configure(vision_model_dir, write_rows(tmp_path / "a.jsonl", rows)), tmp_path)
+    assert evaluated == {(0, index ^ 1) for _, index in evaluated}
 
 
 def test_repeated_prompts_cost_no_more_rows_with_more_windows(tiny_model_dir: Path, tmp_path: Path) -> None:
