@@ -1,15 +1,15 @@
 """Reads the user's DeepSpeed file, and builds the configuration for `deepspeed.initialize`.
 
-A file supplies the ZeRO stage, offloading, precision and ZeRO tuning. Batch sizes, the optimizer and the schedule come
-only from raylm's settings, so a file that sets them gets an error with the settings to use instead. Only keys from a
-fixed list reach DeepSpeed, because others would change what a step computes.
+A file supplies the ZeRO stage, offloading, precision, the schedule's shape and ZeRO tuning. Batch sizes, the optimizer
+and the schedule's numbers come only from raylm's settings, so a file that sets them gets an error with the settings to
+use instead. Only keys from a fixed list reach DeepSpeed, because others would change what a step computes.
 """
 
 import json
 import logging
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pydantic import JsonValue, ValidationError
@@ -129,7 +129,7 @@ _SCHEDULES: dict[str, tuple[str, dict[str, float]]] = {
 
 def derive_deepspeed_settings(tree: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the settings that `deepspeed.config` adds, by dotted key: the file's content, the strategy, and the
-    stage, offloading and precision unless the user has set them. `auto` and null count as not set.
+    stage, offloading, precision and schedule unless the user has set them. `auto` and null count as not set.
 
     tree: the user's settings before validation.
     Raises ConfigError if the file cannot be read.
@@ -175,7 +175,7 @@ def forget_replaced_json(tree: dict[str, Any], overrides: Mapping[str, Any]) -> 
 
 def check_deepspeed_json(config: TrainConfig) -> None:
     """Raises ConfigError if `deepspeed.config` needs a feature that raylm lacks, or sets hyperparameters. Warns if the
-    run overrides the file's stage, offloading or precision."""
+    run overrides the file's stage, offloading, precision or schedule."""
     values = _flatten_json(_get_content(config))
     hyperparameters = {key: value for key, value in values.items() if key.partition(".")[0] in _HYPERPARAMETERS}
     unsupported = {
@@ -263,7 +263,7 @@ def _flatten_json(content: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read_settings(content: Mapping[str, Any]) -> dict[str, JsonValue]:
-    """Returns the stage, offloading and precision that a file states, as raylm settings."""
+    """Returns the stage, offloading, precision and schedule that a file states, as raylm settings."""
     values = _flatten_json(content)
     settings: dict[str, JsonValue] = {}
     if f"{_ZERO}stage" in values:
@@ -279,6 +279,10 @@ def _read_settings(content: Mapping[str, Any]) -> dict[str, JsonValue]:
         settings["training.precision"] = "fp16"
     elif "bf16.enabled" in values:
         settings["training.precision"] = "fp32"
+    if schedule := _SCHEDULES.get(str(values.get("scheduler.type"))):
+        settings["schedule.name"] = schedule[0]
+    if warmup_type := values.get("scheduler.params.warmup_type"):
+        settings["schedule.warmup_type"] = warmup_type
     return settings
 
 
@@ -296,13 +300,20 @@ def _check_hyperparameters(values: Mapping[str, JsonValue], config: TrainConfig)
 
     Accumulation steps never pass: their meaning changes with the number of workers, as in a sweep or a resumed run.
     """
-    actual = {
-        "train_batch_size": config.training.global_batch_size,
-        _MICRO_BATCH: None if _has_only_micro_batch(config) else values.get(_MICRO_BATCH),
-        "gradient_clipping": config.optimizer.max_grad_norm,
-        "optimizer.type": "AdamW" if config.optimizer.name == "adamw" else None,
+    accepted: dict[str, Sequence[JsonValue]] = {
+        "train_batch_size": [config.training.global_batch_size],
+        _MICRO_BATCH: [] if _has_only_micro_batch(config) else [values.get(_MICRO_BATCH)],
+        "gradient_clipping": [config.optimizer.max_grad_norm],
+        "optimizer.type": ["AdamW", "adamw", "Adam", "adam"] if config.optimizer.name == "adamw" else [],
+        "optimizer.params.adam_w_mode": [True],
+        "optimizer.params.torch_adam": [True, False],
+        "scheduler.type": list(_SCHEDULES),
+        "scheduler.params.warmup_type": ["linear", "log"],
+        "scheduler.params.warmup_min_lr": [0],
+        "scheduler.params.warmup_min_ratio": [0],
+        "scheduler.params.last_batch_iteration": [-1],
     }
-    if all(value == actual.get(key) for key, value in values.items()):
+    if all(value is None or value in accepted.get(key, ()) for key, value in values.items()):
         return
     keys = dict.fromkeys(key.partition(".")[0] for key in values)
     settings, untranslated = _translate_hyperparameters(values, config)

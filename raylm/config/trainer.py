@@ -330,8 +330,8 @@ class DeepspeedConfig(BaseConfig):
     """Keep the sharded weights in host memory (stage 3)."""
     config: LocalPath | dict[str, Any] | None = None
     """Your own DeepSpeed configuration, as a JSON file path or inline. Implies `training.strategy=deepspeed`. It
-    supplies ZeRO tuning, plus the stage, offloading and precision unless you set them. Batch sizes, the optimizer and
-    the schedule come from raylm's settings (docs/multi-gpu.md#your-deepspeed-file)."""
+    supplies ZeRO tuning, plus the stage, offloading, precision and schedule type unless you set them. Batch sizes, the
+    optimizer and warmup come from raylm's settings (docs/multi-gpu.md#your-deepspeed-file)."""
 
     @model_validator(mode="after")
     def check_offload(self) -> Self:

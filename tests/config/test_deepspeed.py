@@ -204,6 +204,7 @@ def test_one_error_has_all_keys_of_features_that_raylm_lacks() -> None:
         ),
         ({"optimizer": {"type": "AdamW"}}, "optimizer.name=lion", "optimizer.name=adamw"),
         ({"scheduler": {"params": {"total_num_steps": 9}}}, "run.seed=1", "For scheduler.params.total_num_steps, see"),
+        ({"scheduler": {"type": "OneCycle"}}, "run.seed=1", "For scheduler.type, see"),
         ({}, "deepspeed.stage=4", "deepspeed.stage=4 is not valid"),
         ({}, "cluster.num_workers=0", "cluster.num_workers"),
     ],
@@ -243,7 +244,12 @@ def follow_advice(hyperparameters: dict[str, Any], *overrides: str) -> TrainConf
             {"schedule.name": "linear", "training.max_steps": None, "optimizer.learning_rate": 1e-3},
         ),
         (
-            {"scheduler": {"type": "WarmupCosineLR", "params": {"warmup_num_steps": "auto", "warmup_type": "linear"}}},
+            {
+                "scheduler": {
+                    "type": "WarmupCosineLR",
+                    "params": {"warmup_num_steps": "auto", "warmup_type": "linear", "total_num_steps": 9},
+                }
+            },
             {"schedule.warmup_ratio": 0.1, "schedule.warmup_type": "linear", "schedule.min_ratio": 1e-4},
         ),
     ],
@@ -267,3 +273,29 @@ def test_hyperparameters_are_refused_with_advice_that_works(content: dict[str, A
 def test_batch_keys_translate_into_the_global_batch_size_only(content: dict[str, int], batch_size: int) -> None:
     expected = load({"zero_optimization": {"stage": 2}}, f"training.global_batch_size={batch_size}")
     assert follow_advice(content) == expected
+
+
+@pytest.mark.parametrize(
+    ("scheduler", "params", "expected"),
+    [
+        ("WarmupLR", {"warmup_min_lr": "auto", "warmup_max_lr": "auto"}, ["schedule=constant"]),
+        (
+            "WarmupDecayLR",
+            {"warmup_min_lr": 0, "warmup_max_lr": "auto", "total_num_steps": "auto"},
+            ["schedule=linear"],
+        ),
+        ("WarmupCosineLR", {"total_num_steps": "auto", "warmup_type": "log"}, ["schedule.warmup_type=log"]),
+    ],
+)
+def test_a_scheduler_with_auto_values_selects_the_schedule(
+    scheduler: str, params: dict[str, object], expected: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    content = FROM_ANOTHER_TRAINER | {
+        "scheduler": {"type": scheduler, "params": {"warmup_num_steps": "auto", **params}}
+    }
+    config = load(content)
+    reference = load(FROM_ANOTHER_TRAINER, *expected)
+    assert (config.schedule, config.optimizer, caplog.text) == (reference.schedule, reference.optimizer, "")
+    assert "scheduler" not in build_deepspeed_config(config, hidden_size=8)
+    assert load(content, "schedule=wsd").schedule.name == "wsd"
+    assert "overrides the file with schedule.name=wsd" in caplog.text
