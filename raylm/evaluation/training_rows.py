@@ -83,9 +83,10 @@ def search_training_rows(
             _check_unchanged(run, stages, texts)
             logger.info("%s: searching its training rows for near duplicates", run.store)
             # The records of online training name rollouts, so all its prompts count.
-            keys = None if config.objective.is_online else _read_trained_keys(run)
+            if not config.objective.is_online:
+                texts.restrict(_read_trained_keys(run))
             search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
-            return {name: search.find(task.rows, keys) for name, task in tasks.items()}
+            return {name: search.find(task.rows) for name, task in tasks.items()}
     except RaylmError as error:
         return dict.fromkeys(tasks, NearDuplicates.from_error(error))
     except OSError as error:

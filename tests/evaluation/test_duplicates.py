@@ -5,6 +5,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,11 +13,14 @@ import raylm
 from raylm.config.data import DataConfig
 from raylm.data.duplicates.datasets import open_texts
 from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates
+from raylm.data.sources.pieces import read_range
 from raylm.data.sources.resolve import list_files
 from raylm.evaluation.duplicates import DUPLICATES_FILE
 from raylm.evaluation.page import read_evaluation_report
 from raylm.evaluation.tasks import read_source_rows
-from raylm.evaluation.training_rows import convert_rows
+from raylm.evaluation.training_rows import convert_rows, search_training_rows
+from raylm.runs.row_log import read_trained_rows
+from raylm.runs.run_dir import RunDir
 from tests import in_process
 from tests.data.duplicates.support import Writer
 from tests.data.support import chat, write_rows
@@ -147,3 +151,20 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
     unchecked = raylm.evaluate(config)
     assert sentence in str(unchecked)
     assert (unchecked.results, unchecked.near_duplicates.results) == (result.results, [])
+
+
+def test_only_the_data_that_was_trained_on_is_read(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer = Writer()
+    paths = [write_rows(tmp_path / f"in/{n}.jsonl", [chat(writer.write(9), "yes") for _ in range(3)]) for n in range(9)]
+    run = RunDir(tmp_path / "run")
+    settings = {**PLAIN_FULL, "model.path": str(tiny_model_dir), "run.output": str(run.path), "metrics.report_to": []}
+    in_process.train(settings, [f"data={tmp_path}/in", "max_steps=1", "global_batch_size=2", "export.enabled=false"])
+    trained = read_trained_rows(run)["row"]
+    files = list_files(DataConfig(train=str(tmp_path / "in")).train)
+    tasks = {"all": convert_rows(read_source_rows(files, None), files, {})}
+    reads = Mock(wraps=read_range)
+    monkeypatch.setattr("raylm.data.sources.index.read_range", reads)
+    assert search_training_rows(run, tasks, None)["all"].exact_ids == sorted(3 * trained["file"] + trained["index"])
+    assert {call.args[1] for call in reads.call_args_list} == {str(paths[file]) for file in trained["file"]}

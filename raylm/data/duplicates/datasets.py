@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import chain, groupby
+from itertools import chain, compress, groupby
 from pathlib import Path
 
 import numpy as np
@@ -73,6 +73,14 @@ class DatasetTexts:
         self._source = source
         self.files = source.files
         self.pieces = source.list_pieces()
+        self._keys: np.ndarray | None = None
+
+    def restrict(self, keys: np.ndarray) -> None:
+        """From now on, signs only the rows with these ascending keys, and reads only the pieces that contain them."""
+        starts = make_row_keys([piece.file for piece in self.pieces], [piece.first_index for piece in self.pieces])
+        counts = np.diff(np.searchsorted(keys, starts), append=len(keys))
+        self.pieces = list(compress(self.pieces, counts))
+        self._keys = keys
 
     def read_samples(self) -> list[list[RowText]]:
         """Returns about SAMPLE_ROWS rows of each dataset."""
@@ -103,9 +111,14 @@ class DatasetTexts:
     def _sign_pieces(self, shared: SharedText) -> Iterator[np.ndarray]:
         """Yields the result of `_sign_piece` for each piece, in any order."""
         source = self._source
+        keys = self._keys
 
         def sign_piece(read: PieceContent) -> Iterator[np.ndarray]:
-            yield _sign_piece(read.piece, read.content, source.files[read.piece.file], source.config.role_map, shared)
+            rows = parse_piece(*read)
+            if keys is not None:
+                own_keys = make_row_keys(rows["file"], rows["index"])
+                rows = rows.filter(keys.take(np.searchsorted(keys, own_keys), mode="clip") == own_keys)
+            yield _sign_piece(read.piece, rows, source.files[read.piece.file], source.config.role_map, shared)
 
         if is_small(self.pieces, _PIECES_WITHOUT_RAY * source.config.piece_bytes):
             return chain.from_iterable(map(sign_piece, source.read_pieces(self.pieces)))
@@ -128,10 +141,10 @@ class DatasetTexts:
 
 
 def _sign_piece(
-    piece: DataPiece, content: bytes, file: SourceFile, role_map: Mapping[str, str], shared: SharedText
+    piece: DataPiece, table: pa.Table, file: SourceFile, role_map: Mapping[str, str], shared: SharedText
 ) -> np.ndarray:
-    """Returns (rows,) _SIGNED."""
-    raw_rows = _list_raw_rows(parse_piece(piece, content))
+    """Returns (rows,) _SIGNED. table: rows of the piece, as RAW_SCHEMA."""
+    raw_rows = _list_raw_rows(table)
     texts = {raw.index: text for raw in raw_rows if (text := read_row_text(raw, file, role_map))}
     rows = np.empty(len(texts), _SIGNED)
     rows["key"] = make_row_keys([piece.file], list(texts))
