@@ -110,9 +110,9 @@ def _print_result(result: dict[str, Any], options: Namespace) -> None:
 
 
 def _verify(options: Namespace) -> int:
-    from raylm.serving.middleware.api_keys import read_api_key
+    from raylm.serving.client import read_client_key
 
-    result = raylm.verify(options.url, options.model, read_api_key(options.api_key_file))
+    result = raylm.verify(options.url, options.model, read_client_key(options.url, options.api_key_file))
     text = f"Is {result.model} the trained model from {options.model}? {result.verdict}: {result.text}."
     print(json.dumps(dataclasses.asdict(result)) if options.json else text)
     return {"yes": 0, "no": 3, "cannot tell": 4}[result.verdict]

@@ -54,7 +54,8 @@ class ChatConfig(ModelArgs):
     """Strings that end a reply. They aren't included in it."""
 
     api_key_file: AbsolutePath | None = None
-    """File containing the server's API key. Default: the VLLM_API_KEY environment variable, if set."""
+    """File containing the server's API key. Default: OPENAI_API_KEY for OpenAI and OPENAI_BASE_URL, VLLM_API_KEY for
+    localhost, and no key for other servers."""
     port: Annotated[int, Field(ge=1, le=65535)] | None = None
     """Port of the server that the chat starts. Default: a free one."""
     cluster_address: str | None = None

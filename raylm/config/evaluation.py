@@ -172,8 +172,11 @@ class EvaluateConfig(ActorPlacementConfig):
     """Number of model copies to run in parallel, each on its own GPU if the nodes have GPUs."""
     allow_code: bool = False
     """Allow tasks that run generated code, such as `humaneval`."""
-    api_key_env: str = "OPENAI_API_KEY"
-    """Environment variable holding the API key, if the model is a server URL."""
+    api_key_env: str | None = None
+    """Environment variable with the API key, if the model is a server URL. Default: OPENAI_API_KEY for OpenAI and
+    OPENAI_BASE_URL, VLLM_API_KEY for localhost, and no key for other servers."""
+    against_api_key_env: str | None = None
+    """The same for `against`. It falls back to `api_key_env` only if the comparison has a single server."""
     tokenizer: Annotated[Location, Field(min_length=1)] | None = None
     """Run directory, folder or Hub ID with the tokenizer and chat template of a served model or adapter, for losses and
     tasks with choices. The weights aren't needed. Default: the path or Hub ID that the server has loaded."""
@@ -226,8 +229,9 @@ class JudgeConfig(BaseConfig):
     """URL of an OpenAI-compatible endpoint, such as `raylm serve`."""
     model: str = Field(min_length=1)
     """The judge's model name at that endpoint."""
-    api_key_env: str = "OPENAI_API_KEY"
-    """Environment variable with the API key."""
+    api_key_env: str | None = None
+    """Environment variable with the API key. Default: OPENAI_API_KEY for OpenAI and OPENAI_BASE_URL, VLLM_API_KEY for
+    localhost, and no key for other servers."""
     criteria: str = "Judge whether it is correct, helpful and clear, not its length."
     """Tells the judge what makes a completion better."""
     options: dict[str, Any] = {"temperature": 0}

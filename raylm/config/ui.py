@@ -43,8 +43,8 @@ class UiConfig(BaseConfig):
     """URLs of running servers to chat with, such as http://127.0.0.1:8000. If none of them serves a run, the web UI
     starts its own."""
     server_key_files: Annotated[tuple[Literal["none"] | AbsolutePath, ...], BeforeValidator(wrap_in_list)] = ()
-    """API key files for `servers`: one shared file, or one per server with `none` where no key is needed. Default: the
-    VLLM_API_KEY environment variable, if set."""
+    """API key files for `servers`: one shared file, or one per server with `none` where no key is needed. Default:
+    OPENAI_API_KEY for OpenAI and OPENAI_BASE_URL, VLLM_API_KEY for localhost, and no key for other servers."""
     max_upload_mib: float = Field(default=512, gt=0)
     """Maximum upload size in MiB."""
     token_file: AbsolutePath | None = None

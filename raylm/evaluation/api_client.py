@@ -15,8 +15,10 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, unquote, urljoin, urlsplit
 
 from raylm.config.engine import check_no_secrets
+from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ConfigError, ServingError, first_line
 from raylm.inference.result_log import Line, ResultLog
+from raylm.serving.client import find_key_variable, parse_server_address
 
 if TYPE_CHECKING:
     from openai import APIError
@@ -51,19 +53,27 @@ class RowRefused(Exception):
 class ApiClient:
     """A connection to a server. Its `url` has no password, query or model name."""
 
-    def __init__(self, url: str, api_key_env: str, options_setting: str = "request_options") -> None:
+    def __init__(
+        self,
+        url: str,
+        api_key_env: str | None,
+        options_setting: str = "request_options",
+        *,
+        key_setting: str = "api_key_env",
+    ) -> None:
         """Raises ConfigError for an invalid URL.
 
-        api_key_env: environment variable with the API key.
-        options_setting: the setting that holds the request parameters, for messages.
+        api_key_env: environment variable with the API key. Default: see `find_key_variable`.
+        options_setting, key_setting: the settings behind the request parameters and `api_key_env`, for messages.
         """
         import openai
 
         self.url = strip_url_secrets(url).partition("#")[0]
-        self._api_key_env = api_key_env
+        self._api_key_env = api_key_env or find_key_variable(self.url)
+        self._key_setting = key_setting
         self._options_setting = options_setting
         parts = urlsplit(url)
-        api_key = os.environ.get(api_key_env) or "none"
+        api_key = os.environ.get(self._api_key_env or "") or "none"
         query = dict(parse_qsl(parts.query))
         self._secrets = [api_key, *query.values()]
         headers = {}
@@ -201,7 +211,11 @@ class ApiClient:
             remedy = "Check the URL, and that the server is running."
         elif status in (401, 403):
             problem = "rejected the API key"
-            remedy = f"Set the environment variable {self._api_key_env}, or name another one with api_key_env."
+            remedy = f"Set {self._key_setting} to the name of the environment variable with this server's key."
+            if self._api_key_env:
+                remedy = (
+                    f"Set the environment variable {self._api_key_env}, or name another one with {self._key_setting}."
+                )
         elif status in (404, 405, 501):
             problem = "has no such model or route"
             remedy = "Check the model name and the URL, which usually ends in /v1. "
@@ -225,6 +239,16 @@ class ApiClient:
             if len(secret) >= _MIN_SECRET_CHARS:
                 reason = reason.replace(secret, "REMOVED")
         return " ".join(reason.split()).rstrip(".")
+
+
+def connect_to_model(config: EvaluateConfig, url: str) -> ApiClient:
+    """Returns a client with the API key for `model` or `against`. url: either one, possibly with its name added."""
+    against = (config.against or "").removesuffix("#")
+    is_against = url != config.model and against in (url, url.partition("#")[0])
+    has_two_servers = is_server_url(config.model) and parse_server_address(config.model) != parse_server_address(url)
+    if has_two_servers or (is_against and config.against_api_key_env):
+        return ApiClient(url, config.against_api_key_env, key_setting="against_api_key_env")
+    return ApiClient(url, config.api_key_env)
 
 
 def is_server_url(model: str) -> bool:

@@ -172,7 +172,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     has_explicit_template = "template" in config.model_fields_set
     config = add_default_data(add_run_columns(config))
     jobs = read_task_jobs(config)
-    models = [add_model_name(model, config.api_key_env) for model in (config.against, config.model) if model]
+    models = [add_model_name(config, model) for model in (config.against, config.model) if model]
     served = {}
     if config.scores_rows or not all(job.is_generative for job in jobs):
         served = {model: locate_served_model(config, model) for model in models if is_server_url(model)}

@@ -15,6 +15,7 @@ from raylm.evaluation.api_client import (
     ApiClient,
     RowRefused,
     check_request_options,
+    connect_to_model,
     is_server_url,
     strip_url_secrets,
 )
@@ -55,12 +56,12 @@ def check_server_settings(config: EvaluateConfig, generative_tasks: Sequence[Tas
             logger.warning("%s does not apply to %s, because the server uses its own settings.", name, target)
 
 
-def add_model_name(model: str, api_key_env: str) -> str:
+def add_model_name(config: EvaluateConfig, model: str) -> str:
     """Appends the model name to a single-model server's URL. Other models and URLs pass through. Raises ConfigError if
     the server has several models, and ServingError if it doesn't respond."""
     if not is_server_url(model) or "#" in strip_url_secrets(model):
         return model
-    client = ApiClient(model, api_key_env)
+    client = connect_to_model(config, model)
     names = [card.id for card in client.list_models()]
     if len(names) != 1:
         problem = f"has {format_count(len(names), 'model')}: {join_names(names)}."
@@ -74,7 +75,7 @@ def send_trial_request(config: EvaluateConfig, url: str, task: TaskConfig, rows:
     rows: as for `generate_with_server`.
     Raises ServingError if the server does not support the task.
     """
-    client = ApiClient(url, config.api_key_env)
+    client = connect_to_model(config, url)
     lines = []
     for row in rows[:BATCH_ROWS]:
         lines.append(_request_completion(client, url.partition("#")[2], config, task, row))
@@ -92,7 +93,7 @@ def generate_with_server(
     output: a JSON Lines file.
     Raises RunDirError if the output has other completions, unless `overwrite` is set, and ServingError.
     """
-    client = ApiClient(url, config.api_key_env)
+    client = connect_to_model(config, url)
     name = url.partition("#")[2]
     options = {
         key: value

@@ -20,7 +20,7 @@ from raylm.data.batching.passes import Pass
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.errors import ConfigError, ModelError, ServingError
-from raylm.evaluation.api_client import NUM_REQUESTS, ApiClient, RowRefused
+from raylm.evaluation.api_client import NUM_REQUESTS, ApiClient, RowRefused, connect_to_model
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.evaluation.tasks import build_messages
 from raylm.models.folder import find_exported_model, resolve_model_folder
@@ -57,7 +57,7 @@ def locate_served_model(config: EvaluateConfig, url: str) -> ServedModel:
 
     Raises ConfigError if the server isn't vLLM or the model's files can't be found, and ServingError.
     """
-    client = ApiClient(url, config.api_key_env)
+    client = connect_to_model(config, url)
     name = url.partition("#")[2]
     if not client.is_vllm:
         problem = "is not a vLLM server, so it can't return the log-probabilities that losses and choices need."

@@ -109,7 +109,7 @@ def test_no_result_is_stored_if_all_questions_are_too_long(script: Script, tmp_p
 @pytest.mark.parametrize(
     ("reply", "cause"),
     [
-        (error(401, "Wrong key."), "rejected the API key .*Wrong key.*OPENAI_API_KEY"),
+        (error(401, "Wrong key."), "rejected the API key .*Wrong key.*VLLM_API_KEY"),
         (error(404, "The model `m` does not exist."), "does not exist.*model name"),
         ((404, {"detail": "Not Found"}), "Embedding and reward models"),
         (error(400, "Unsupported parameter: temperature."), "Unsupported parameter: temperature.*request_options"),
@@ -125,7 +125,7 @@ def test_an_error_names_its_cause_before_anything_is_written(
     script.reply = lambda text: reply
     with pytest.raises(ServingError, match=cause) as raised:
         raylm.evaluate(sums(script, tmp_path))
-    assert ("OPENAI_API_KEY" in str(raised.value)) == (reply[0] == 401)
+    assert ("VLLM_API_KEY" in str(raised.value)) == (reply[0] == 401)
     assert not (tmp_path / "evals").exists()
 
 

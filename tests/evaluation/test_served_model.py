@@ -293,3 +293,32 @@ def test_a_pattern_that_never_matches_is_an_error(url: str, settings: dict[str, 
     file.write_text(json.dumps({"tasks": {"mine": {**task, "pattern": "nothing like this"}}}))
     with pytest.raises(DataError, match="no completion matches the pattern for task mine"):
         raylm.evaluate({"model": f"{url}#echo", "tasks": str(file), "output": settings["output"], "max_rows": 2})
+
+
+@pytest.mark.parametrize(
+    ("is_same_server", "variables", "keys"),
+    [
+        (False, {}, ("none", "none")),
+        (False, {"api_key_env": "MINE"}, ("mine", "none")),
+        (False, {"against_api_key_env": "OPENAI_API_KEY"}, ("none", "openai_api_key")),
+        (True, {"api_key_env": "MINE"}, ("mine", "mine")),
+        (True, {"api_key_env": "MINE", "against_api_key_env": "THEIRS"}, ("mine", "theirs")),
+    ],
+)
+def test_each_model_gets_its_own_key(
+    is_same_server: bool,
+    variables: dict[str, str],
+    keys: tuple[str, str],
+    url: str,
+    settings: dict[str, Any],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delenv("VLLM_API_KEY", raising=False)
+    for name in ("MINE", "THEIRS", "OPENAI_API_KEY", "OPENAI_ADMIN_KEY"):
+        monkeypatch.setenv(name, name.lower())
+    Path(settings["data"]).write_text('{"prompt": "question", "response": "yes"}')
+    other = url if is_same_server else url.replace("/v1", "/other/v1")
+    models = {"model": f"{url}#shout", "against": f"{other}#echo"}
+    raylm.evaluate(settings | models | variables | {"rewards": [], "metrics": "exact_match"})
+    sent = {(request["model"], request["key"].removeprefix("Bearer ")) for request in Server.requests}
+    assert sent == set(zip(("shout", "echo"), keys, strict=True))

@@ -263,5 +263,5 @@ def test_cell(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setenv("OPENAI_API_KEY", KEY)
+    monkeypatch.setenv("VLLM_API_KEY", KEY)
     CHECKS[operation](Cell(name, servers.start(layout), runs, tmp_path))

@@ -33,7 +33,7 @@ def chat(*texts: str) -> dict[str, Any]:
 @pytest.fixture
 def settings(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """More rows than a batch has. Their common start is longer than a block of the prefix cache."""
-    monkeypatch.setenv("OPENAI_API_KEY", KEY)
+    monkeypatch.setenv("VLLM_API_KEY", KEY)
     rows = [chat(f"{'z' * 130} {number}?", f"é {number}", "who?", "the zebra") for number in range(66)]
     data = write_rows(tmp_path / "rows.jsonl", rows)
     return {"model": f"{server.url}/v1", "data": data, "output": str(tmp_path / "evals"), "sample_completions": 2}

@@ -12,7 +12,7 @@ from raylm.engines.llama_cpp import needs_llama_cpp, serve_gguf
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.folder import resolve_model_folder
-from raylm.serving.client import connect_to_server
+from raylm.serving.client import connect_to_server, read_client_key
 from raylm.serving.middleware.api_keys import read_api_key
 from raylm.storage.urls import to_local_path
 
@@ -33,7 +33,7 @@ class ServerConnection:
 @contextmanager
 def connect_for_chat(config: ChatConfig) -> Iterator[ServerConnection]:
     """Connects to the server at `model`, or runs one for the duration of the block. Raises RaylmError."""
-    api_key = read_api_key(config.api_key_file)
+    api_key = read_client_key(config.model, config.api_key_file) if config.is_url else read_api_key(config.api_key_file)
     options = config.dump_sampling()
     if config.chat_template_kwargs:
         options["chat_template_kwargs"] = config.chat_template_kwargs

@@ -67,7 +67,7 @@ def find_key(keys: Sequence[ApiKey], authorization: bytes) -> ApiKey | None:
 
 
 def read_api_key(file: str | None) -> str | None:
-    """Returns the key for a client: the first line of `file`, else VLLM_API_KEY as in vLLM, else None.
+    """Returns a single key: the first line of `file`, else VLLM_API_KEY as in vLLM, else None.
 
     Raises ServingError if the file cannot be read, its first line is empty, or it is a YAML list of keys.
     """

@@ -17,7 +17,7 @@ from starlette.responses import Response
 
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, ServingError, first_line
-from raylm.serving.middleware.api_keys import read_api_key
+from raylm.serving.client import read_client_key
 from raylm.serving.middleware.asgi import Receive, Scope, Send, make_error_body, run_while_connected, send_json
 from raylm.storage.urls import LOOPBACK
 
@@ -46,13 +46,13 @@ class _ModelListing(BaseModel):
 
 def create_servers(config: UiConfig) -> list["ChatServer"]:
     """Returns the servers of a configuration, without contacting them. Raises ConfigError and ServingError."""
-    keys = [read_api_key(file) for file in config.server_key_files or [None]]
-    if len(keys) == 1:
-        keys *= len(config.servers)
-    if len(keys) != len(config.servers):
+    files: list[str | None] = [*config.server_key_files] or [None]
+    if len(files) == 1:
+        files *= len(config.servers)
+    if len(files) != len(config.servers):
         problem = "doesn't match the number of servers."
         raise ConfigError("server_key_files", problem, "Give one file for all servers, or one per server.")
-    servers = [ChatServer(url, key) for url, key in zip(config.servers, keys, strict=True)]
+    servers = [ChatServer(url, read_client_key(url, file)) for url, file in zip(config.servers, files, strict=True)]
     return list({server.address: server for server in servers}.values())
 
 

@@ -139,7 +139,7 @@ def test_an_adapter_has_the_loss_of_the_merged_model(
     server: Running, made: Path, base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The adapter has a system prompt that the server's chat template lacks."""
-    monkeypatch.setenv("OPENAI_API_KEY", KEY)
+    monkeypatch.setenv("VLLM_API_KEY", KEY)
     adapter = shutil.copytree(made / "one", tmp_path / "adapter")
     (adapter / "chat_template.jinja").write_text(set_default_system(CHATML, "Be brief."))
     run_merge(adapter, tmp_path / "merged", str(base))
