@@ -31,9 +31,10 @@ class VocabularyConfig(BaseConfig):
     min_frequency: int = Field(default=5, ge=1)
     """Learn a token only if it shortens `corpus` by at least this many tokens."""
     tokens: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
-    """Strings that become one token each, wherever they occur."""
+    """Strings that become one token each, wherever they occur. Use this for tags in answers, such as `<sum>`."""
     special: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
-    """Control tokens, such as `<|act|>`. Text in messages never becomes a control token, and decoding can skip them."""
+    """Control tokens, such as `<|act|>`. Clients and reward functions don't see them in answers, and training treats
+    them as plain text unless `data.allow_special_tokens` is set."""
 
     @model_validator(mode="after")
     def check_input(self) -> Self:

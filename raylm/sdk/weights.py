@@ -145,7 +145,7 @@ def extend_vocabulary(
         model: Hub ID, folder, URI, GGUF file or run.
         output: A new folder for the extended model.
         tokens: Strings that become one token each.
-        special: Control tokens, such as `<|act|>`.
+        special: Control tokens, such as `<|act|>`. They're hidden in answers, so use `tokens` for visible tags.
         corpus: Datasets to learn tokens from, as in `train`.
         size: Number of tokens to learn from `corpus`.
         settings: Any other setting (docs/configuration.md#raylm-vocab-extend).

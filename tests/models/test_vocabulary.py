@@ -1,6 +1,7 @@
 """Models with new tokens: unchanged old embeddings, new embeddings, and loading with transformers and vLLM."""
 
 import json
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +12,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from raylm.cli import main
+from raylm.config.data import DataConfig
+from raylm.data.tokenization.source import TokenizerSource
+from raylm.data.tokenization.window_reader import tokenize_files
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError
 from raylm.models.vision import PROCESSOR_FILES
 from raylm.models.vocabulary import extend_embeddings, get_new_token_ids
+from tests.data.support import chat, write_rows
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.vllm_programs import VllmPrograms
 
@@ -255,3 +260,14 @@ print("RESULT" + json.dumps([sampled, greedy.prompt_token_ids, list(greedy.outpu
     model = AutoModelForCausalLM.from_pretrained(output)
     expected = model.generate(torch.tensor([prompt]), do_sample=False, max_new_tokens=8)[0, len(prompt) :].tolist()
     assert greedy[: len(expected)] == expected
+
+
+def test_added_tags_are_trained_as_tokens_and_appear_in_answers(tiny_model_dir: Path, tmp_path: Path) -> None:
+    assert main(["vocab", "extend", str(tiny_model_dir), "--output", str(tmp_path), "--tokens", "[<sum>, </sum>]"]) == 0
+    data = DataConfig(train=str(write_rows(tmp_path / "rows.jsonl", [chat("2 + 2?", "<sum>4</sum>")])))
+    source = TokenizerSource(str(tmp_path), "extended")
+    (row,) = tokenize_files(data.train, data, source)[0].stored.to_pylist()
+    trained = list(compress(row["input_ids"], row["loss_mask"]))
+    tokenizer = source.load()
+    assert tokenizer.convert_ids_to_tokens(trained) == ["<sum>", "4", "</sum>", "<|im_end|>"]
+    assert tokenizer.decode(trained, skip_special_tokens=True) == "<sum>4</sum>"

@@ -5,6 +5,7 @@ import json
 import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
+from difflib import SequenceMatcher
 from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -28,18 +29,32 @@ AUTO = "auto"
 _FALLBACK_PRESET = "deepseek"
 """What `auto` means for a model without a chat template. It needs no token that a base model hasn't learned."""
 _TOKEN = re.compile(r"<[|｜][^<>\s]+[|｜]>|<(?:start|end)_of_turn>")
+_NOT_SUGGESTED = ("gemma", "qwen2_for_tool")
+"""These reproduce LMFlow, with a system prompt outside any turn, or tool calls without the tags that servers parse."""
+_PLAIN_CHAT = {"messages": [{"role": role, "content": "text"} for role in ("user", "assistant", "user")]}
 
 
 def _suggest_preset(tokenizer: "PreTrainedTokenizerBase", marked: str) -> str:
-    """Returns advice to use the first preset that supports a conversation and whose control tokens the tokenizer has.
+    """Returns advice to use the preset that supports a conversation and is closest to the model's own template.
     marked: messages and tools as JSON."""
     messages, tools, _ = json.loads(marked)
+    own_text = ""
+    if tokenizer.chat_template:
+        with contextlib.suppress(RowProblem):
+            own_text = ChatTemplate(tokenizer, "the chat template").render_prompt(_PLAIN_CHAT)
+    similarities = {}
     for name, preset in PRESETS.items():
-        if _TOKEN.search(preset.user) and not _find_missing_tokens(preset, tokenizer):
-            with contextlib.suppress(RowProblem):
-                ChatTemplate(tokenizer, name, preset.to_jinja()).render({"messages": messages, "tools": tools})
-                return f"Set data.template={name}, which supports it."
-    return "No preset supports it with this tokenizer."
+        if name in _NOT_SUGGESTED or not _TOKEN.search(preset.user) or _find_missing_tokens(preset, tokenizer):
+            continue
+        template = ChatTemplate(tokenizer, name, preset.to_jinja())
+        with contextlib.suppress(RowProblem):
+            template.render({"messages": messages, "tools": tools})
+            similarities[name] = SequenceMatcher(
+                a=own_text, b=template.render_prompt(_PLAIN_CHAT), autojunk=False
+            ).ratio()
+    if not similarities:
+        return "No preset supports it with this tokenizer."
+    return f"Set data.template={max(similarities, key=similarities.__getitem__)}, which supports it."
 
 
 def _find_missing_tokens(preset: Preset, tokenizer: "PreTrainedTokenizerBase") -> list[str]:

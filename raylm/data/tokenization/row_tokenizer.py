@@ -249,7 +249,10 @@ class RowTokenizer:
         if any(tokens.is_joined for tokens in encoded if isinstance(tokens, TokenSequence)):
             omitted.append("the first token of a completion, which contains the end of its prompt")
         if any(segment.literal for sequence in rendering.sequences for segment in sequence):
-            omitted.append("control tokens in texts, which stay text unless data.allow_special_tokens=true")
+            omitted.append(
+                "control tokens in texts, which stay text unless data.allow_special_tokens=true. Servers hide control "
+                "tokens, so add tags that answers should show with `raylm vocab extend --tokens`, not --special"
+            )
         return _TokenizedRow(kept, omitted, has_split_turns=len(encoded) > 1)
 
     def _read_pretokenized(self, row: ParsedRow) -> TokenSequence:

@@ -451,3 +451,31 @@ def test_a_greeting_alone_has_nothing_to_train(tokenizer: Any) -> None:
     with pytest.raises(RowProblem, match="no assistant turn that follows a prompt") as caught:
         _template(tokenizer).render({"messages": [bot("Hello."), user("High tide?")]})
     assert caught.value.reason == "no_loss"
+
+
+@pytest.mark.parametrize(
+    ("turn", "tokens", "preset", "start"),
+    [
+        (
+            "<start_of_turn>{{ m.role | replace('assistant', 'model') }}\n{{ m.content }}<end_of_turn>\n",
+            ["<start_of_turn>", "<end_of_turn>"],
+            "gemma3",
+            "<start_of_turn>user\nBe brief.\n\nhello",
+        ),
+        (
+            "<|{{ m.role }}|>\n{{ m.content }}<|end|>\n",
+            ["<|system|>", "<|user|>", "<|assistant|>", "<|end|>"],
+            "phi3",
+            "<|system|>\nBe brief.<|end|>",
+        ),
+    ],
+)
+def test_the_advised_preset_is_the_closest_to_the_model_s_template(
+    tokenizer: Any, turn: str, tokens: list[str], preset: str, start: str
+) -> None:
+    other = _with(tokenizer, "{% for m in messages if m.role != 'system' %}" + turn + "{% endfor %}")
+    other.add_tokens(tokens, special_tokens=True)
+    messages = [{"role": "system", "content": "Be brief."}, *CHAT]
+    with pytest.raises(RowProblem, match=f"Set data.template={preset},"):
+        _shown(_template(other), messages)
+    assert _shown(load_chat_template(preset, other, "m"), messages)[0].startswith(start)
