@@ -12,6 +12,14 @@ CHATML = (
     "{% for message in messages %}<|im_start|>{{ message['role'] }}\n{{ message['content'] }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
+THINKING_CHATML = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n"
+    "{% if m.role == 'assistant' and loop.last and '</think>' not in m.content %}"
+    "<think>{{ m.reasoning_content }}</think>{% endif %}{{ m.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n"
+    "{% if enable_thinking is false %}<think></think>{% endif %}{% endif %}"
+)
+"""Like Qwen 3's template, it gives the last answer a thinking block, which is part of the prompt if thinking is off."""
 
 
 def smollm2_gguf() -> Path:
@@ -70,6 +78,15 @@ def build_tiny_model(folder: Path, **settings: Any) -> Path:
     }
     LlamaForCausalLM(LlamaConfig(**options)).save_pretrained(folder)
     fast.save_pretrained(folder)
+    return folder
+
+
+def build_thinking_model(folder: Path, **settings: Any) -> Path:
+    """The tiny model with THINKING_CHATML and its tokens."""
+    tokenizer = build_tokenizer()
+    tokenizer.add_tokens(["<think>", "</think>"])
+    tokenizer.chat_template = THINKING_CHATML
+    tokenizer.save_pretrained(build_tiny_model(folder, vocab_size=len(tokenizer), **settings))
     return folder
 
 

@@ -6,7 +6,7 @@ chooses to make.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -62,7 +62,7 @@ def detect_tool_parser(template: str, vocabulary: str) -> str | None:
         return None
     for spec in TOOL_PARSERS:
         has_marks = all(mark in template for mark in spec.marks)
-        if has_marks and all(json.dumps(token, ensure_ascii=False) in vocabulary for token in spec.tokens):
+        if has_marks and has_tokens(vocabulary, spec.tokens):
             return spec.parser
     return None
 
@@ -122,8 +122,18 @@ def read_chat_template(engine: Mapping[str, Any], folder: str) -> str:
     return str(templates)
 
 
+def read_vocabulary(folder: str) -> str:
+    """Returns the text of a folder's tokenizer.json, which is faster to search than to parse."""
+    return _read_text(Path(folder) / "tokenizer.json")
+
+
+def has_tokens(vocabulary: str, tokens: Iterable[str]) -> bool:
+    """Returns whether a result of `read_vocabulary` has all of these tokens."""
+    return all(json.dumps(token, ensure_ascii=False) in vocabulary for token in tokens)
+
+
 def _detect_model_parser(engine: Mapping[str, Any], folder: str) -> str | None:
-    return detect_tool_parser(read_chat_template(engine, folder), _read_text(Path(folder) / "tokenizer.json"))
+    return detect_tool_parser(read_chat_template(engine, folder), read_vocabulary(folder))
 
 
 def _read_text(file: Path) -> str:

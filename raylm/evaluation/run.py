@@ -57,6 +57,7 @@ from raylm.evaluation.settings import (
     locate_model_files,
     prefer_own_template,
     share_system_prompt,
+    share_template_variables,
 )
 from raylm.evaluation.tasks import load_tasks
 from raylm.evaluation.training_rows import convert_questions, convert_rows
@@ -170,6 +171,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, reusing complete results. Raises RaylmError, before loading a model where possible."""
     logger.info("preparing to evaluate %s", strip_url_secrets(config.model))
     has_explicit_template = "template" in config.model_fields_set
+    explicit_variables = config.chat_template_kwargs
     config = add_default_data(add_run_columns(config))
     jobs = read_task_jobs(config)
     models = [add_model_name(model, config.api_key_env) for model in (config.against, config.model) if model]
@@ -181,6 +183,8 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     configs = dict.fromkeys(models, config)
     if config.against and not has_explicit_template:
         configs[models[0]] = prefer_own_template(config, model_files[0])
+    if config.against:
+        configs[models[0]] = share_template_variables(configs[models[0]], model_files[-1], explicit_variables)
     jobs += read_dataset_jobs(config)
     check_jobs(config, jobs)
     check_server_settings(config, [job.task for job in jobs if job.task and job.is_generative])
@@ -317,7 +321,6 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job)
     relevant_settings = {
         "max_rows",
         "template",
-        "chat_template_kwargs",
         "role_map",
         "max_seq_len",
         "rope",
@@ -327,7 +330,7 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job)
     if job.task is None:
         relevant_settings |= {"loss_on", "allow_special_tokens"}
     if job.task is None or job.task.chat:
-        relevant_settings.add("system")
+        relevant_settings |= {"system", "chat_template_kwargs"}
     if is_server_url(model) and not job.is_generative:
         relevant_settings.add("tokenizer")
     fingerprint["settings"] |= config.model_dump(mode="json", include=relevant_settings)

@@ -15,10 +15,10 @@ from raylm.data.sources.resolve import list_files
 from raylm.data.templates.resolve import AUTO
 from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
 from raylm.errors import ConfigError
-from raylm.evaluation.api_client import is_server_url, strip_url_secrets
+from raylm.evaluation.api_client import ApiClient, is_server_url, strip_url_secrets
 from raylm.evaluation.server_scorer import ServedModel
 from raylm.models.folder import find_exported_model, resolve_model_folder
-from raylm.models.template_defaults import read_default_system
+from raylm.models.template_defaults import TemplateValue, read_default_system, read_default_variables
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.storage import find_run, open_existing_run
 from raylm.utils.ray_jobs import warn_about_job_files
@@ -86,6 +86,26 @@ def share_system_prompt(config: EvaluateConfig, folders: Sequence[str | None]) -
         against = strip_url_secrets(config.against)
         logger.warning("%s was trained with a different system prompt, which can skew the comparison.", against)
     return config
+
+
+def share_template_variables(
+    config: EvaluateConfig, folder: str | None, explicit: Mapping[str, TemplateValue]
+) -> EvaluateConfig:
+    """Returns the settings for `against` with the model's template variables, so that both think or neither does.
+
+    Args:
+        config: The settings, including those taken from the model's run.
+        folder: The model's files, from `locate_model_files`.
+        explicit: The variables that the user set. Servers other than vLLM get only these, since they may reject any.
+    """
+    exported = read_default_variables(find_tokenizer_folder(folder, {})) if folder else {}
+    variables = exported | config.chat_template_kwargs
+    if variables == explicit:
+        return config
+    against = str(config.against)
+    if is_server_url(against) and not ApiClient(against, config.api_key_env).is_vllm:
+        variables = dict(explicit)
+    return config.model_copy(update={"chat_template_kwargs": variables})
 
 
 def prefer_own_template(config: EvaluateConfig, folder: str | None) -> EvaluateConfig:

@@ -56,7 +56,7 @@ from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support, locate_adapter
 from raylm.models.rope import check_lengths
-from raylm.models.template_defaults import read_default_system
+from raylm.models.template_defaults import read_default_system, read_default_variables
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import parse_path, to_location
 from raylm.utils.cluster import connect_to_ray
@@ -146,6 +146,8 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
         warn_if_adapter_is_lost(str(config.adapter), find_probe(str(config.adapter)), config.dtype)
         if config.system is None and config.template != PLAIN:  # the base model's template doesn't add it
             config = config.model_copy(update={"system": read_default_system(str(config.adapter))})
+        variables = read_default_variables(str(config.adapter)) | config.chat_template_kwargs
+        config = config.model_copy(update={"chat_template_kwargs": variables})
     rope_overrides = load_rope_overrides(folder, config.rope, config.engine)
     check_lengths(folder, config.max_model_len, config.engine, rope_overrides, max_tokens=config.max_tokens)
     return CheckedGeneration(config, folder, files)

@@ -11,6 +11,9 @@ from raylm.errors import ModelError
 from raylm.models.folder import find_exported_model
 from raylm.storage.remote_path import parse_path
 
+TemplateValue = bool | int | float | str
+TEMPLATE_FILE = "chat_template.jinja"
+
 # Not json.dumps: llama.cpp has no \u escapes, and Jinja doesn't join surrogate pairs.
 _ESCAPES = {"\\": r"\\", '"': r"\"", "'": r"\'", "\n": r"\n", "\r": r"\r"}
 _END = "{%- endif %}\n"  # `-%}` would strip the template's own leading whitespace
@@ -20,9 +23,12 @@ _SYSTEM_START = (
     "{%- set messages = [{'role': 'system', 'content': "
 )
 _SYSTEM_LINE = re.compile(f'^{re.escape(_SYSTEM_START)}[^"]*"(.*)".*\n', re.MULTILINE)
+_VARIABLE_LINE = re.compile(
+    r'^{%- if (\w+) is not defined -%}{%- set \1 = (".*"|true|false|-?\d[\d.e+-]*) -%}' + re.escape(_END), re.MULTILINE
+)
 
 
-def add_default_variable(template: str, name: str, value: bool | float | str) -> str:
+def add_default_variable(template: str, name: str, value: TemplateValue) -> str:
     """Returns a template that sets a variable unless the request does."""
     literal = _quote(value) if isinstance(value, str) else json.dumps(value)
     return f"{{%- if {name} is not defined -%}}{{%- set {name} = {literal} -%}}{_END}{template}"
@@ -44,22 +50,45 @@ def remove_default_system(template: str) -> str:
     return _SYSTEM_LINE.sub("", template)
 
 
+def remove_defaults(template: str) -> str:
+    """Returns the template without the system prompt and the variables that exports have added."""
+    return _VARIABLE_LINE.sub("", remove_default_system(template))
+
+
+def find_default_variables(template: str) -> dict[str, TemplateValue]:
+    """Returns the variables that `add_default_variable` put into a template. The latest export's come first and win."""
+    return {
+        name: _unescape(literal[1:-1]) if literal.startswith('"') else json.loads(literal)
+        for name, literal in reversed(_VARIABLE_LINE.findall(template))
+    }
+
+
 def find_default_system(template: str) -> str | None:
     """Returns the system prompt that `set_default_system` put into a template, if any."""
     match = _SYSTEM_LINE.search(template)
-    if match is None:
-        return None
-    characters = {escape: character for character, escape in _ESCAPES.items()}
-    return re.sub(r"\\.", lambda escape: characters.get(escape[0], escape[0]), match[1])
+    return _unescape(match[1]) if match else None
 
 
 def read_default_system(path: str) -> str | None:
     """Returns the system prompt exported with a model, adapter, run or sweep. None for a Hub model."""
+    return find_default_system(_read_template(path))
+
+
+def read_default_variables(path: str) -> dict[str, TemplateValue]:
+    """Returns the template variables exported with a model, adapter, run or sweep. Empty for a Hub model."""
+    return find_default_variables(_read_template(path))
+
+
+def _read_template(path: str) -> str:
     try:
-        file = parse_path(find_exported_model(path)) / "chat_template.jinja"
-        return find_default_system(file.read_bytes().decode())
+        return (parse_path(find_exported_model(path)) / TEMPLATE_FILE).read_bytes().decode(errors="replace")
     except (OSError, ModelError):
-        return None
+        return ""
+
+
+def _unescape(text: str) -> str:
+    characters = {escape: character for character, escape in _ESCAPES.items()}
+    return re.sub(r"\\.", lambda escape: characters.get(escape[0], escape[0]), text)
 
 
 def _quote(text: str) -> str:

@@ -15,6 +15,7 @@ from raylm.engines.vllm_engine import load_engine_tokenizer, resolve_cpu_dtype
 from raylm.models.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
 from raylm.models.generation_config import list_eos_token_ids
 from raylm.serving.lora.checks import make_lora_options
+from raylm.serving.thinking import make_thinking_options
 
 RESERVED = {
     "model": "model",
@@ -94,6 +95,7 @@ def build_vllm_argv(
     )
     settings |= make_lora_options(args, on_cpu=on_cpu)  # its worker extension includes speculation's
     settings |= make_tool_options(args.tool_call_parser, args.engine, tokenizer or folder) | args.engine
+    settings |= make_thinking_options(args, tokenizer or folder)
     settings["allowed_media_domains"] = settings.get("allowed_media_domains") or [NO_DOMAIN]
     return [word for key, value in settings.items() for word in _format_argument(key, value)]
 

@@ -5,8 +5,6 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from pydantic import JsonValue
-
 from raylm.engines.openai_app import add_json_body_hook
 from raylm.engines.request_parsing import add_parsed_body_hook, restrict_image_formats
 from raylm.engines.vllm_errors import make_validation_error
@@ -33,13 +31,13 @@ def add_request_validation(
     *,
     supports_auto_tool_choice: bool,
     tokenizer_arguments: Collection[str],
-    load_adapter: Callable[[JsonValue], Awaitable[None]] | None = None,
+    load_adapter: Callable[[dict[str, Any]], Awaitable[None]] | None = None,
 ) -> None:
     """Adds the checks to vLLM's routes. They run before tokenization and raise vLLM's own errors.
 
     supports_auto_tool_choice: False if only forced tool calls work.
     tokenizer_arguments: keys that `chat_template_kwargs` may not have.
-    load_adapter: called with the `model` of each request.
+    load_adapter: called with the body of each request.
     """
 
     async def validate(raw_request: "Request", body: dict[str, Any]) -> None:
@@ -54,7 +52,7 @@ def add_request_validation(
         # vLLM looks up requests and stored responses by id, so a client must not be able to reuse another client's.
         body.pop("request_id", None)
         if load_adapter is not None:
-            await load_adapter(body.get("model"))
+            await load_adapter(body)
 
     restrict_image_formats()
     add_json_body_hook(app, validate)

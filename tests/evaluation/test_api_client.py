@@ -13,7 +13,9 @@ import pytest
 
 import raylm
 from raylm.cli import main
+from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ConfigError, DataError, ServingError
+from raylm.evaluation.settings import share_template_variables
 from tests.http_server import serve_http
 
 Reply = tuple[int, Any]
@@ -137,6 +139,12 @@ def test_settings_reach_the_server(script: Script, tmp_path: Path) -> None:
     raylm.evaluate(sums(script, tmp_path) | settings)
     expected = {"chat_template_kwargs": {"enable_thinking": False}, "top_k": 1, "a": 2}
     assert all(request.items() >= expected.items() for request in script.requests)
+
+
+def test_a_runs_variables_are_not_sent_to_other_apis(script: Script) -> None:
+    script.models = error(404, "No such route.")
+    config = EvaluateConfig(model="run", against=f"{script.url}#m", chat_template_kwargs={"enable_thinking": False})
+    assert share_template_variables(config, None, explicit={}).chat_template_kwargs == {}
 
 
 @pytest.mark.parametrize("status", [429, 503])

@@ -15,13 +15,13 @@ from raylm.config.serving import ModelArgs
 from raylm.config.train import TrainConfig
 from raylm.data.templates.resolve import load_chat_template
 from raylm.models.export.probe import Probe, make_probe_prompts
-from raylm.models.template_defaults import read_default_system
+from raylm.models.template_defaults import read_default_system, read_default_variables
 from raylm.rollouts.agents.server import resolve_template_and_parser
 from raylm.serving.engine_check import describe_template_mismatch
 from raylm.training.export import prepare_export_tokenizer
 from raylm.ui.chat.runs import ChatRun, read_chat_run
 from raylm.weights.gguf_writer import write_gguf
-from tests.tiny import AWKWARD_TEXT, CHATML, build_tiny_model, build_tokenizer
+from tests.tiny import AWKWARD_TEXT, CHATML, THINKING_CHATML, build_tiny_model, build_tokenizer
 
 PLAIN = "{% for message in messages %}{{ message.role }}: {{ message.content }};{% endfor %}"
 PARTS = (
@@ -48,6 +48,7 @@ def test_any_text_survives_saving_and_loading(tmp_path: Path) -> None:
     loaded = AutoTokenizer.from_pretrained(tmp_path)
     assert render(loaded, QUESTION) == f"\n {AWKWARD_TEXT}|system: {AWKWARD_TEXT};user: Hi;"
     assert read_default_system(str(tmp_path)) == AWKWARD_TEXT
+    assert read_default_variables(str(tmp_path)) == {"note": AWKWARD_TEXT}
 
 
 @pytest.mark.parametrize(("role", "content"), [("system", "Mine"), ("developer", "Mine"), ("system", "")])
@@ -126,6 +127,14 @@ def test_the_base_is_evaluated_with_the_same_prompt(
     assert "different system prompt" not in caplog.text
     assert not have_equal_results(tiny_model_dir, tuned, tmp_path / "reversed")
     assert "tuned was trained with a different system prompt" in caplog.text
+
+
+def test_the_base_is_evaluated_with_the_same_variables(tuned: Path, tmp_path: Path) -> None:
+    base = Path(shutil.copytree(tuned, tmp_path / "base"))
+    export(THINKING_CHATML).save_pretrained(base)
+    export(THINKING_CHATML, chat_template_kwargs={"enable_thinking": False}).save_pretrained(tuned)
+    assert have_equal_results(tuned, base, tmp_path / "default")
+    assert not have_equal_results(base, tuned, tmp_path / "reversed")
 
 
 def test_a_gguf_files_prompt_is_found(

@@ -12,7 +12,7 @@ from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylm.models.template_defaults import find_default_system, remove_default_system
+from raylm.models.template_defaults import find_default_system, remove_default_system, remove_defaults
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath
 
@@ -165,10 +165,10 @@ def digest_probe(probe: Probe | None) -> str:
 
 
 def digest_template(template: str | dict[str, str] | None) -> str:
-    """Returns a digest of a chat template without its default system prompt. Empty for none, or several named ones."""
+    """Returns a digest of a chat template without an export's defaults. Empty for none, or several named ones."""
     if not isinstance(template, str):
         return ""
-    return hashlib.sha256(remove_default_system(template).strip().encode()).hexdigest()[:16]
+    return hashlib.sha256(remove_defaults(template).strip().encode()).hexdigest()[:16]
 
 
 def make_probe_prompts(tokenizer: "PreTrainedTokenizerBase") -> list[list[int]]:

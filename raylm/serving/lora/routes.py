@@ -10,6 +10,7 @@ import logging
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,9 +23,11 @@ from raylm.errors import ModelError, RaylmError, ServingError
 from raylm.models.export.probe import Probe, digest_probe
 from raylm.models.folder import resolve_model_folder
 from raylm.models.lora.files import read_linear_shapes
+from raylm.models.template_defaults import read_default_variables
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.checks import DEFAULT_RANK, open_adapter_store
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
+from raylm.serving.thinking import add_adapter_variables
 
 if TYPE_CHECKING:
     from raylm.engines.vllm_types import AsyncLLM, OpenAIServingModels
@@ -61,7 +64,7 @@ async def serve_adapters(
     exit_stack: AsyncExitStack,
     engine_check: EngineCheck,
     planned: Mapping[str, str],
-) -> Callable[[JsonValue], Awaitable[None]] | None:
+) -> Callable[[dict[str, JsonValue]], Awaitable[None]] | None:
     """Returns a function that loads the adapter named by `model` in a request, or None if no adapters are configured.
 
     A single `adapter` is loaded immediately. Raises ServingError if that fails, unless another export has replaced it.
@@ -92,18 +95,22 @@ class AdapterResolver:
     def __init__(self, vllm_models: "OpenAIServingModels", pool: AdapterPool) -> None:
         self._pool = pool
         self._models = ServedModels(vllm_models, self._list_adapters)
+        self._read_variables = lru_cache(maxsize=1024)(read_default_variables)  # each version has its own folder
 
-    async def resolve(self, model: JsonValue) -> None:
-        """Loads the adapter named by a request's `model` and adds it to vLLM's table.
+    async def resolve(self, body: dict[str, JsonValue]) -> None:
+        """Loads the adapter named by a request's `model`, adds it to vLLM's table, and applies its template variables.
 
         vLLM itself refuses unknown names.
         """
         from fastapi import HTTPException
 
+        model = body.get("model")
         if not isinstance(model, str) or self._models.is_base_model(model):
             return
         try:
-            self._models.set_adapter(model, await self._pool.get(self._remove_base_name(model)))
+            adapter = await self._pool.get(self._remove_base_name(model))
+            self._models.set_adapter(model, adapter)
+            add_adapter_variables(body, self._read_variables(adapter.lora_path))
         except UnknownAdapterError:
             self._models.remove_adapter(model)
         except ModelError as error:

@@ -20,6 +20,7 @@ from raylm.models.lora.files import (
     read_adapter_config,
     read_shapes,
 )
+from raylm.models.template_defaults import TEMPLATE_FILE
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     format_path,
@@ -114,7 +115,7 @@ class AdapterStore:
 
     def copy(self, name: str, folder: Path) -> None:
         """Copies an adapter's files into a local folder."""
-        for file in (*_FILES, PROBE_FILE):
+        for file in (*_FILES, PROBE_FILE, TEMPLATE_FILE):
             source = self._get_path(name, file)
             if file in _FILES or source.is_file():
                 copy_file(source, folder / file)

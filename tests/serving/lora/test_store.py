@@ -78,6 +78,7 @@ def test_a_pickle_is_never_read(adapter_root: Path, served_model_dir: Path, tmp_
     assert sorted(file.name for file in Path(adapter.lora_path).iterdir()) == [
         "adapter_config.json",
         "adapter_model.safetensors",
+        "chat_template.jinja",
     ]
     only_pickle(adapter_root / "two")
     with pytest.raises(ModelError, match=r"adapter two: is missing adapter_config\.json or adapter_model"):
