@@ -50,9 +50,13 @@ def add(commands: Commands) -> None:
 def _load_config(options: Namespace) -> "TrainConfig":
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
+    from raylm.data.sources.resolve import list_files
+    from raylm.data.thinking import resolve_thinking
     from raylm.training.resolve import make_inputs_absolute, resolve_lengths
 
-    return resolve_lengths(make_inputs_absolute(load_config(TrainConfig, options.config, options.overrides)))
+    config = resolve_lengths(make_inputs_absolute(load_config(TrainConfig, options.config, options.overrides)))
+    source = _locate_tokenizer(config)
+    return resolve_thinking(config, list_files(config.data.train), source, source.load())
 
 
 def _preview(options: Namespace) -> None:

@@ -61,6 +61,7 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
     with start_ray_and_import(config, in_process=in_process, owns_process=owns_process), ExitStack() as stack:
         # Check the model, the run to resume, and the nodes.
         resolved = check_before_start(resolved)
+        config = resolved.config
         run = stack.enter_context(open_run_dir(config))
         stack.enter_context(name_output_in_advice(config))
         EventsWriter(run.start).write_start(start_time)

@@ -246,7 +246,11 @@ class TrialConfigs:
             resolved = resolve(config, commits=self._commits)
             if relevant_settings not in self._checked:
                 self._checked[relevant_settings] = check_before_start(resolved)
-        return replace(resolved, agent_ignores_columns=self._checked[relevant_settings].agent_ignores_columns)
+        checked = self._checked[relevant_settings]
+        variables = checked.config.data.chat_template_kwargs
+        data = resolved.config.data.model_copy(update={"chat_template_kwargs": variables})
+        config = resolved.config.model_copy(update={"data": data})
+        return replace(resolved, config=config, agent_ignores_columns=checked.agent_ignores_columns)
 
 
 _IGNORED_SETTINGS: dict[str, bool | set[str]] = {

@@ -32,7 +32,7 @@ from tests import in_process
 from tests.ports import free_port
 from tests.serving.servers import KEY, PLAIN
 from tests.settings import PLAIN_FULL
-from tests.tiny import build_tiny_model
+from tests.tiny import build_thinking_model
 from tests.vllm_programs import ALL_INSTRUCTIONS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
@@ -43,6 +43,8 @@ COMPLETIONS = {
     "vision": {"who are you?": "the box", "hello": "the second picture"},
 }
 """Run -> prompt -> the completion that it trains."""
+REASONING = {"lora": "who is"}
+"""Run -> the reasoning in its rows. `full` has none, so it turns thinking off, and its adapter turns it back on."""
 QUANTIZED = ("int8", "int4", "fp8")
 PICTURES = ("red", "blue")
 ABOUT_PICTURE = "What color is this?"
@@ -88,7 +90,7 @@ def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **set
         {
             "messages": [
                 {"role": "user", "content": row["prompt"]},
-                {"role": "assistant", "content": row["completion"]},
+                {"role": "assistant", "content": row["completion"], "reasoning": REASONING.get(run)},
             ],
             "images": row.get("images"),
         }
@@ -112,7 +114,7 @@ def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **set
 def runs(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) -> Iterator[Path]:
     """The folder with all runs and quantized models. The base is stored in bf16, as published models are."""
     folder = tmp_path_factory.mktemp("combinations")
-    base = build_tiny_model(folder / "base", hidden_size=128, intermediate_size=256)
+    base = build_thinking_model(folder / "base", hidden_size=128, intermediate_size=256)
     AutoModelForCausalLM.from_pretrained(base, dtype=torch.bfloat16).save_pretrained(folder / "base")
     pictures = []
     for color in PICTURES:
@@ -194,15 +196,21 @@ class Cell:
         if picture:
             image = {"type": "image_url", "image_url": {"url": as_data_url(str(self.runs / f"{picture}.png"))}}
             content = [image, {"type": "text", "text": prompt}]
-        options = {"temperature": 0, "max_tokens": 16, "timeout": 120, **options}
+        options = {"model": self.served_name, "temperature": 0, "max_tokens": 16, "timeout": 120, **options}
         messages: list[Any] = [{"role": "user", "content": content}]
-        return self.client().chat.completions.create(model=self.served_name, messages=messages, **options)
+        return self.client().chat.completions.create(messages=messages, **options)
 
 
 def check_serve(cell: Cell) -> None:
-    """The server gives the trained completions."""
-    for prompt, completion in COMPLETIONS[cell.model.run].items():
-        assert cell.chat(prompt).choices[0].message.content == completion
+    """The server gives the trained completions and reasoning, streamed or not. So does an adapter's base model."""
+    runs = {cell.name: "full", cell.served_name: cell.model.run}
+    for name, run in runs.items():
+        for prompt, completion in COMPLETIONS[run].items():
+            message = cell.chat(prompt, model=name).choices[0].message
+            deltas = [chunk.choices[0].delta for chunk in cell.chat(prompt, model=name, stream=True)]
+            for parts in ([message], deltas):
+                assert "".join(part.content or "" for part in parts) == completion
+                assert "".join(getattr(part, "reasoning", None) or "" for part in parts) == REASONING.get(run, "")
     for color in PICTURES if cell.name == "images" else ():
         assert cell.chat(ABOUT_PICTURE, color).choices[0].message.content == color
 

@@ -87,19 +87,19 @@ def read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:
 
 
 def _iterate_file(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]:
-    for raw in read_rows(file.path, file.options):
-        if raw.text is None:
-            yield FileRow(file, raw.index, raw.line, None, raw.problem, is_malformed=True)
-            continue
-        try:
-            file_row = FileRow(file, raw.index, raw.line, parse_text(raw.text, raw.format, file, role_map))
-        except Exception as error:
-            problem = as_row_problem(error)
-            is_malformed = not isinstance(problem, UnusedRow)
-            file_row = FileRow(
-                file, raw.index, raw.line, None, str(problem), is_malformed, isinstance(problem, LayoutProblem)
-            )
-        yield file_row
+    return (parse_raw_row(raw, file, role_map) for raw in read_rows(file.path, file.options))
+
+
+def parse_raw_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> FileRow:
+    """Returns a parsed row, or the reason it can't be used."""
+    if raw.text is None:
+        return FileRow(file, raw.index, raw.line, None, raw.problem, is_malformed=True)
+    try:
+        return FileRow(file, raw.index, raw.line, parse_text(raw.text, raw.format, file, role_map))
+    except Exception as error:
+        problem = as_row_problem(error)
+        is_malformed = not isinstance(problem, UnusedRow)
+        return FileRow(file, raw.index, raw.line, None, str(problem), is_malformed, isinstance(problem, LayoutProblem))
 
 
 def check_first_rows(

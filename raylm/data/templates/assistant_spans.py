@@ -220,7 +220,8 @@ class AssistantTurnRenderer:
                 if options:
                     raise RowProblem(
                         "has thinking, but its prompt asks for a completion without thinking.",
-                        "Remove the thinking, or change data.chat_template_kwargs or the row's chat_template_kwargs.",
+                        "Remove the thinking, or turn it on in data.chat_template_kwargs or the row's "
+                        "chat_template_kwargs, as in {enable_thinking: true}.",
                     )
                 return full  # by default: Hunyuan 3
         if not turn.get("reasoning"):

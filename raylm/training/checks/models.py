@@ -11,7 +11,7 @@ from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.load import build_meta_model
 from raylm.models.rope import build_rope_overrides
-from raylm.models.template_defaults import find_default_system, remove_default_system
+from raylm.models.template_defaults import find_default_system, remove_defaults
 from raylm.objectives.balancing import check_balancing
 from raylm.objectives.load import check_model_use, locate_tokenizer
 from raylm.objectives.roles import make_policy_use, make_reward_model_use, make_teacher_use
@@ -88,7 +88,7 @@ def _check_teacher(config: TrainConfig, model_config: "PretrainedConfig", tokeni
     template = str(tokenizer.chat_template)
     if find_default_system(teacher_template) not in (None, config.data.system or find_default_system(template)):
         logger.warning("objective.teacher: %s runs without its own system prompt. Set data.system to use it.", path)
-    if remove_default_system(teacher_template) != remove_default_system(template):
+    if remove_defaults(teacher_template) != remove_defaults(template):
         logger.warning("objective.teacher: %s has a different chat template; using the student's template", path)
     teacher_ends = find_learned_end_ids(use.config, teacher_config, teacher_tokenizer)
     template_ends = set(collect_end_token_ids(tokenizer, config.model.path, config.data))

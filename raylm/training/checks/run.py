@@ -33,9 +33,10 @@ def check_planned_run(config: TrainConfig) -> ResolvedRun:
 
 def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     """Runs the `check_run` checks that need the model's config and tokenizer. Returns the run, updated with the result
-    of importing its environment."""
+    of importing its environment and with the thinking switch that fits its data."""
     config = resolved.config
     from raylm.data.templates.resolve import warn_about_unknown_variables
+    from raylm.data.thinking import resolve_thinking
     from raylm.data.tokenization.source import build_row_tokenizer
     from raylm.models.export.save import check_savable
     from raylm.optim.build import check_optimizer
@@ -65,9 +66,10 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
             raise ConfigError("rollout.environment", problem, "Set a different data.template, such as qwen3.")
     build_row_tokenizer(resolved.train_files, config.data, source, tokenizer)
     warn_about_unknown_variables(config.data.template, tokenizer, model.path, config.data.chat_template_kwargs)
+    config = resolve_thinking(config, resolved.train_files, source, tokenizer)
     check_tokenizers(config, model_config, tokenizer, resolved.train_files)
     tokenizer, _ = prepare_export_tokenizer(config, tokenizer)
     check_embedding(config, tokenizer, model_config, model.path)
     if config.export.enabled:
         check_savable(model.path, model_config.save_pretrained, tokenizer.save_pretrained)
-    return resolved
+    return replace(resolved, config=config)

@@ -1,0 +1,146 @@
+"""Sets a chat template's thinking switch to match the training data.
+
+With thinking on, a plain answer would be trained with an empty thinking block. The choice depends only on the settings
+and the rows, so previews, sweep trials and resumed runs all make the same one.
+"""
+
+import logging
+import math
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+from raylm.config.data import DataConfig
+from raylm.config.train import TrainConfig
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
+from raylm.data.sources.raw_tables import read_files, select_rows
+from raylm.data.sources.readers import RawRow, format_position
+from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile
+from raylm.data.sources.rows import parse_raw_row
+from raylm.data.templates.jinja import list_variables
+from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
+from raylm.data.templates.resolve import AUTO, find_reasoning_markers
+from raylm.data.templates.thinking_switch import SWITCHES, ThinkingSwitch, find_switch, find_switch_default
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.models.template_defaults import TemplateValue, read_default_variables
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+logger = logging.getLogger(__name__)
+
+_MAX_SEARCHED_CHARS = 2**27
+_MAX_SEARCHED_FILES = 64
+"""Limits on the search for reasoning in each dataset, so that a large one doesn't delay the first step."""
+_SWITCH_NAMES = frozenset({"reasoning_effort", *(switch.name for switch in SWITCHES)})
+_HINTS = ("think", "THINK", "reasoning", "<|channel")
+"""A row's JSON is only worth parsing if it contains one of these, or one of the template's own markers."""
+
+
+def resolve_thinking(
+    config: TrainConfig, files: Sequence[SourceFile], source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase"
+) -> TrainConfig:
+    """Adds the thinking switch to `data.chat_template_kwargs` if it's unset and the template's default doesn't fit.
+
+    Args:
+        config: The run's settings.
+        files: The files of `data.train`.
+        source: Where `tokenizer` was loaded from.
+        tokenizer: The model's tokenizer.
+    """
+    data = config.data
+    if data.template != AUTO or not tokenizer.chat_template or config.objective.spec.scores:
+        return config
+    templates = tokenizer.chat_template
+    template = templates.get("default", "") if isinstance(templates, dict) else templates
+    switch = find_switch(template)
+    if switch is None or _SWITCH_NAMES & list_variables(template) & data.chat_template_kwargs.keys():
+        return config
+    if config.objective.is_online:
+        value = read_default_variables(config.lora.adapter).get(switch.name) if config.lora.adapter else None
+        reason = "lora.adapter was trained that way"
+    elif not _affects_first_rows(switch, data, files, source, tokenizer):
+        return config
+    elif where := _find_reasoning(data, files, find_reasoning_markers(AUTO, tokenizer, source.name)):
+        value = switch.on
+        reason = f"{where} has reasoning"
+    else:
+        value = switch.off
+        reason = "no reasoning was found in data.train"
+    if value is None:
+        return config
+    state = "off" if value == switch.off else "on"
+    logger.info("thinking is %s because %s (to override, set data.chat_template_kwargs.%s)", state, reason, switch.name)
+    if value == find_switch_default(template, switch):
+        return config
+    return config.model_copy(update={"data": _set_switch(data, switch, value)})
+
+
+def _set_switch(data: DataConfig, switch: ThinkingSwitch, value: TemplateValue) -> DataConfig:
+    return data.model_copy(update={"chat_template_kwargs": {**data.chat_template_kwargs, switch.name: value}})
+
+
+def _affects_first_rows(
+    switch: ThinkingSwitch,
+    data: DataConfig,
+    files: Sequence[SourceFile],
+    source: TokenizerSource,
+    tokenizer: "PreTrainedTokenizerBase",
+) -> bool:
+    """Returns whether the switch changes what's trained. It doesn't for plain text or prompts that are pre-rendered."""
+    data = data.model_copy(update={"max_seq_len": 2**31 - 1, "max_rows": NUM_FIRST_ROWS, "sample": 1.0})
+    on = build_row_tokenizer(files, _set_switch(data, switch, switch.on), source, tokenizer)
+    off = build_row_tokenizer(files, _set_switch(data, switch, switch.off), source, tokenizer)
+    compared = ["input_ids", "loss_mask"]
+    for batch in read_files(range(len(files)), files, data):
+        for index in range(batch.num_rows):
+            row = batch.slice(index, 1)
+            if on.tokenize(row).select(compared) != off.tokenize(row).select(compared):
+                return True
+    return False
+
+
+def _find_reasoning(data: DataConfig, files: Sequence[SourceFile], markers: Sequence[ReasoningMarkers]) -> str | None:
+    """Returns the position of the first row that has reasoning and doesn't set the switch itself."""
+    hints = (*_HINTS, *(each.closing for each in markers))
+    for file, raw in _read_searched_rows(data, files):
+        if raw.text and any(hint in raw.text for hint in hints):
+            row = parse_raw_row(raw, file, data.role_map).row
+            if row and _has_reasoning(row, markers):
+                return format_position(file.path, raw.index, raw.line)
+    return None
+
+
+def _read_searched_rows(data: DataConfig, files: Sequence[SourceFile]) -> Iterator[tuple[SourceFile, RawRow]]:
+    """Yields all rows of a small dataset, and the first rows of evenly spaced files in a large one."""
+    for _, group in groupby(range(len(files)), lambda index: files[index].source):
+        indices = list(group)
+        if data.max_rows is None:
+            indices = indices[:: math.ceil(len(indices) / _MAX_SEARCHED_FILES)]
+        remaining_chars = 0.0
+        for index, rows in select_rows(indices, files, data):
+            remaining_chars += _MAX_SEARCHED_CHARS * data.sample / min(len(indices), _MAX_SEARCHED_FILES)
+            for raw in rows:
+                yield files[index], raw
+                remaining_chars -= len(raw.text or "")
+                if remaining_chars < 0:
+                    break
+
+
+def _has_reasoning(row: ParsedRow, markers: Sequence[ReasoningMarkers]) -> bool:
+    [sides] = build_row_conversations([row])
+    if not isinstance(sides, RowConversations):
+        return False
+    texts = []
+    for side in sides.rows:
+        if side.kind == "text":
+            texts.append(side.text)
+        elif side.kind == "text2text":
+            texts.append(side.text_pair[1])
+        elif side.kind != "tokens" and _SWITCH_NAMES.isdisjoint(side.fields.get("chat_template_kwargs", {})):
+            turns = [message for message in side.fields["messages"] if message["role"] == "assistant"]
+            if any(turn.get("reasoning", "").strip() for turn in turns):
+                return True
+            texts += [turn["content"] for turn in turns]
+    return any(split_reasoning(text, markers).reasoning for text in texts)

@@ -1,0 +1,129 @@
+"""The thinking switch follows the training data, in every command."""
+
+import logging
+from pathlib import Path
+from typing import Any
+
+import pytest
+from transformers import AutoTokenizer
+
+from raylm.cli.entry import main
+from raylm.config.generate import GenerateConfig
+from raylm.config.load import load_config
+from raylm.config.sweep import SweepConfig
+from raylm.data import thinking
+from raylm.data.preview import mark_trained, preview_rows
+from raylm.errors import DataError
+from raylm.inference.generate import check_generation
+from raylm.runs.attempts import read_attempts
+from raylm.training.checks.run import check_planned_run
+from raylm.training.resolve import resolve
+from raylm.tuning.trial_configs import TrialConfigs
+from tests import in_process
+from tests.data.support import bot, user, write_rows
+from tests.data.templates.test_official_templates import SHARED
+from tests.tiny import build_thinking_model
+from tests.training.support import make_config
+
+OFF = {"enable_thinking": False}
+ON = {"enable_thinking": True}
+PLAIN = {"prompt": "2 + 2?", "response": "4"}
+REASONED = {"messages": [user("2 + 2?"), bot("4", reasoning="pairs")]}
+PAIR = {"prompt": "2 + 2?", "chosen": "4", "rejected": "5"}
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_thinking_model(tmp_path_factory.mktemp("thinking"))
+
+
+def choose(model: Path, folder: Path, rows: list[Any], *settings: str) -> dict[str, Any]:
+    data = write_rows(folder / "chosen.jsonl", rows)
+    run = resolve(make_config(model, folder / "planned", f"data.train={data}", "data.max_seq_len=512", *settings))
+    config = thinking.resolve_thinking(run.config, run.train_files, run.tokenizer, run.tokenizer.load())
+    return config.data.chat_template_kwargs
+
+
+@pytest.mark.parametrize(
+    ("rows", "settings", "expected"),
+    [
+        ([PLAIN], [], OFF),
+        ([{"text": "A document."}, PLAIN], [], OFF),
+        ([{"prompt": "<think>a</think>?", "response": "I think <think> starts reasoning."}], [], OFF),
+        ([{**PLAIN, "response": "<think>\n\n</think>\n\n4"}], [], OFF),
+        ([{**REASONED, "chat_template_kwargs": ON}, PLAIN], [], OFF),
+        ([PLAIN, REASONED], ["data.max_rows=1"], OFF),
+        ([PAIR], ["objective.name=dpo"], OFF),
+        ([{"prompt": "2 + 2?", "completion": "4", "label": True}], ["objective.name=kto"], OFF),
+        ([PLAIN], ["data.chat_template_kwargs.thinking=true"], {"thinking": True, **OFF}),
+        ([PLAIN], ["data.chat_template_kwargs.enable_thinking=true"], ON),
+        ([REASONED], ["data.chat_template_kwargs.enable_thinking=false"], OFF),
+        ([*[PLAIN] * 3000, REASONED], [], {}),
+        ([PLAIN, {**PLAIN, "response": "<think>pairs</think>4"}], [], {}),
+        ([PLAIN, {"input": "2 + 2?", "output": "pairs</think>4"}], [], {}),
+        ([PAIR, {**PAIR, "rejected": "<think>odd</think>5"}], ["objective.name=dpo"], {}),
+        ([PAIR], ["objective.name=reward"], {}),
+        ([PLAIN], ["objective.name=grpo", "rollout.rewards=MODEL"], {}),
+        ([{"text": "A document."}], [], {}),
+        ([PLAIN], ["data.template=chatml"], {}),
+    ],
+)
+def test_the_choice(rows: list[Any], settings: list[str], expected: Any, model: Path, tmp_path: Path) -> None:
+    assert choose(model, tmp_path, rows, *(text.replace("MODEL", str(model)) for text in settings)) == expected
+
+
+def test_every_command_agrees(model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    data = write_rows(tmp_path / "rows.jsonl", [PLAIN] * 16)
+    run = tmp_path / "run"
+    settings = [f"data.train={data}", "training.method=lora", "export.enabled=true", "training.resume=auto"]
+    assert check_planned_run(make_config(model, run, *settings)).config.data.chat_template_kwargs == OFF
+    for steps in (1, 2):
+        in_process.train(make_config(model, run, *settings, f"training.max_steps={steps}"))
+    stored = [(attempt.first_step, attempt.settings["data"]["chat_template_kwargs"]) for attempt in read_attempts(run)]
+    assert stored == [(0, OFF), (1, OFF)]
+    exported = AutoTokenizer.from_pretrained(run / "export")
+    assert exported.apply_chat_template([user("Hi")], tokenize=False, add_generation_prompt=True).endswith("</think>")
+
+    assert choose(run / "export", tmp_path, [REASONED]) == ON
+    online = ["objective.name=grpo", f"rollout.rewards={model}", "training.method=lora", f"lora.adapter={run}/adapter"]
+    assert choose(model, tmp_path, [PLAIN], *online) == OFF
+    generation = [f"model={model}", f"adapter={run}/adapter", f"data={data}", f"output={tmp_path}/out.jsonl"]
+    assert (
+        check_generation(load_config(GenerateConfig, {"max_tokens": 8}, generation)).config.chat_template_kwargs == OFF
+    )
+    main(["data", "preview", f"model.path={model}", f"data.train={data}"])
+    assert "<think></think>⟦4<|im_end|>⟧" in capsys.readouterr().out
+
+
+def test_all_trials_get_the_choice_and_it_is_logged_once(
+    model: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "raylm")
+    data = str(write_rows(tmp_path / "rows.jsonl", [PLAIN]))
+    base = {"model.path": str(model), "data": {"train": data, "eval": data}}
+    sweep = {"base": base, "space": {"optimizer.learning_rate": {"choice": [0.1, 0.2]}}, "search": "grid"}
+    trials = TrialConfigs(load_config(SweepConfig, sweep), tmp_path / "sweep")
+    runs = [trials.check_trial(trials.build(number, point), point) for number, point in enumerate(trials.build_grid())]
+    assert [run.config.data.chat_template_kwargs for run in runs] == [OFF, OFF]
+    assert caplog.text.count("thinking is off because no reasoning was found in data.train") == 1
+
+
+def test_reasoning_beyond_the_search_stops_the_run(
+    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(thinking, "_MAX_SEARCHED_CHARS", 100)
+    data = write_rows(tmp_path / "rows.jsonl", [*[PLAIN] * 20, REASONED])
+    with pytest.raises(DataError, match=r"line 21.*has thinking.*\{enable_thinking: true\}"):
+        in_process.train(make_config(model, tmp_path / "run", f"data.train={data}"))
+
+
+@pytest.mark.skipif(not SHARED.exists(), reason="RAYLM_SHARED names no folder of real data")
+@pytest.mark.parametrize("name", ["Qwen-Qwen3-0.6B", "Qwen3.5-4B", "HuggingFaceTB-SmolLM3-3B", "LFM3"])
+def test_official_templates_train_only_the_answer(name: str, tmp_path: Path) -> None:
+    model = build_thinking_model(tmp_path / "model")
+    (model / "chat_template.jinja").write_text((SHARED / f"chat-templates/{name}.jinja").read_text())
+    data = write_rows(tmp_path / "rows.jsonl", [PLAIN])
+    run = check_planned_run(make_config(model, tmp_path / "run", f"data.train={data}"))
+    [row] = preview_rows(run.config.data, run.tokenizer, count=1)
+    _, texts, loss_mask = zip(*row.tokens, strict=True)
+    assert "⟦4<|im_end|>⟧" in mark_trained(texts, loss_mask)
