@@ -3,7 +3,7 @@
 import shutil
 import tempfile
 from io import RawIOBase
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING, BinaryIO, cast
 
 from raylm.storage.filesystem import (
     BUFFER_BYTES,
@@ -37,7 +37,7 @@ def open_object(path: str) -> "RawIOBase | NativeFile":
         return RemotePath.from_url(path).open_reader()
 
 
-def open_random_access(path: str) -> "BinaryIO | RawIOBase | NativeFile":
+def open_random_access(path: str) -> "BinaryIO | NativeFile":
     """Opens a file for random access, which Parquet needs. Raises OSError and DataError.
 
     Web files are first copied to the temporary folder, because not every server supports partial requests.
@@ -47,7 +47,7 @@ def open_random_access(path: str) -> "BinaryIO | RawIOBase | NativeFile":
     if not get_scheme(path):
         return pa.OSFile(path)
     if get_scheme(path) not in WEB_SCHEMES:
-        return open_object(path)
+        return cast("BinaryIO", open_object(path))
     copy = tempfile.TemporaryFile()  # noqa: SIM115  (the reader closes it)
     with open_object(path) as stream:
         shutil.copyfileobj(stream, copy, BUFFER_BYTES)
