@@ -98,6 +98,23 @@ def refuse_failed_structured_outputs(engine: "AsyncLLM") -> None:
     wrap_generate(engine, generate_and_check)
 
 
+def constrain_text_completions(engine: "AsyncLLM") -> None:
+    """Applies a schema or grammar on /v1/completions from the first token.
+
+    With a reasoning parser, vLLM waits for the thinking to end, which never happens after a plain prompt.
+    """
+
+    def generate_constrained(
+        generate: Generate, prompt: "PromptType", sampling_params: "SamplingParams", *args: Any, **kwargs: Any
+    ) -> AsyncIterator["RequestOutput"]:
+        is_chat = "reasoning_parser_kwargs" in kwargs
+        if sampling_params.structured_outputs is not None and not is_chat:
+            kwargs.setdefault("reasoning_ended", True)
+        return generate(prompt, sampling_params, *args, **kwargs)
+
+    wrap_generate(engine, generate_constrained)
+
+
 def add_overridden_end_tokens(engine: "AsyncLLM") -> None:
     """Ends completions at the `eos_token_id` in `override_generation_config`, as well as at the model's own.
 

@@ -20,6 +20,7 @@ from raylm.config.serving import ModelArgs
 from raylm.engines.defaults import prepare_engine
 from raylm.engines.engine_hooks import (
     add_overridden_end_tokens,
+    constrain_text_completions,
     export_engine_metrics,
     refuse_failed_structured_outputs,
     refuse_tokens_without_embedding,
@@ -137,6 +138,7 @@ class Replica:
             load_adapter=load_adapter,
         )
         add_overridden_end_tokens(self._engine)
+        constrain_text_completions(self._engine)
         refuse_failed_structured_outputs(self._engine)
         refuse_tokens_without_embedding(self._engine)
         track_engine_requests(self._engine, share_prefix_cache=self._args.share_prefix_cache)

@@ -215,6 +215,15 @@ def check_serve(cell: Cell) -> None:
         assert cell.chat(ABOUT_PICTURE, color).choices[0].message.content == color
 
 
+def check_structure(cell: Cell) -> None:
+    """A reasoning parser delays a constraint only while a chat is thinking."""
+    body = {"structured_outputs": {"choice": ["red"]}}
+    completion = cell.client().completions.create(model=cell.served_name, prompt="hello", extra_body=body)
+    assert completion.choices[0].text == "red"
+    message = cell.chat("hello", extra_body=body).choices[0].message
+    assert (getattr(message, "reasoning", None), message.content) == (REASONING.get(cell.model.run), "red")
+
+
 def check_verify(cell: Cell) -> None:
     """The near miss of the adapter is its base, and that of the other models is their further training."""
     result = raylm.verify(cell.address, cell.runs / cell.model.folder, KEY)
@@ -244,6 +253,7 @@ def check_evaluate(cell: Cell) -> None:
 
 CHECKS = {
     "serve": check_serve,
+    "structure": check_structure,
     "verify": check_verify,
     "evaluate": check_evaluate,
 }
