@@ -27,6 +27,7 @@ import raylm
 from examples.vision.tiny import COLORS
 from raylm.data.formats.images import as_data_url
 from raylm.engines.vllm_engine import cpu_lacks
+from raylm.serving.chat import remote
 from raylm.utils.cluster import connect_to_ray
 from tests import in_process
 from tests.ports import free_port
@@ -224,6 +225,16 @@ def check_structure(cell: Cell) -> None:
     assert (getattr(message, "reasoning", None), message.content) == (REASONING.get(cell.model.run), "red")
 
 
+def check_chat(cell: Cell) -> None:
+    """A reply that's empty because it ends during the thinking comes with a warning."""
+    for max_tokens, warns in ((16, False), (2, cell.model.run in REASONING)):
+        options = {"temperature": 0, "max_tokens": max_tokens}
+        server = remote.ServerConnection(cell.client(), cell.url, cell.served_name, options)
+        with patch.object(remote.logger, "warning") as warning:
+            reply = "".join(remote.stream_from_server(server, [{"role": "user", "content": "hello"}]))
+        assert warning.called == (not reply) == warns
+
+
 def check_verify(cell: Cell) -> None:
     """The near miss of the adapter is its base, and that of the other models is their further training."""
     result = raylm.verify(cell.address, cell.runs / cell.model.folder, KEY)
@@ -254,6 +265,7 @@ def check_evaluate(cell: Cell) -> None:
 CHECKS = {
     "serve": check_serve,
     "structure": check_structure,
+    "chat": check_chat,
     "verify": check_verify,
     "evaluate": check_evaluate,
 }

@@ -1,5 +1,6 @@
 """Chats through an OpenAI-compatible server: one that's already running, raylm's own, or llama.cpp's."""
 
+import logging
 from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -18,6 +19,8 @@ from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
     from openai import OpenAI
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,13 +79,20 @@ def stream_from_server(server: ServerConnection, messages: Sequence[Mapping[str,
     import openai
 
     create = server.client.chat.completions.create
+    is_thinking = False
     try:
         with create(model=server.model, messages=messages, stream=True, extra_body=server.options) as chunks:
-            for chunk in chunks:
-                if chunk.choices and chunk.choices[0].delta.content:
-                    yield chunk.choices[0].delta.content
+            for delta in (chunk.choices[0].delta for chunk in chunks if chunk.choices):
+                if delta.content:
+                    is_thinking = False
+                    yield delta.content
+                elif getattr(delta, "reasoning", None) and not is_thinking:
+                    is_thinking = True
+                    logger.info("thinking")
     except openai.APIError as error:
         raise ServingError("the server", f"refused the request: {error.message}") from None
+    if is_thinking:
+        logger.warning("the reply ended before the model finished thinking: raise max_tokens or max_model_len")
 
 
 def _refuse_settings(config: ChatConfig, allowed: Collection[str], problem: str) -> None:
