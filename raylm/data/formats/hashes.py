@@ -10,13 +10,16 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.preferences import build_exchange
+from raylm.data.formats.transcripts import parse_transcript
 
 
 class SplitHashes(NamedTuple):
     """A row's 64-bit hashes.
 
     prompt: covers everything before the last assistant turn. Plain text and token ids are all prompt.
-    prefixes: cover ever longer parts of the row, from the conversation's opening prompt to the whole row.
+    prefixes: cover ever longer parts of the row, from the conversation's opening prompt to the whole row. The first
+        leaves out the system prompt, which can change during a conversation, say with the time or retrieved text.
     """
 
     prompt: int = 0
@@ -43,7 +46,10 @@ def hash_conversation(
         parts[-1] += islice(remaining_images, len(message.get("images", ())))
     parts[-1] += remaining_images
     prefixes = tuple(_hash_prefixes([*parts, completions] if completions else parts))
-    return SplitHashes(prefixes[len(parts) - 1], prefixes)
+    prompt_hash = prefixes[len(parts) - 1]
+    if has_question and prompt[0]["role"] == "system":
+        prefixes = (*_hash_prefixes([parts[0][1:]]), *prefixes)
+    return SplitHashes(prompt_hash, prefixes)
 
 
 def _hash_prefixes(parts: Iterable[Sequence[str]]) -> Iterator[int]:
@@ -67,11 +73,12 @@ def _list_texts(messages: Iterable[Mapping[str, Any]]) -> list[str]:
 def _split_row(row: ParsedRow) -> tuple[Sequence[Mapping[str, Any]], list[str]]:
     """Returns the prompt, which ends before the last assistant turn, and all other texts."""
     if row.kind == "text":
-        return _as_prompt(row.text), []
+        return parse_transcript(row.text) or _as_prompt(row.text), []
     if row.kind == "tokens":
         return _as_prompt(str(row.tokens[0])), []
-    if row.kind == "text2text":
-        return _as_prompt(row.text_pair[0]), [row.text_pair[1]]
+    if texts := row.find_prompt_and_completion():
+        *prompt, reply = build_exchange(*texts)
+        return prompt, [reply["content"]]
     fields = row.fields
     if "outputs" in fields:
         return _as_prompt(fields["input"]), [str(fields["outputs"])]

@@ -150,6 +150,24 @@ def test_all_rows_of_a_conversation_are_on_the_same_side(
     assert 0.05 < len(evaluated) / len(rows) <= 0.5
 
 
+@pytest.mark.parametrize("layout", ["response", "completion", "text", "system"])
+def test_transcripts_and_changing_system_prompts_do_not_split_a_conversation(
+    tiny_model_dir: Path, tmp_path: Path, layout: str
+) -> None:
+    rows = []
+    for number in range(50):
+        for count in (1, 2):
+            prompt = " yes".join([f"\n\nHuman: {number}\n\nAssistant:"] * count)
+            layouts = {
+                "text": {"text": f"{prompt} yes"},
+                "system": {"system": f"{number}:{count}", "messages": [user(str(number)), bot("yes")] * count},
+            }
+            rows.append(layouts.get(layout, {"prompt": prompt, layout: " yes"}))
+    _, evaluated = _list_rows(_configure(tiny_model_dir, write_rows(tmp_path / "a.jsonl", rows)), tmp_path)
+    assert evaluated
+    assert evaluated == {(0, index ^ 1) for _, index in evaluated}
+
+
 def test_an_image_in_a_later_turn_does_not_move_a_conversation(vision_model_dir: Path, tmp_path: Path) -> None:
     Image.new("RGB", (8, 8)).save(tmp_path / "a.bmp")
     turns = [[user(f"<image>{number}"), bot("yes")] for number in range(20)]
