@@ -19,7 +19,7 @@ from raylm.data.formats.content import PromptUse
 from raylm.data.sources.readers import read_rows
 from raylm.data.templates.reasoning import ReasoningMarkers, get_final_answer
 from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
-from raylm.data.tokenization.written_tokens import strip_markup_ends
+from raylm.data.templates.written_tokens import strip_markup_ends
 from raylm.errors import ConfigError, DataError, RunDirError
 from raylm.evaluation.api_client import is_server_url
 from raylm.evaluation.served_model import generate_with_server, send_trial_request

@@ -16,7 +16,7 @@ from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import read_first_rows
 from raylm.data.templates.resolve import AUTO, PLAIN
-from raylm.data.tokenization.written_tokens import starts_with_markup
+from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.api_client import is_server_url

@@ -22,8 +22,8 @@ from raylm.data.schema import RowProblem, as_row_problem, format_as_text, load_j
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.sources.resolve import SourceFile
+from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.data.tokenization.prompts import serialize_reward_arguments
-from raylm.data.tokenization.written_tokens import starts_with_markup
 from raylm.errors import ConfigError, DataError, first_line, suggest_name
 from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, execute_program
 from raylm.storage.filesystem import format_path, get_scheme

@@ -110,6 +110,7 @@ def test_generation_and_online_training_get_the_same_conversation(name: str) -> 
         ({"input": "who?", "type": "text2text"}, "auto"),
         ({"input": "<|im_start|>user\nwho?"}, "auto"),
         ({"input": "<|im_start|>user\nBe brief.<|im_end|>\n<|im_start|>assistant\n", "system": "Be brief."}, "auto"),
+        ({"input": "<|im_start|>user\nwho?<|im_end|>\n<|im_start|>assistant\n", "tools": TOOLS}, "auto"),
     ],
 )
 def test_text_stays_bare(tokenizer: Any, row: dict[str, Any], form: str) -> None:
@@ -158,6 +159,12 @@ def test_a_reply_next_to_tools_need_not_be_a_call(answer: str) -> None:
 )
 def test_a_garbled_row_is_skipped_without_stopping_the_run(tokenizer: Any, row: dict[str, Any], reason: str) -> None:
     assert tokenize(rows_of(tokenizer), row)[0]["reason"] == reason
+
+
+def test_a_text_pair_keeps_its_template_variables() -> None:
+    row = {"input": "who?", "output": "me", "chat_template_kwargs": {"enable_thinking": True}}
+    parser = PromptParser("auto", {}, "auto", {}, None, "last")
+    assert parser.parse(row).fields["chat_template_kwargs"] == {"enable_thinking": True}
 
 
 def test_a_tool_list_in_prose_stays_in_the_system_prompt() -> None:

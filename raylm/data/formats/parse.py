@@ -60,6 +60,7 @@ from raylm.data.schema import (
     describe_type,
     get_required_text,
 )
+from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.errors import DataError, suggest_name
 
 Parser = Callable[[Mapping[str, Any], RoleMap], "ParsedRow"]
@@ -232,7 +233,9 @@ _PROMPT_KEYS = ("prompt", "question", "query")
 
 def _needs_template(instance: Mapping[str, Any], prompt: str) -> bool:
     """Returns whether a row has parts that bare text can't hold, and that its prompt doesn't already spell out."""
-    parts = [instance.get(key) for key in ("system", "tools", "functions", "images")]
+    if starts_with_markup(prompt):
+        return False
+    parts = [instance.get(key) for key in ("system", "tools", "functions", "images", "chat_template_kwargs")]
     return any(has_value(part) and str(part) not in prompt for part in parts)
 
 

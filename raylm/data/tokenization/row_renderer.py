@@ -18,7 +18,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
-from raylm.data.tokenization.written_tokens import WrittenTokens
+from raylm.data.templates.written_tokens import WrittenTokens
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
