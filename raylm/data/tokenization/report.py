@@ -206,10 +206,13 @@ class DataReport:
             if num_bad <= max_bad_ratio * max(num_rows, min_rows):
                 continue
             reasons = ", ".join(f"{reason} {count}" for reason, count in counts.items())
+            advice = _describe_first_bad_row([row for row in self.rejected if row.source == number])
+            if source.used:
+                advice += " To skip these rows, raise data.max_bad_ratio."
             raise DataError(
                 f"{where}: {source.path}" if len(self.sources) > 1 else where,
                 f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than data.max_bad_ratio={max_bad_ratio}.",
-                remedy or _describe_first_bad_row([row for row in self.rejected if row.source == number]),
+                remedy or advice,
             )
 
     def warn_about_omitted(self, where: str) -> None:
