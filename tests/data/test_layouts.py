@@ -192,3 +192,13 @@ def test_the_advice_to_ignore_a_column_keeps_the_chat_template(tmp_path: Path) -
     with pytest.raises(DataError) as error:
         read_row(source)
     assert read_row(source | yaml.safe_load(re.findall("set `(.*?)`", str(error.value))[0])).row.may_be_chat
+
+
+def test_no_preset_is_advised_whose_calls_the_server_would_not_parse(tokenizer: Any) -> None:
+    llama = copy.deepcopy(tokenizer)
+    llama.add_tokens(["<|start_header_id|>", "<|end_header_id|>", "<|eot_id|>"], special_tokens=True)
+    llama.bos_token = "<|endoftext|>"
+    llama.chat_template = PRESETS["llama3"].to_jinja()
+    problem = tokenize(rows_of(llama), LAYOUTS["xlam, parallel"].row)[0]["problem"]
+    [preset] = re.findall(r"Set data\.template=(\w+)", problem)
+    assert detect_tool_parser(PRESETS[preset].to_jinja(), '"<|python_tag|>"')

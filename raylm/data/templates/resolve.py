@@ -29,7 +29,7 @@ AUTO = "auto"
 _FALLBACK_PRESET = "deepseek"
 """What `auto` means for a model without a chat template. It needs no token that a base model hasn't learned."""
 _TOKEN = re.compile(r"<[|｜][^<>\s]+[|｜]>|<(?:start|end)_of_turn>")
-_NOT_SUGGESTED = ("gemma", "qwen2_for_tool")
+_NOT_SUGGESTED = ("gemma", "llama3_for_tool", "qwen2_for_tool")
 """These reproduce LMFlow, with a system prompt outside any turn, or tool calls without the tags that servers parse."""
 _PLAIN_CHAT = {"messages": [{"role": role, "content": "text"} for role in ("user", "assistant", "user")]}
 
