@@ -110,6 +110,7 @@ def test_generation_and_online_training_get_the_same_conversation(name: str) -> 
         ({"input": "who?", "type": "text2text"}, "auto"),
         ({"input": "<|im_start|>user\nwho?"}, "auto"),
         ({"input": "<|im_start|>user\nBe brief.<|im_end|>\n<|im_start|>assistant\n", "system": "Be brief."}, "auto"),
+        ({"input": "<|im_start|>user\nwho?<|im_end|>\n<|im_start|>assistant\n", "tools": TOOLS}, "auto"),
     ],
 )
 def test_text_stays_bare(tokenizer: Any, row: dict[str, Any], form: str) -> None:
@@ -160,6 +161,12 @@ def test_a_garbled_row_is_skipped_without_stopping_the_run(tokenizer: Any, row: 
     assert tokenize(rows_of(tokenizer), row)[0]["reason"] == reason
 
 
+def test_a_text_pair_keeps_its_template_variables() -> None:
+    row = {"input": "who?", "output": "me", "chat_template_kwargs": {"enable_thinking": True}}
+    parser = PromptParser("auto", {}, "auto", {}, None, "last")
+    assert parser.parse(row).fields["chat_template_kwargs"] == {"enable_thinking": True}
+
+
 def test_a_tool_list_in_prose_stays_in_the_system_prompt() -> None:
     messages = [{"role": "system", "content": "<tools>[a map, a compass]</tools>"}, user("who?"), bot("me")]
     parser = PromptParser("auto", {}, "auto", {}, None, "last")
@@ -185,3 +192,13 @@ def test_the_advice_to_ignore_a_column_keeps_the_chat_template(tmp_path: Path) -
     with pytest.raises(DataError) as error:
         read_row(source)
     assert read_row(source | yaml.safe_load(re.findall("set `(.*?)`", str(error.value))[0])).row.may_be_chat
+
+
+def test_no_preset_is_advised_whose_calls_the_server_would_not_parse(tokenizer: Any) -> None:
+    llama = copy.deepcopy(tokenizer)
+    llama.add_tokens(["<|start_header_id|>", "<|end_header_id|>", "<|eot_id|>"], special_tokens=True)
+    llama.bos_token = "<|endoftext|>"
+    llama.chat_template = PRESETS["llama3"].to_jinja()
+    problem = tokenize(rows_of(llama), LAYOUTS["xlam, parallel"].row)[0]["problem"]
+    [preset] = re.findall(r"Set data\.template=(\w+)", problem)
+    assert detect_tool_parser(PRESETS[preset].to_jinja(), '"<|python_tag|>"')
