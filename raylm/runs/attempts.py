@@ -63,6 +63,8 @@ class Attempt:
     datasets: Sequence[DatasetRecord] = ()
     files: Mapping[str, str] = field(default_factory=dict)
     """Training files in the order of their numbers -> version. Empty in a checkpoint, as there can be thousands."""
+    unordered_rows: str = ""
+    """Digest of the training rows in any order. Empty for data with several windows."""
     score_name: str = ""
     """`checkpoint.metric` with a digest of what it's measured on (training/score_name.py)."""
     uses_fallback_template: bool = False

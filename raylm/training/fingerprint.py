@@ -7,6 +7,8 @@ may change, and have their own digests (code_fingerprints.py).
 import hashlib
 from pathlib import Path
 
+import numpy as np
+
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import LoraConfig
 from raylm.data.cache import compute_key
@@ -17,6 +19,8 @@ from raylm.models.folder import read_json, resolve_model_folder
 from raylm.models.generation_config import GENERATION_FILE
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
+
+ROWS_KEY = "data.train (rows)"
 
 
 def fingerprint_inputs(config: TrainConfig) -> dict[str, str]:
@@ -61,7 +65,16 @@ def fingerprint_data(dataset: WindowedDataset, table: TokenTable) -> dict[str, s
     texts = []
     if len(dataset.windows) > 1:
         texts = [dataset.digest_source(index) for index in range(len(dataset.settings.config.train))]
-    return {"data.train (rows)": compute_key(table.compute_digest(), lengths, table.count_loss_tokens(), texts)}
+    return {ROWS_KEY: compute_key(table.compute_digest(), lengths, table.count_loss_tokens(), texts)}
+
+
+def fingerprint_unordered_rows(dataset: WindowedDataset, table: TokenTable) -> str:
+    """Returns a digest of each dataset's training rows in any order. Empty if `table` is one of several windows."""
+    if len(dataset.windows) > 1:
+        return ""
+    columns = (table.digests, table.unit_lengths, table.stored["loss_tokens"], table.weights.sources)
+    values = np.stack([np.asarray(column).astype(np.uint64) for column in columns])
+    return hashlib.sha256(values[:, np.lexsort(values)].tobytes()).hexdigest()
 
 
 def fingerprint_adapter(config: TrainConfig) -> str | None:

@@ -36,7 +36,7 @@ from raylm.storage.urls import hide_secrets
 from raylm.training.auto_steps import choose_online_steps, describe_choice
 from raylm.training.copies import check_lazy_objects
 from raylm.training.datasets import PreparedData, make_reference_caches
-from raylm.training.fingerprint import fingerprint_data, fingerprint_inputs
+from raylm.training.fingerprint import ROWS_KEY, fingerprint_data, fingerprint_inputs, fingerprint_unordered_rows
 from raylm.training.job import Resources, WorkerJob
 from raylm.training.piece_list import describe_changed_piece, write_piece_list
 from raylm.training.resolve import ResolvedRun
@@ -71,6 +71,8 @@ def is_finished(
     last = [*point.history, *read_attempts(run.path)][-1]
     resolved = replace(resolved, config=config)
     attempt = _describe_attempt(resolved, point, data, number=last.number)
+    if attempt.unordered_rows and attempt.unordered_rows == last.unordered_rows:  # only new attempts need the order
+        attempt = replace(attempt, fingerprint={**attempt.fingerprint, ROWS_KEY: last.fingerprint[ROWS_KEY]})
     end = read_end_event(run) or {}
     has_ended = end.get("steps") == point.step
     if point.step < attempt.num_steps and not (has_ended and _stays_stopped(end.get("reason"), last, attempt)):
@@ -198,6 +200,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedD
         origin=point.origin,
         time=round(time.time(), 3),
         fingerprint=fingerprint_inputs(config) | fingerprint_data(data.dataset, data.table),
+        unordered_rows=fingerprint_unordered_rows(data.dataset, data.table),
         datasets=tuple(_describe_datasets(data)),
         files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )

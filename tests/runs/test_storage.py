@@ -304,3 +304,18 @@ def test_written_bytes_are_heartbeats(tiny_model_dir: Path, tmp_path: Path, monk
     monkeypatch.setattr(Heartbeat, "_record_heartbeat", lambda _, activity: beats.append(activity))
     run_in_process(make_config(tiny_model_dir, tmp_path, "training.max_steps=1"), Rows())
     assert beats
+
+
+def test_a_finished_run_is_the_result_of_its_reordered_file(train: Train, tmp_path: Path) -> None:
+    def submit(texts: str, num_steps: int = 1) -> TrainResult:
+        file = tmp_path / "rows.csv"
+        file.write_text("prompt,completion\n" + "".join(f"say {text},{text}\n" for text in texts))
+        return train(f"run.storage_path={tmp_path}", "export.enabled=false", f"max_steps={num_steps}", rows=str(file))
+
+    result = submit("aabc")
+    finished = read_files(tmp_path / "one")
+    assert submit("caba") == result
+    for texts, num_steps in (("abbc", 1), ("caba", 2)):
+        with pytest.raises(CheckpointError, match=r"data\.train \(rows\) has changed"):
+            submit(texts, num_steps)
+    assert read_files(tmp_path / "one") == finished
