@@ -168,7 +168,8 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: AnyPath) -> 
         rows=lambda shape: slice(None if needs_experts else 0),
         experts_folder=run.path if needs_experts else None,
     )
-    _check_disk_space(config, run, base, download_bytes)
+    if run.uri or not config.method.adapter:  # a local adapter is written first, and is useful without the merged model
+        _check_disk_space(config, run, base, download_bytes)
     model = prepare_model(base, config)
     _check_unchanged(config, model, checkpoint, meta)
     trainable = LossModule(model).named_trainable_parameters()

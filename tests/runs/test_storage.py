@@ -319,3 +319,15 @@ def test_a_finished_run_is_the_result_of_its_reordered_file(train: Train, tmp_pa
         with pytest.raises(CheckpointError, match=r"data\.train \(rows\) has changed"):
             submit(texts, num_steps)
     assert read_files(tmp_path / "one") == finished
+
+
+def test_an_adapter_is_exported_without_room_for_the_merged_model(
+    train: Train, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    train(f"run.storage_path={tmp_path}", "export.enabled=false", "max_steps=1")
+    usage = shutil.disk_usage(tmp_path)._replace(free=(tiny_model_dir / "model.safetensors").stat().st_size // 4)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr("raylm.training.export.export_and_read_back", lambda *_, **__: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        raylm.export(tmp_path / "one")
+    assert (tmp_path / "one/adapter/adapter_model.safetensors").is_file()
