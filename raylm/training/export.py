@@ -38,6 +38,7 @@ from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
+from raylm.runs.attempts import find_first_comparable_step
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
     find_checkpoint,
@@ -48,7 +49,7 @@ from raylm.runs.checkpoints.layout import (
 )
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import State, check_weight_shapes
-from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_events
+from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_events, read_metrics
 from raylm.runs.progress import watch_export
 from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
@@ -118,6 +119,8 @@ def export_run(
 ) -> ExportResult:
     """Exports one of a run's checkpoints, replacing any earlier export. Implements `raylm.export`."""
     config, checkpoint = read_export_source(run, step, trust_remote_code=trust_remote_code)
+    if step == "best":
+        _warn_about_unsaved_best(config, run, read_meta(checkpoint))
     if dtype is not None:
         config = config.model_copy(
             update={"export": load_config(ExportConfig, {**dict(config.export), "dtype": dtype})}
@@ -146,7 +149,28 @@ def select_checkpoint(config: TrainConfig, run: RunDir) -> AnyPath | None:
     best = select_best_checkpoint(metas) if config.exports_best else None
     if config.exports_best and best is None:
         logger.warning("Exporting the last checkpoint instead of the best one: none has a finite checkpoint.metric.")
+    if best:
+        _warn_about_unsaved_best(config, run, best)
     return run.checkpoints / format_checkpoint_name((best or metas[-1]).step)
+
+
+def _warn_about_unsaved_best(config: TrainConfig, run: RunDir, best: CheckpointMeta) -> None:
+    """Warns if a step beat the best checkpoint. By default, only the last step's checkpoint has a score."""
+    assert best.score is not None
+    first_step = max(1, find_first_comparable_step(best.attempts))
+    better_scores = {}
+    for line in read_metrics(run.path):
+        score = config.checkpoint.compute_score(line)
+        if score is not None and score < best.score and line["step"] >= first_step:
+            better_scores[line["step"]] = score
+    if better_scores:
+        logger.warning(
+            "Exporting step %d. Step %d had a better %s, but wasn't kept as the best checkpoint. "
+            "To keep every improvement, start a new run with export.which=best.",
+            best.step,
+            min(better_scores, key=better_scores.__getitem__),
+            config.checkpoint.metric,
+        )
 
 
 def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: AnyPath) -> ExportResult:

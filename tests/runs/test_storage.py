@@ -331,3 +331,16 @@ def test_an_adapter_is_exported_without_room_for_the_merged_model(
     with pytest.raises(ZeroDivisionError):
         raylm.export(tmp_path / "one")
     assert (tmp_path / "one/adapter/adapter_model.safetensors").is_file()
+
+
+def test_exporting_the_best_checkpoint_names_a_better_step(
+    train: Train, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = (f"run.storage_path={tmp_path}", "checkpoint.interval_steps=null")
+    assert train(*settings, "run.output=two").exported_step == 1
+    train(*settings, "export.which=auto", "export.enabled=false")
+    assert "had a better" not in caplog.text
+    for export in (lambda: raylm.export(tmp_path / "one", "best"), lambda: train(*settings)):
+        caplog.clear()
+        export()
+        assert "Exporting step 3. Step 1 had a better train/epoch" in caplog.text
