@@ -104,11 +104,13 @@ class CheckpointWriter:
         shapes = {name: list(piece.shape) for name, piece in pieces.items()}
         training_continues = self._asynchronous and not last
         changing: dict[str, Tensor] = {}
-        constant: dict[str, Tensor] = {}
+        tensors: dict[str, Tensor] = {}  # in the order of `pieces`, which reading ahead relies on
         for name, piece in pieces.items():
-            group = changing if training_continues and not piece.is_constant else constant
-            group[f"{name}@{piece.start}"] = piece.values.detach().flatten()
-        tensors = _copy(changing) | {key: tensor.cpu() for key, tensor in constant.items()}
+            key = f"{name}@{piece.start}"
+            tensors[key] = piece.values.detach().flatten()
+            if training_continues and not piece.is_constant:
+                changing[key] = tensors[key]
+        tensors = {key: tensor.cpu() for key, tensor in (tensors | _copy(changing)).items()}
         self._thread = threading.Thread(target=self._write, args=(tensors, shapes, meta), daemon=True)
         self._thread.start()
         if not self._asynchronous:

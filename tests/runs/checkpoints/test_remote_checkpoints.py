@@ -154,3 +154,15 @@ def test_a_damaged_object_is_found(position: int, sharded: SavedState, root: Rem
         sharded.read_range("model/29", 500, 12)
     with pytest.raises(CheckpointError, match=f"{file.name} is damaged"):
         sharded.fetch(["model"], tmp_path)
+
+
+def test_a_background_save_keeps_parked_weights_in_reading_order(root: RemotePath) -> None:
+    pieces = {name: Piece(TENSORS[name], 0, (512,), is_constant=name in NAMES[::2]) for name in NAMES[:30]}
+    writer = CheckpointWriter(root)
+    writer.save(pieces, CheckpointMeta(1))
+    writer.wait()
+    path = find_checkpoint(root, "last")
+    state = SavedState(path, read_meta(path))
+    with record_checkpoint_downloads() as downloads:
+        assert all(torch.equal(state[name], TENSORS[name]) for name in pieces)
+    assert downloads.sizes[1:] == [30 * 2048]
