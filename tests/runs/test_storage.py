@@ -304,3 +304,43 @@ def test_written_bytes_are_heartbeats(tiny_model_dir: Path, tmp_path: Path, monk
     monkeypatch.setattr(Heartbeat, "_record_heartbeat", lambda _, activity: beats.append(activity))
     run_in_process(make_config(tiny_model_dir, tmp_path, "training.max_steps=1"), Rows())
     assert beats
+
+
+def test_a_finished_run_is_the_result_of_its_reordered_file(train: Train, tmp_path: Path) -> None:
+    def submit(texts: str, num_steps: int = 1) -> TrainResult:
+        file = tmp_path / "rows.csv"
+        file.write_text("prompt,completion\n" + "".join(f"say {text},{text}\n" for text in texts))
+        return train(f"run.storage_path={tmp_path}", "export.enabled=false", f"max_steps={num_steps}", rows=str(file))
+
+    result = submit("aabc")
+    finished = read_files(tmp_path / "one")
+    assert submit("caba") == result
+    for texts, num_steps in (("abbc", 1), ("caba", 2)):
+        with pytest.raises(CheckpointError, match=r"data\.train \(rows\) has changed"):
+            submit(texts, num_steps)
+    assert read_files(tmp_path / "one") == finished
+
+
+def test_an_adapter_is_exported_without_room_for_the_merged_model(
+    train: Train, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    train(f"run.storage_path={tmp_path}", "export.enabled=false", "max_steps=1")
+    usage = shutil.disk_usage(tmp_path)._replace(free=(tiny_model_dir / "model.safetensors").stat().st_size // 4)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr("raylm.training.export.export_and_read_back", lambda *_, **__: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        raylm.export(tmp_path / "one")
+    assert (tmp_path / "one/adapter/adapter_model.safetensors").is_file()
+
+
+def test_exporting_the_best_checkpoint_names_a_better_step(
+    train: Train, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = (f"run.storage_path={tmp_path}", "checkpoint.interval_steps=null")
+    assert train(*settings, "run.output=two").exported_step == 1
+    train(*settings, "export.which=auto", "export.enabled=false")
+    assert "had a better" not in caplog.text
+    for export in (lambda: raylm.export(tmp_path / "one", "best"), lambda: train(*settings)):
+        caplog.clear()
+        export()
+        assert "Exporting step 3. Step 1 had a better train/epoch" in caplog.text
