@@ -268,6 +268,9 @@ class ServeConfig(ServeArgs):
     """Process that listens on the port: `haproxy` (sends requests directly to the replicas) or `python` (Ray Serve's
     proxy). `auto` selects HAProxy if it is installed and can reach the replicas: on a single node, or if `host` is not
     a loopback address."""
+    chat_affinity: bool = True
+    """Send a chat's turns to the replica that has its prefix cached, unless that replica is busy. With `false`, every
+    request goes to the least busy replica. Needs HAProxy, and doesn't apply behind the gateway."""
     tls_cert_file: AbsolutePath | None = None
     """Certificate chain (PEM) for HTTPS. Needs the Python proxy, because Ray's HAProxy does not support TLS."""
     tls_key_file: AbsolutePath | None = None

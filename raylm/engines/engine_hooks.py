@@ -6,6 +6,7 @@ Every vLLM route calls the same engine methods, so patching one method covers al
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raylm.engines.vllm_errors import make_validation_error
@@ -141,6 +142,9 @@ def export_engine_metrics(engine: "AsyncLLM") -> None:
         return
     other_loggers = [logger for logger in manager.stat_loggers if not isinstance(logger, PrometheusStatLogger)]
     ray_logger = RayPrometheusStatLogger(engine.vllm_config, manager.engine_indexes)
+    # This histogram would call into Ray for every token. Ray still gets each request's mean time per token.
+    ignored = SimpleNamespace(observe=lambda _: None)
+    ray_logger.histogram_inter_token_latency = dict.fromkeys(manager.engine_indexes, ignored)
     page_logger = PrometheusStatLogger(engine.vllm_config, manager.engine_indexes)
     manager.stat_loggers = [*other_loggers, ray_logger, page_logger]
     manager.log_engine_initialized()

@@ -27,6 +27,11 @@ _COMMON_OPTIONS: dict[str, Any] = {
     "health_check_period_s": 2,  # Serve replaces a replica at the third failure in a row
     "logging_config": {"enable_access_log": False},
 }
+GRPC_ENVIRONMENT = {
+    "RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH": str(2**31 - 1),  # images and embeddings exceed the default of 4 MiB
+    "grpc_proxy": "",  # otherwise, gRPC would send prompts and Ray's token through the machine's `http_proxy`
+}
+"""Variables for both ends of the connection between the gateway and a replica."""
 
 
 def plan_for_serve(args: ServeArgs) -> ServePlan:
@@ -80,7 +85,7 @@ def build_application(
     gateway = serve.deployment(
         serve.ingress()(Gateway),
         name=GATEWAY_DEPLOYMENT,
-        ray_actor_options={"num_cpus": 0},
+        ray_actor_options={"num_cpus": 0, "runtime_env": make_runtime_env(GRPC_ENVIRONMENT, keep_key=True)},
         graceful_shutdown_timeout_s=max(model.args.graceful_shutdown_timeout_s for model in running),
         **_COMMON_OPTIONS,
         **make_surge_options(),
@@ -147,7 +152,7 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
         ray_actor_options={
             "num_cpus": args.num_cpus,
             "num_gpus": num_gpus,
-            "runtime_env": make_runtime_env(environment),
+            "runtime_env": make_runtime_env(environment | GRPC_ENVIRONMENT),
             **placement.to_options(),
         },
         max_constructor_retry_count=1,  # an engine that fails once fails again: report the reason instead
@@ -159,13 +164,18 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
     return set_deployment_options(deployment, version=model.version)
 
 
-def make_runtime_env(variables: Mapping[str, str]) -> dict[str, Any]:
+def make_runtime_env(variables: Mapping[str, str], *, keep_key: bool = False) -> dict[str, Any]:
     """Returns this job's `runtime_env` with extra variables and without the API key (replicas only get its digest). By
-    default, replicas would inherit the packages and variables of whichever job started Serve."""
+    default, replicas would inherit the packages and variables of whichever job started Serve.
+
+    keep_key: for the gateway, which falls back on the job's key if the plan has none.
+    """
     import ray
 
     runtime_env = dict(ray.get_runtime_context().runtime_env) if ray.is_initialized() else {}
-    inherited = {name: value for name, value in runtime_env.get("env_vars", {}).items() if name != KEY_VARIABLE}
+    inherited = dict(runtime_env.get("env_vars", {}))
+    if not keep_key:
+        inherited.pop(KEY_VARIABLE, None)
     return {**runtime_env, "env_vars": {**inherited, **variables}}
 
 

@@ -285,11 +285,17 @@ def _build_local_argv(model: PlannedModel) -> list[str]:
 
 
 def _needs_gateway(config: ServeArgs, models: Sequence[ModelArgs], admission: AdmissionSettings) -> bool:
-    """Returns whether requests must be routed or counted before they reach an engine."""
+    """Returns whether requests must be routed or counted before they reach an engine. Warns if limits are why."""
     if config.gateway == "always" or len(models) > 1:
         return True
     has_limits = any(getattr(owner, key, None) for owner in (config.limits, *admission.keys) for key in _SHARED_LIMITS)
-    return has_limits and any(model.max_replicas > 1 for model in models)
+    shares_limits = has_limits and any(model.max_replicas > 1 for model in models)
+    if shares_limits:
+        logger.warning(
+            "limits across several replicas need a gateway, which caps their total throughput and turns off chat "
+            "affinity (docs/serving-scale.md#throughput). Set gateway=always to accept this, or remove the limits"
+        )
+    return shares_limits
 
 
 @contextmanager

@@ -24,7 +24,7 @@ from raylm.serving.status import list_applications
 from raylm.storage.urls import ALL_INTERFACES, LOOPBACK, make_local_url
 from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
 from raylm.utils.placement import can_grow, list_nodes
-from raylm.utils.ray_internals import HAPROXY_TEMPLATE_ADDITIONS, find_http_options
+from raylm.utils.ray_internals import find_http_options, make_haproxy_additions
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +32,32 @@ _INTERNAL_PORTS = range(25000, 30000)
 """Ports for HAProxy's statistics and its fallback proxy, which start seconds after the choice. Until then, an outgoing
 connection could take a port from 32768 on. Ray's workers use those up to 19999, and Serve's replicas from 30000 on."""
 _port_indices = itertools.count(7 * os.getpid())  # so that servers that start at the same time try different ports
+
+# While no replica runs, HAProxy forwards requests to a Python proxy, where they wait for one. Load balancers that
+# request /health, even below a route prefix, need a response instead: with this header, Ray responds with 408 after two
+# seconds, and HAProxy changes that to 503.
+_HEALTH_RULES = """\
+http-request set-var(txn.is_health) bool(true) if { path_end /health }
+http-request set-header x-request-timeout-seconds 2 if { path_end /health }
+http-response set-status 503 if { status 408 } { var(txn.is_health) -m found }
+"""
+# A chat's turns all begin alike, so a hash of the messages up to the first user message picks the replica. Other
+# requests get a random key. A replica is passed over at 1.5 times the mean load, and the weight evens out the hash
+# ring. The body is cut at a fixed length, because the room in HAProxy's buffer varies with the headers. A client that
+# takes longer than the wait gets a 408, so it's as long as admission control's.
+_AFFINITY_RULES = r"""acl is_chat path_end /v1/chat/completions /v1/messages /v1/responses
+http-request wait-for-body time 30s at-least 48000 if is_chat { nbsrv gt 1 }
+http-request set-var(txn.body) req.body,bytes(0,48000) if is_chat { nbsrv gt 1 }
+http-request set-var(txn.chat) rand
+acl has_user var(txn.body) -m reg '"role"\s*:\s*"user"'
+http-request set-var(txn.body) "var(txn.body),regsub('(?s)^.*?\"(messages|input)\"\\s*:\\s*\\[','')" if has_user
+http-request set-var(txn.body) "var(txn.body),regsub('(?s)(\"role\"\\s*:\\s*\"user\"[^}]{0,8000}).*','\\1')" if has_user
+http-request set-var(txn.chat) var(txn.body),xxh32 if has_user
+balance hash var(txn.chat)
+hash-type consistent
+hash-balance-factor 150
+default-server weight 100
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +127,9 @@ def start_proxy(config: ServeConfig, *, detached: bool, is_autoscaled: bool = Fa
     call_on_nodes([node["NodeID"] for node in list_other_nodes()], make_private, private_folder)
     may_be_upgraded = detached or not uses_local_ray()  # on a cluster, others may add applications to this Serve
     drains = may_be_upgraded or is_autoscaled
-    variables = make_controller_environment(proxy, private_folder, port=config.port, drains=drains)
+    variables = make_controller_environment(
+        proxy, private_folder, port=config.port, drains=drains, chat_affinity=config.chat_affinity
+    )
     tls = {"ssl_certfile": config.tls_cert_file, "ssl_keyfile": config.tls_key_file}
     try:
         serve.start(
@@ -170,15 +198,18 @@ def choose_proxy(config: ServeConfig, *, num_nodes: int) -> str:
     return "haproxy" if is_installed and can_reach_replicas else "python"
 
 
-def make_controller_environment(proxy: str, private_folder: str, *, port: int, drains: bool = False) -> dict[str, str]:
+def make_controller_environment(
+    proxy: str, private_folder: str, *, port: int, drains: bool = False, chat_affinity: bool = True
+) -> dict[str, str]:
     """Returns environment variables for the Serve controller, which proxies and replicas inherit.
 
     User code and router run on the replica's own event loop, because separate threads would cost a tenth of the
-    throughput.
+    throughput. cluster/kuberay/serve.yaml repeats the variables that don't depend on the machine.
 
     private_folder: for HAProxy's configuration and sockets.
     port: the server's own port.
     drains: whether replicas may stop while clients send requests, because the server scales or is upgraded.
+    chat_affinity: see `ServeConfig`.
     """
     environment = {
         "RAY_SERVE_RUN_USER_CODE_IN_SEPARATE_THREAD": "0",
@@ -196,11 +227,11 @@ def make_controller_environment(proxy: str, private_folder: str, *, port: int, d
     return environment | {
         **{f"RAY_SERVE_{name}_PORT": str(port) for name, port in ports},
         "RAY_SERVE_ENABLE_HA_PROXY": "1",
-        "RAY_SERVE_HAPROXY_NBTHREAD": "1",
         # Ray 2.61's default. With 2.58's, HAProxy crashes unless it may open 50,000 files.
         "RAY_SERVE_HAPROXY_MAXCONN": os.environ.get("RAY_SERVE_HAPROXY_MAXCONN", "4096"),
         "RAY_SERVE_HAPROXY_METRICS_ENABLED": "0",
-        **HAPROXY_TEMPLATE_ADDITIONS,
+        **make_haproxy_additions(_HEALTH_RULES + (_AFFINITY_RULES if chat_affinity else "")),
+        "RAY_SERVE_HAPROXY_TUNE_BUFSIZE": "65536",  # for the headers, and the part of the body that identifies a chat
         "RAY_SERVE_HAPROXY_CONFIG_FILE_LOC": f"{private_folder}/haproxy.cfg",
         "RAY_SERVE_HAPROXY_SOCKET_PATH": f"{private_folder}/admin.sock",
         "RAY_SERVE_HAPROXY_EXPORTER_SOCKET_PATH": f"{private_folder}/stats.sock",

@@ -34,6 +34,7 @@ from raylm.engines.openai_app import (
 )
 from raylm.engines.precision import find_probe
 from raylm.engines.request_parsing import list_tokenizer_arguments
+from raylm.engines.stream_merging import merge_busy_streams
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, import_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
@@ -139,6 +140,7 @@ class Replica:
         add_overridden_end_tokens(self._engine)
         refuse_failed_structured_outputs(self._engine)
         refuse_tokens_without_embedding(self._engine)
+        merge_busy_streams(self._engine)
         track_engine_requests(self._engine, share_prefix_cache=self._args.share_prefix_cache)
         set_http_server(app, ReplicaProcess())
         # `add_middleware` does not work here, because vLLM's build_app has already built the middleware stack.
@@ -155,9 +157,10 @@ class Replica:
 
     async def _wrap_in_middleware(self, app: App) -> App:
         """Wraps vLLM's app, innermost middleware first. middleware/__init__.py describes the order."""
-        app = UsageMiddleware(app, self._engine, get_served_name(self._args))
-        if self._admission is None:
-            return app
+        name = get_served_name(self._args)
+        if self._admission is None:  # no report reaches the gateway after a disconnect, so each chunk carries its count
+            return UsageMiddleware(app, self._engine, name)
+        app = UsageMiddleware(app, self._engine, name, report_interval_s=1.0)
         if self._admission.access_log:
             open_replica_access_log()
         return AdmissionMiddleware(

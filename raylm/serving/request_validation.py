@@ -9,6 +9,7 @@ from pydantic import JsonValue
 
 from raylm.engines.openai_app import add_json_body_hook
 from raylm.engines.request_parsing import add_parsed_body_hook, restrict_image_formats
+from raylm.engines.stream_merging import allow_merging
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.serving.middleware.asgi import get_route
 from raylm.serving.request_cost import check_image_sizes, check_nesting, check_request_cost, get_tool_choice
@@ -53,6 +54,7 @@ def add_request_validation(
         remove_media_ids(body)
         # vLLM looks up requests and stored responses by id, so a client must not be able to reuse another client's.
         body.pop("request_id", None)
+        allow_merging(app, route, body)
         if load_adapter is not None:
             await load_adapter(body.get("model"))
 

@@ -61,10 +61,12 @@ def hides_routes(inner_prefix: str, server_prefix: str) -> bool:
 
 
 def _warn_about_unused_address(config: ServeConfig, proxy: HttpProxy) -> None:
-    """Warns if Serve is already running on a different host or port than the user set."""
+    """Warns if Serve is already running on a different host or port than the user set, or may route differently."""
     for key, value in (("host", proxy.host), ("port", proxy.port)):
         if key in config.model_fields_set and getattr(config, key) != value:
             logger.warning("%s is ignored: Serve is already running with %s=%s for all applications", key, key, value)
+    if "chat_affinity" in config.model_fields_set:
+        logger.warning("chat_affinity only takes effect when Serve starts. To change it, delete all applications first")
 
 
 def _check_route_prefix(prefix: str, route_prefixes: Mapping[str, str | None], raylm_names: Collection[str]) -> None:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from ray.serve._private.client import ServeControllerClient
     from ray.serve._private.deployment_info import DeploymentInfo
     from ray.serve.config import HTTPOptions
+    from ray.serve.handle import DeploymentHandle
     from ray.train.torch import TorchConfig, TorchTrainer
     from ray.train.v2._internal.execution.callback import ControllerCallback
     from ray.train.v2._internal.execution.controller.state import TrainControllerState
@@ -38,24 +39,6 @@ _REPLICA_OPTIONS = (
     "placement_group_bundle_label_selector",
     "max_replicas_per_node",
 )
-
-# While no replica runs, HAProxy forwards requests to a Python proxy, where they wait for one. Load balancers that
-# request /health, even below a route prefix, need a response instead: with this header, Ray responds with 408 after two
-# seconds, and HAProxy changes that to 503.
-_HEALTH_RULES = """
-    http-request set-var(txn.is_health) bool(true) if { path_end /health }
-    http-request set-header x-request-timeout-seconds 2 if { path_end /health }
-    http-response set-status 503 if { status 408 } { var(txn.is_health) -m found }
-    default-server"""
-HAPROXY_TEMPLATE_ADDITIONS = {
-    # Ray's template sets `splice-request`. If a request body arrives in a separate packet, HAProxy 2.8 then does not
-    # notice that a client disconnects before the response begins, despite `abortonclose`. Remove this when Ray's
-    # template no longer has the option.
-    "RAY_SERVE_HAPROXY_RETRY_ON": "conn-failure\n    no option splice-request",
-    "RAY_SERVE_HAPROXY_HEALTH_CHECK_INTER": f"5s{_HEALTH_RULES}",
-}
-"""Variables of the Serve controller that add lines to HAProxy's configuration. Ray has no setting for such lines, so
-they are appended to the values of settings that Ray copies to the right place."""
 
 
 # Ray Core
@@ -421,6 +404,29 @@ def is_serve_running() -> bool:
     """Returns whether Serve is running on the connected cluster. Also keeps `serve.status` from querying an instance
     that another program has shut down."""
     return _find_serve_client() is not None
+
+
+def make_haproxy_additions(backend_rules: str) -> dict[str, str]:
+    """Returns Serve controller variables that add lines to HAProxy's configuration, with these rules in each backend.
+
+    Ray has no setting for such lines, so they're appended to settings that Ray copies to the right place.
+    """
+    return {
+        # Ray's template sets `splice-request`. If a request body arrives in a separate packet, HAProxy 2.8 then does
+        # not notice that a client disconnects before the response begins, despite `abortonclose`. Remove this when
+        # Ray's template no longer has the option.
+        "RAY_SERVE_HAPROXY_RETRY_ON": "conn-failure\nno option splice-request",
+        "RAY_SERVE_HAPROXY_HEALTH_CHECK_INTER": f"5s\n{backend_rules}default-server",
+    }
+
+
+def stream_over_grpc(handle: "DeploymentHandle") -> "DeploymentHandle":
+    """Returns a handle that streams over gRPC, which takes half the CPU time of a Ray object per message.
+
+    Every replica has this port open anyway, behind Ray's token. RAY_SERVE_USE_GRPC_BY_DEFAULT would have to be set in
+    the user's process, which creates the handle.
+    """
+    return handle.options(stream=True, _by_reference=False)
 
 
 def find_http_options() -> "HTTPOptions | None":

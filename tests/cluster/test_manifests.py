@@ -14,6 +14,7 @@ from raylm.cli import parse
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs
 from raylm.config.train import TrainConfig
+from raylm.serving.proxy import make_controller_environment
 from raylm.utils.ray_jobs import STOP_WAIT_VARIABLE
 from tests.real_sizes import GIB, read_lisa_needs
 
@@ -117,6 +118,15 @@ def test_the_server_uses_valid_settings_and_fits_into_a_pod_also_during_an_upgra
     [group] = _cluster(manifest)["workerGroupSpecs"]
     assert args.num_cpus <= group["template"]["spec"]["containers"][0]["resources"]["limits"]["cpu"]
     assert args.max_replicas < group["maxReplicas"]
+
+
+def test_every_serving_pod_has_the_variables_that_raylm_sets_itself() -> None:
+    """A pod doesn't share its ports or folders, so it keeps Ray's defaults for them."""
+    own = make_controller_environment("haproxy", "/private", port=8000, drains=True)
+    expected = {name: value for name, value in own.items() if not name.endswith("_PORT") and "/private" not in value}
+    for pod in _pods(VARIANTS["serve"]):
+        variables = pod["containers"][0]["env"]
+        assert {item["name"]: item["value"] for item in variables if item["name"].startswith("RAY_SERVE_")} == expected
 
 
 @pytest.mark.parametrize("name", ["aws", "gcp", "onprem"])

@@ -282,6 +282,14 @@ def test_each_haproxy_has_its_own_folder_and_ports() -> None:
     assert not internal_ports(without_haproxy)
 
 
+@pytest.mark.parametrize("chat_affinity", [True, False])
+def test_chat_affinity_can_be_turned_off_without_losing_the_other_rules(chat_affinity: bool) -> None:
+    rules = "".join(make_controller_environment("haproxy", "/tmp/a", port=8000, chat_affinity=chat_affinity).values())
+    assert ("balance hash" in rules) == ("wait-for-body" in rules) == chat_affinity
+    assert "path_end /health" in rules
+    assert "no option splice-request" in rules
+
+
 def test_haproxy_has_no_file_in_the_folder_that_all_users_share() -> None:
     from ray.serve._private import constants
 

@@ -14,6 +14,7 @@ from raylm.cli import main
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.errors import ConfigError, ModelError
+from raylm.serving.application import GRPC_ENVIRONMENT, build_application
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import compute_replica_version, make_deployment_name, plan_server, split_models
 from raylm.utils.placement import Node
@@ -136,6 +137,26 @@ def test_the_faulty_entry_is_named(served_model_dir: Path, tmp_path: Path) -> No
 )
 def test_a_gateway_is_there_when_it_is_needed(config: dict[str, Any], needed: bool) -> None:
     assert plan_server(ServeConfig.model_validate(config), [Node({"CPU": 2})]).has_gateway is needed
+
+
+@pytest.mark.parametrize(
+    ("num_replicas", "gateway", "warns"), [(2, "auto", True), (1, "auto", False), (2, "always", False)]
+)
+def test_limits_do_not_add_a_gateway_silently(
+    num_replicas: int, gateway: str, warns: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    config = {"model": "a", "num_replicas": num_replicas, "gateway": gateway, "limits": {"requests_per_minute": 9}}
+    plan_server(ServeConfig.model_validate(config), [Node({"CPU": 2})])
+    assert ("limits across several replicas need a gateway" in caplog.text) == warns
+
+
+def test_the_gateway_and_its_engines_get_the_grpc_variables() -> None:
+    """test_proxy.py shows what they do."""
+    gateway = build_application(plan_server(ServeConfig(model="a", gateway="always"), [Node({"CPU": 2})]))
+    [engine] = gateway._bound_deployment.init_args[1].values()
+    for application in (gateway, engine):
+        variables = application._bound_deployment.ray_actor_options["runtime_env"]["env_vars"]
+        assert GRPC_ENVIRONMENT.items() <= variables.items()
 
 
 def test_aliases_are_served_names_of_the_engine() -> None:

@@ -1,28 +1,42 @@
-"""Serve and HAProxy with a small ASGI app in place of vLLM's: clients that disconnect before a response that is
-not a stream."""
+"""Serve and HAProxy with a small ASGI app in place of vLLM's: disconnects, chat affinity and the gateway's gRPC."""
 
+import asyncio
+import os
+import signal
 import socket
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 import httpx
+import psutil
 import pytest
 
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.serving.application import _COMMON_OPTIONS
+from raylm.serving.application import _COMMON_OPTIONS, GRPC_ENVIRONMENT
 from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.gateway.ingress import EngineRoute, Gateway
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.proxy import run_proxy
+from raylm.utils.ray_internals import set_deployment_options
 from tests.ports import free_port
 from tests.serving.admission_support import access_lines
+from tests.serving.servers import PLAIN
 from tests.waiting import wait_until
 
 COUNT = 12
+CHAT = {"messages": [{"role": "user", "content": "hello"}]}
+VARIABLES = {"http_proxy": "http://127.0.0.1:1", "no_proxy": "", **GRPC_ENVIRONMENT}  # gRPC must ignore the proxy
+OPTIONS: dict[str, Any] = {
+    "ray_actor_options": {"num_cpus": 0, "runtime_env": {"env_vars": VARIABLES}},
+    "graceful_shutdown_timeout_s": 1,
+    **_COMMON_OPTIONS,
+}
 
 
 def classes(begun: Path) -> tuple[type, type, type]:
@@ -42,13 +56,29 @@ def classes(begun: Path) -> tuple[type, type, type]:
         return outer
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
-        """Reads a prompt of 3 tokens, and generates until the client disconnects."""
+        """Reads a prompt of 3 tokens, and generates until the client disconnects.
+
+        With ?echo, it responds with its process ID and the request's body. With ?stream, it keeps repeating the body.
+        """
         if scope["type"] == "lifespan":
             while (await receive())["type"] != "lifespan.shutdown":
                 await send({"type": "lifespan.startup.complete"})
             await send({"type": "lifespan.shutdown.complete"})
             return
-        await receive()
+        body = (await receive())["body"]
+        if scope["query_string"]:
+            await send({"type": "http.response.start", "status": 200, "headers": [(b"pid", b"%d" % os.getpid())]})
+            disconnect = asyncio.ensure_future(receive())
+            try:
+                while scope["query_string"] == b"stream" and not disconnect.done():
+                    await send({"type": "http.response.body", "body": body, "more_body": True})
+                    await asyncio.sleep(0.01)
+                await send({"type": "http.response.body", "body": body})
+            finally:
+                disconnect.cancel()
+                if marker := dict(scope["headers"]).get(b"touch-at-end"):
+                    Path(marker.decode()).touch()
+            return
         await send({"type": "raylm.usage", "model": "m", "prompt_tokens": 3, "completion_tokens": 1})
         while (await receive())["type"] != "http.disconnect":
             pass
@@ -78,6 +108,18 @@ def classes(begun: Path) -> tuple[type, type, type]:
     return ReportingGateway, Engine, Direct
 
 
+def deploy_gateway(begun: Path) -> None:
+    """Deploys the gateway and its engine. Another call replaces only the engine."""
+    from ray import serve
+
+    reporting, engine, _ = classes(begun)
+    bound = serve.deployment(engine, name="engine-m", **OPTIONS | {"graceful_shutdown_timeout_s": 30}).bind()
+    gateway = serve.deployment(serve.ingress()(reporting), name="gateway", **OPTIONS)
+    gateway = set_deployment_options(gateway, version="1")
+    routes = [EngineRoute("engine-m", ("m",))]
+    serve.run(gateway.bind(routes, {"engine-m": bound}, AdmissionSettings(), {}), name="raylm", route_prefix="/")
+
+
 @pytest.fixture(scope="module")
 def begun(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("begun")
@@ -85,36 +127,29 @@ def begun(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def port(ray_cluster: Any, begun: Path, request: pytest.FixtureRequest) -> Iterator[int]:
-    """Of a Serve with both shapes: the gateway at /, a replica without one at /direct."""
+    """Of a Serve with both shapes: the gateway at /, two replicas without one at /direct."""
     from ray import serve
 
     host = getattr(request, "param", "127.0.0.1")
     config = load_config(ServeConfig, {"model": "m", "host": host, "port": free_port(), "proxy": "haproxy"})
-    reporting, engine, direct = classes(begun)
-    options: dict[str, Any] = {
-        "ray_actor_options": {"num_cpus": 0},
-        "graceful_shutdown_timeout_s": 1,
-        **_COMMON_OPTIONS,
-    }
+    *_, direct = classes(begun)
     with run_proxy(config):
-        bound = serve.deployment(engine, name="engine-m", **options).bind()
-        gateway = serve.deployment(serve.ingress()(reporting), name="gateway", **options)
-        routes = [EngineRoute("engine-m", ("m",))]
-        serve.run(serve.deployment(serve.ingress()(direct), **options).bind(), name="direct", route_prefix="/direct")
-        serve.run(gateway.bind(routes, {"engine-m": bound}, AdmissionSettings(), {}), name="raylm", route_prefix="/")
+        replicas = serve.deployment(serve.ingress()(direct), num_replicas=2, **OPTIONS)
+        serve.run(replicas.bind(), name="direct", route_prefix="/direct")
+        deploy_gateway(begun)
         yield config.port
         serve.delete("direct")
         serve.delete("raylm")
 
 
-@pytest.mark.parametrize("path", ["/v1/completions", "/direct/v1/completions"])
+@pytest.mark.parametrize("path", ["/v1/completions", "/direct/v1/completions", "/direct/v1/chat/completions"])
 @pytest.mark.parametrize("apart", [True, False])
 def test_a_disconnect_before_a_complete_response_ends_the_request(
     port: int, begun: Path, path: str, apart: bool
 ) -> None:
     """apart: send head and body in separate packets, like most HTTP libraries."""
     body = b'{"model": "m"}'
-    ids = {f"{path.split('/')[1]}-{port}-{apart}-{number}" for number in range(COUNT)}
+    ids = {f"{path}-{port}-{apart}-{number}" for number in range(COUNT)}
     before = len(list(begun.iterdir()))
     connections = [socket.create_connection(("127.0.0.1", port)) for _ in ids]
     for connection, request_id in zip(connections, sorted(ids), strict=True):
@@ -144,6 +179,127 @@ def test_a_server_without_a_key_refuses_a_rebound_name(port: int, path: str) -> 
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=60) as client:
         assert client.get(path, headers={"host": "evil.example", "x-forwarded-host": "localhost"}).status_code == 403
         assert client.get(path).status_code == 200
+
+
+@pytest.fixture
+def client(port: int) -> Iterator[httpx.Client]:
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, **PLAIN) as client:
+        yield client
+
+
+def find_replica(client: httpx.Client, body: dict[str, Any], route: str = "chat/completions") -> int:
+    """Returns the process ID of the replica that answers."""
+    response = client.post(f"/direct/v1/{route}?echo", json=body).raise_for_status()
+    assert response.json() == body
+    return int(response.headers["pid"])
+
+
+@pytest.mark.parametrize(
+    ("route", "system_bytes", "make_message"),
+    [
+        ("chat/completions", 10, lambda text: {"role": "user", "content": text}),
+        ("chat/completions", 30_000, lambda text: {"content": text, "role": "user"}),
+        ("chat/completions", 10, lambda text: {"role": "user", "content": text + "x" * 70_000}),
+        ("messages", 10, lambda text: {"role": "user", "content": [{"type": "text", "text": text + '"}你'}]}),
+        ("responses", 10, lambda text: {"role": "user", "content": text}),
+    ],
+)
+def test_a_chat_returns_to_its_replica(client: httpx.Client, route: str, system_bytes: int, make_message: Any) -> None:
+    field = "input" if route == "responses" else "messages"
+    used = set()
+    for chat in range(12):
+        messages = [{"role": "system", "content": "s" * system_bytes}]
+        replicas = set()
+        for turn in range(3):
+            messages.append(make_message(f"chat {chat}, turn {turn}"))
+            replicas.add(find_replica(client, {"max_tokens": 10**turn, field: messages}, route))
+            messages.append({"role": "assistant", "content": "yes"})
+        assert len(replicas) == 1
+        used |= replicas
+    assert len(used) == 2
+
+
+def test_other_requests_are_spread_over_the_replicas(client: httpx.Client) -> None:
+    assert len({find_replica(client, {"prompt": "same"}, "completions") for _ in range(30)}) == 2
+
+
+def test_a_chat_may_upload_slowly(client: httpx.Client) -> None:
+    def upload() -> Iterator[bytes]:
+        yield b'{"messages": '
+        time.sleep(1.2)
+        yield b"[]}"
+
+    assert client.post("/direct/v1/chat/completions?echo", content=upload()).json() == {"messages": []}
+
+
+def test_a_routed_chat_still_goes_through_admission_control(client: httpx.Client) -> None:
+    response = client.post("/direct/v1/chat/completions?echo", json=CHAT, headers={"host": "evil.example"})
+    assert response.status_code == 403
+
+
+def test_the_gateway_forwards_more_than_grpc_does_by_default(client: httpx.Client) -> None:
+    body = b"x" * 6 * 2**20
+    assert len(client.post("/v1/embeddings?echo", content=body).content) == len(body)
+
+
+@pytest.mark.parametrize("chunk_bytes", [10, 2**20])
+def test_a_disconnect_ends_a_stream_behind_the_gateway(client: httpx.Client, tmp_path: Path, chunk_bytes: int) -> None:
+    marker = tmp_path / "ended"
+    headers = {"touch-at-end": str(marker)}
+    with client.stream("POST", "/v1/completions?stream", content=b"x" * chunk_bytes, headers=headers):
+        assert not marker.exists()
+    wait_until(marker.exists, "the engine's request has ended", timeout_s=20)
+
+
+def test_an_engine_refuses_grpc_calls_without_the_ray_token(client: httpx.Client) -> None:
+    import grpc
+    from ray._private.authentication.authentication_utils import is_token_auth_enabled
+
+    if not is_token_auth_enabled():
+        pytest.skip("this Ray version has no token by default")
+    engine = psutil.Process(int(client.post("/v1/completions?echo").headers["pid"]))
+    codes = set()
+    for address in (entry.laddr for entry in engine.net_connections() if entry.status == psutil.CONN_LISTEN):
+        with grpc.insecure_channel(f"localhost:{address.port}", [("grpc.enable_http_proxy", 0)]) as channel:
+            codes.add(channel.unary_stream("/ray.serve.ASGIService/HandleRequestStreaming")(b"", timeout=60).code())
+    assert codes - {grpc.StatusCode.UNIMPLEMENTED} == {grpc.StatusCode.UNAUTHENTICATED}  # the other port is Ray Core's
+
+
+def test_a_busy_replica_is_passed_over(client: httpx.Client) -> None:
+    with ExitStack() as stack:
+        streams = [client.stream("POST", "/direct/v1/chat/completions?stream", json=CHAT) for _ in range(12)]
+        replicas = [stack.enter_context(stream).headers["pid"] for stream in streams]
+    assert 6 < max(map(replicas.count, replicas)) <= 9
+
+
+def test_a_dead_replica_is_passed_over(client: httpx.Client) -> None:
+    dead = find_replica(client, CHAT)
+    os.kill(dead, signal.SIGKILL)
+    wait_until(lambda: not psutil.pid_exists(dead), "the replica has exited")
+    assert find_replica(client, CHAT) != dead
+
+
+@pytest.mark.slow
+def test_replacing_the_engine_behind_a_gateway_loses_no_request(client: httpx.Client, begun: Path) -> None:
+    def ask() -> str:
+        response = client.post("/v1/completions?echo", content=b"x")
+        assert (response.status_code, response.content) == (200, b"x")
+        return response.headers["pid"]
+
+    old = ask()
+    with ThreadPoolExecutor(4) as pool:
+        clients = [pool.submit(wait_until, lambda: ask() != old, "the engine is new", interval_s=0) for _ in range(4)]
+        deploy_gateway(begun)
+        assert all(future.result() for future in clients)
+
+
+@pytest.mark.slow
+def test_the_gateway_breaks_off_a_dead_engines_stream_and_waits_for_its_replacement(client: httpx.Client) -> None:
+    with client.stream("POST", "/v1/completions?stream", content=b"x") as response:
+        os.kill(int(response.headers["pid"]), signal.SIGKILL)
+        with pytest.raises(httpx.TransportError, match=r"closed|reset"):
+            response.read()
+    assert client.post("/v1/completions?echo", content=b"x").content == b"x"
 
 
 @pytest.mark.parametrize("port", ["0.0.0.0"], indirect=True)

@@ -74,6 +74,18 @@ def test_usage_comes_once_at_the_end_of_a_stream_that_asks_for_it(server: Runnin
     assert not any(chunk.usage for chunk in server.client().chat.completions.create(**request))
 
 
+def test_a_busy_server_streams_all_text_and_usage(server: Running) -> None:
+    """Each of the 40 choices counts as a running request."""
+    request: dict[str, Any] = {"model": "tiny-llama", "messages": MESSAGES, "max_tokens": 40, "n": 40, "stream": True}
+    request |= {"stream_options": {"include_usage": True}, "extra_body": {"allowed_token_ids": [40]}}
+    *chunks, last = server.client().chat.completions.create(**request)
+    assert last.usage.completion_tokens == 1600
+    texts: list[list[str]] = [[] for _ in range(40)]
+    for [choice] in (chunk.choices for chunk in chunks):
+        texts[choice.index].append(choice.delta.content or "")
+    assert {"".join(parts) for parts in texts} == {"F" * 40}
+
+
 def test_completions(server: Running) -> None:
     answer = server.client().completions.create(model="tiny-llama", prompt="hello", max_tokens=5, temperature=0)
     assert answer.usage is not None

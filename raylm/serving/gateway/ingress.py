@@ -42,6 +42,7 @@ from raylm.serving.middleware.metrics import make_request_counter
 from raylm.serving.plan import ServePlan
 from raylm.serving.proxy import listens_on_all_interfaces
 from raylm.utils.formatting import join_names
+from raylm.utils.ray_internals import stream_over_grpc
 from raylm.utils.ttl_cache import TtlCache
 
 if TYPE_CHECKING:
@@ -227,7 +228,7 @@ async def _forward(engine: RoutedEngine, scope: Scope, body: bytes, send: Send) 
 
     for is_last_attempt in (False, True):
         try:
-            await forward_response(handle.options(stream=True), request, send_message)
+            await forward_response(stream_over_grpc(handle), request, send_message)
             return
         except (RayError, RayServeException) as error:
             logger.warning("a request to %s failed: %s", route.deployment, type(error).__name__)

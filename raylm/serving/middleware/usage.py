@@ -83,19 +83,21 @@ def track_engine_requests(engine: "AsyncLLM", *, share_prefix_cache: bool = Fals
 
 
 class UsageMiddleware:
-    """ASGI middleware around vLLM's app that reports token counts before each part of a response.
+    """ASGI middleware around vLLM's app that reports token counts during a response, and when it ends.
 
     The message `{"type": "raylm.usage", "model": name, "prompt_tokens": n, "completion_tokens": m}` is for admission
     control (admission.py), which does not forward it to the client. If a request is cancelled, its engine requests are
     aborted, because vLLM's non-streaming routes would let the engine finish the completion.
 
     model: the served name, without an adapter.
+    report_interval_s: the minimum time between reports during a stream.
     """
 
-    def __init__(self, app: App, engine: "AsyncLLM", model: str) -> None:
+    def __init__(self, app: App, engine: "AsyncLLM", model: str, *, report_interval_s: float = 0.0) -> None:
         self._app = app
         self._engine = engine
         self._model = model
+        self._report_interval_s = report_interval_s
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -105,9 +107,13 @@ class UsageMiddleware:
         scope = {**scope, "headers": [header for header in scope["headers"] if header[0].lower() != b"x-request-id"]}
         usage = RequestUsage(send, self._model, scope.get(KEY_NAME))
         token = _CURRENT.set(usage)
+        loop = asyncio.get_running_loop()
+        due_s = loop.time()
 
         async def report_and_send(message: Message) -> None:
-            if message["type"] == "http.response.body":
+            nonlocal due_s
+            if message["type"] == "http.response.body" and (loop.time() >= due_s or not message.get("more_body")):
+                due_s = loop.time() + self._report_interval_s
                 await usage.report()
             await send(message)
 

@@ -243,6 +243,8 @@ def test_ray_exports_requests_and_tokens_by_key(server: Running) -> None:
     wait_until(lambda: exported() == expected, f"Ray exports {expected}")
     engines = {s.labels["model_name"] for s in exported_metrics() if s.name == "ray_vllm_generation_tokens_total"}
     assert "org/long" in engines
+    assert not any("inter_token_latency" in sample.name for sample in exported_metrics())  # a call into Ray per token
+    assert "vllm:inter_token_latency_seconds" in server.get("/metrics?model=org/long").text
 
 
 @pytest.mark.parametrize("stream", [True, False])

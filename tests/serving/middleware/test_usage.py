@@ -5,6 +5,7 @@ tests/serving/test_server.py compares the counts with the usage that vLLM report
 
 import asyncio
 import copy
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -186,6 +187,30 @@ def test_a_route_of_vllm_that_ends_early_ends_in_the_engine(engine: Engine, how:
     else:
         assert sorted(engine.aborted) == ["0_a", "1_a"]
         assert engine.output_processor.request_states == {}
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_stream_is_charged_once_per_interval_and_in_full(engine: Engine, is_cancelled: bool) -> None:
+    sent: list[Any] = []
+
+    async def app(_scope: Any, _receive: Any, send: Any) -> None:
+        engine.add("a")
+        for _ in range(11):
+            await asyncio.sleep(0.3)
+            engine.generate("a", 1)
+            await send({"type": "http.response.body", "more_body": True})
+        if is_cancelled:
+            raise asyncio.CancelledError
+        await send({"type": "http.response.body"})
+
+    async def send(message: Any) -> None:
+        sent.append(message)
+
+    middleware = UsageMiddleware(app, engine, "m", report_interval_s=1)
+    with suppress(asyncio.CancelledError):
+        run_in_virtual_time(middleware({"type": "http", "headers": []}, None, send))  # type: ignore[arg-type]
+    assert [message["completion_tokens"] for message in sent if message["type"] == "raylm.usage"] == [0, 1, 4, 4, 2]
+    assert is_cancelled or sent[-1] == {"type": "http.response.body"}  # charged before the client can ask again
 
 
 def test_concurrent_requests_are_counted_separately(engine: Engine) -> None:
