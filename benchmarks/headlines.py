@@ -132,19 +132,19 @@ HEADLINES = (
     Headline(
         title="Serving",
         script="serve_overhead",
-        quantity="tokens/s, 16 at a time",
+        quantity="tokens/s, tiny, 128 streams",
         better="higher",
         other="vLLM",
-        measured="`raylm serve`, with an API key and its access log, and vLLM's own server stream completions of 32 "
-        "tokens from SmolLM2-135M.",
+        measured="`raylm serve`, with an API key and its access log, and vLLM's own server stream chat completions "
+        "from a model so small that the front end is the limit, as it can be with a fast GPU. The details add "
+        "SmolLM2-135M, the gateway and the time between chunks.",
         depends_on_cpu="partly",
-        reason="Both have the same engine with raylm's settings, which include no compilation. raylm adds a proxy and "
-        "admission control. Here they share the cores with the model. With a GPU they do not, but they have more "
-        "tokens per second to pass on.",
+        reason="Both have the same engine. raylm adds a proxy and admission control, but sends fewer, longer chunks "
+        "under load. Here they share the cores with the model and the client.",
     ),
     Headline(
         title="Server startup",
-        script="serve_overhead",
+        script="serve_startup",
         quantity="seconds to start",
         better="lower",
         other="vLLM",

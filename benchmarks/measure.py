@@ -52,7 +52,8 @@ RUNS = {
     "tokenizing": "--rounds 3 --rows 80000",
     "first_step": "--rounds 3",
     "first_reply": "--rounds 3",
-    "serve_overhead": "--rounds 3 --concurrencies 16 --waves 6",
+    "serve_overhead": "--rounds 3 --baseline 58ad08cf",
+    "serve_startup": "--rounds 3",
     "defaults": "--data DATA",  # only collects the cases that have been run
     "grpo_losses": "",
     "distillation_vs_trl": "--rounds 1",
@@ -67,7 +68,7 @@ RUNS = {
     "data_pipeline": "",
     "sweep_overhead": "--rounds 3",
     "quantized_loss": "DATA/gsm8k_train_alpaca_format.json --rows 100 --rounded int4",
-    "serve_scale": "--quick",
+    "chat_affinity": "--rounds 3",
     "speculation": "--quick --concurrencies 1 16",
 }
 """Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""

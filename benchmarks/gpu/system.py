@@ -23,7 +23,7 @@ def main() -> None:
     commands = {
         "strategies": ["gpu/train.py", "--size", size, "--methods", "ddp,fsdp,full,lora,lisa", "--steps", "6"],
         "trl": ["sft_throughput.py", "--precision", "bf16", "--model", "tiny" if size == "tiny" else "1b"],
-        "vllm": ["serve_overhead.py", "--rounds", "1", "--model", "tiny"],
+        "vllm": ["serve_overhead.py", "--rounds", "1", "--models", "tiny"],
     }
     failed = []
     for name, (script, *options) in commands.items():
