@@ -141,9 +141,13 @@ def measure_turn(server: Server, load: Load) -> Step:
 def compare_servers(
     launches: Mapping[str, AbstractContextManager[Server]], load: Load, num_rounds: int
 ) -> dict[str, list[Step]]:
-    """Starts the servers together, warms them up, and returns each one's turns."""
+    """Starts the servers, warms them up, and returns each one's turns."""
     with ExitStack() as stack:
-        servers = {name: stack.enter_context(launch) for name, launch in launches.items()}
+        servers: dict[str, Server] = {}
+        for name, launch in launches.items():
+            for server in list(servers.values())[:-1]:  # with more than two starting on a small machine, Ray times out
+                server.wait_until_ready()
+            servers[name] = stack.enter_context(launch)
         for server in servers.values():
             server.wait_until_ready()
         for server in servers.values():
