@@ -5,6 +5,7 @@ Transformers loads some settings that it refuses to save, for example a temperat
 """
 
 import logging
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 GENERATION_FILE = "generation_config.json"
 DEFAULT_SAMPLING = {"do_sample": True, "temperature": 0.3, "top_p": 0.9}
-"""Sampling settings of an export whose base model has none. Without them, vLLM samples at temperature 1.0."""
+"""Sampling settings of an export or adapter whose base model has none. vLLM would sample at temperature 1.0."""
 _NEUTRAL = {"temperature": (0, 1), "top_k": (-1, 0, 50), "top_p": (1,), "min_p": (0,), "typical_p": (1,)}
 """Values without effect, or for greedy decoding. Older versions of Transformers wrote them to every file."""
 
@@ -44,7 +45,7 @@ def repair_generation_config(generation_config: "GenerationConfig") -> "Generati
     """
     from transformers import GenerationConfig
 
-    entries = {**generation_config.to_diff_dict(), "do_sample": has_sampling(generation_config)}
+    entries = {**generation_config.to_diff_dict(), "do_sample": has_sampling(generation_config.to_dict())}
     valid: dict[str, Any] = {}
     while accepted := next((key for key in entries if _is_valid({**valid, key: entries[key]})), None):
         valid[accepted] = entries.pop(accepted)
@@ -53,12 +54,17 @@ def repair_generation_config(generation_config: "GenerationConfig") -> "Generati
     return GenerationConfig(**valid)
 
 
-def has_sampling(generation_config: "GenerationConfig") -> bool:
+def has_sampling(settings: Mapping[str, object]) -> bool:
     """Returns whether the settings enable sampling."""
-    if generation_config.temperature == 0:
+    if settings.get("temperature") == 0:
         return False
-    is_set = (getattr(generation_config, key, None) not in (None, *neutral) for key, neutral in _NEUTRAL.items())
-    return generation_config.do_sample is True or any(is_set)
+    is_set = (settings.get(key) not in (None, *neutral) for key, neutral in _NEUTRAL.items())
+    return settings.get("do_sample") is True or any(is_set)
+
+
+def add_default_sampling(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a base model's generation settings as its fine-tunes inherit them."""
+    return dict(settings) if has_sampling(settings) else {**settings, **DEFAULT_SAMPLING}
 
 
 def list_eos_token_ids(eos_token_id: int | list[int] | None) -> list[int]:

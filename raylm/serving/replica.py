@@ -41,6 +41,7 @@ from raylm.models.folder import read_config_json
 from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.engine_check import EngineCheck
+from raylm.serving.lora.generation import add_adapter_end_tokens
 from raylm.serving.lora.routes import check_base_models, serve_adapters
 from raylm.serving.middleware.access_log import open_replica_access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
@@ -130,6 +131,8 @@ class Replica:
         load_adapter = await serve_adapters(
             models, self._engine, self._args, self._exit_stack, self._engine_check, self._adapters
         )
+        if load_adapter:
+            add_adapter_end_tokens(self._engine)
         add_request_validation(
             app,
             supports_auto_tool_choice=self._supports_auto_tool_choice,

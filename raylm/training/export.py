@@ -273,7 +273,7 @@ def _export_adapter(
 ) -> Probe:
     """Writes the adapter, and returns its verify.json."""
     with write_model_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
-        export_adapter(model, tokenizer, scratch)
+        export_adapter(model, tokenizer, scratch, find_end_tokens(tokenizer, config.model.path))
         probe = read_back_adapter(trained, base, scratch, str(run.adapter))
     write_model_card(config, run, run.adapter, meta)
     return probe

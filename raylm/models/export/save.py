@@ -23,7 +23,7 @@ from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     from peft import PeftModel
-    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+    from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerBase
 
 
 def export_model(
@@ -56,23 +56,27 @@ def _set_for_inference(
     """Sets the configuration and the generation settings of an export. For the arguments, see export_model."""
     model.config.use_cache = True
     if model.can_generate():
-        generation_config = copy.deepcopy(model.generation_config)
-        if not has_sampling(generation_config):
-            generation_config.update(**DEFAULT_SAMPLING)
-        generation_config.eos_token_id = _collect_end_token_ids(tokenizer, model, end_tokens)
-        model.generation_config = generation_config
+        model.generation_config = _make_generation_config(model, tokenizer, end_tokens)
     else:  # a reward model: Transformers needs this id to find the last token of a padded sequence
         model.config.pad_token_id = _choose_reward_pad_token_id(tokenizer)
 
 
-def export_adapter(peft_model: "PeftModel", tokenizer: "PreTrainedTokenizerBase", target: Path) -> None:
-    """Writes a PEFT adapter and its training tokenizer. A base model from the Hub is pinned to its commit."""
-    peft_model.active_peft_config.revision = get_loaded_commit(peft_model.get_base_model().config)
+def export_adapter(
+    peft_model: "PeftModel", tokenizer: "PreTrainedTokenizerBase", target: Path, end_tokens: Sequence[str] = ()
+) -> None:
+    """Writes a PEFT adapter with the tokenizer and generation settings that `export_model` would write.
+
+    A base model from the Hub is pinned to its commit.
+    """
+    model = peft_model.get_base_model()
+    peft_model.active_peft_config.revision = get_loaded_commit(model.config)
     with write_model_folder(target) as scratch:
         # New tokens are part of the adapter. By default, PEFT would look up the base model on the Hub.
         peft_model.save_pretrained(scratch, safe_serialization=True, save_embedding_layers=False)
         (scratch / "README.md").unlink()  # an empty model card
-        save_tokenizer(tokenizer, peft_model.get_base_model(), scratch)
+        save_tokenizer(tokenizer, model, scratch)
+        if model.can_generate():
+            _make_generation_config(model, tokenizer, end_tokens).save_pretrained(scratch)
 
 
 def save_tokenizer(tokenizer: "PreTrainedTokenizerBase", model: "PreTrainedModel", folder: Path) -> None:
@@ -117,13 +121,17 @@ def _choose_reward_pad_token_id(tokenizer: "PreTrainedTokenizerBase") -> int | N
     return None if last == tokenizer.pad_token_id else tokenizer.pad_token_id
 
 
-def _collect_end_token_ids(
-    tokenizer: "PreTrainedTokenizerBase", model: "PreTrainedModel", end_tokens: Sequence[str]
-) -> list[int]:
+def _make_generation_config(
+    model: "PreTrainedModel", tokenizer: "PreTrainedTokenizerBase", end_tokens: Sequence[str]
+) -> "GenerationConfig":
+    generation_config = copy.deepcopy(model.generation_config)
+    if not has_sampling(generation_config.to_dict()):
+        generation_config.update(**DEFAULT_SAMPLING)
     ids: list[int] = [tokenizer.convert_tokens_to_ids(token) for token in end_tokens]
     ids += list_eos_token_ids(model.generation_config.eos_token_id)
     ids += list_eos_token_ids(model.config.get_text_config().eos_token_id)
-    return list(dict.fromkeys(ids))
+    generation_config.eos_token_id = list(dict.fromkeys(ids))
+    return generation_config
 
 
 def check_output_folder(target: Path) -> None:

@@ -30,7 +30,7 @@ from raylm.models.folder import (
     resolve_commit,
     resolve_model_folder,
 )
-from raylm.models.generation_config import GENERATION_FILE, list_eos_token_ids
+from raylm.models.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids
 from raylm.models.load import build_meta_model, check_quantization, load_for_generation, load_model_config
 from raylm.models.lora.files import check_not_merged, read_adapter
 from raylm.models.lora.load import attach_adapter
@@ -119,6 +119,9 @@ class LocalModel:
         )
         self.generation_defaults = read_json(Path(self._small_files, GENERATION_FILE))
         """The content of generation_config.json."""
+        if self._adapter:
+            inherited = add_default_sampling(self.generation_defaults)
+            self.generation_defaults = read_json(self._adapter / GENERATION_FILE) or inherited
         self.is_unloaded = False
 
     def unload(self) -> None:

@@ -26,6 +26,7 @@ from raylm.models.lora.files import read_linear_shapes
 from raylm.models.template_defaults import read_default_variables
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.checks import DEFAULT_RANK, open_adapter_store
+from raylm.serving.lora.generation import AdapterSampling
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
 from raylm.serving.thinking import add_adapter_variables
 
@@ -86,19 +87,20 @@ async def serve_adapters(
             if not _is_replaced(name, await asyncio.to_thread(store.read_probe, name), planned):
                 raise ServingError(args.model, f"the engine did not start: {error}") from None
             logger.warning("%s Only the base model is served until the adapter is replaced again.", error)
-    return AdapterResolver(models, pool).resolve
+    return AdapterResolver(models, pool, await asyncio.to_thread(AdapterSampling, args)).resolve
 
 
 class AdapterResolver:
     """Makes the adapters of a pool available to vLLM's routes, as BASE:NAME and as NAME."""
 
-    def __init__(self, vllm_models: "OpenAIServingModels", pool: AdapterPool) -> None:
+    def __init__(self, vllm_models: "OpenAIServingModels", pool: AdapterPool, sampling: AdapterSampling) -> None:
+        self._sampling = sampling
         self._pool = pool
         self._models = ServedModels(vllm_models, self._list_adapters)
         self._read_variables = lru_cache(maxsize=1024)(read_default_variables)  # each version has its own folder
 
     async def resolve(self, body: dict[str, JsonValue]) -> None:
-        """Loads the adapter named by a request's `model`, adds it to vLLM's table, and applies its template variables.
+        """Loads the adapter named by a request's `model`, adds it to vLLM's table, and applies its defaults.
 
         vLLM itself refuses unknown names.
         """
@@ -111,6 +113,7 @@ class AdapterResolver:
             adapter = await self._pool.get(self._remove_base_name(model))
             self._models.set_adapter(model, adapter)
             add_adapter_variables(body, self._read_variables(adapter.lora_path))
+            self._sampling.add_defaults(body, adapter.lora_path)
         except UnknownAdapterError:
             self._models.remove_adapter(model)
         except ModelError as error:

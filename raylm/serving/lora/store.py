@@ -12,6 +12,7 @@ from pathlib import Path
 
 from raylm.errors import ModelError, ServingError, StorageError
 from raylm.models.export.probe import PROBE_FILE, Probe, parse_probe
+from raylm.models.generation_config import GENERATION_FILE
 from raylm.models.lora.files import (
     CONFIG_FILE,
     WEIGHTS_FILE,
@@ -115,7 +116,7 @@ class AdapterStore:
 
     def copy(self, name: str, folder: Path) -> None:
         """Copies an adapter's files into a local folder."""
-        for file in (*_FILES, PROBE_FILE, TEMPLATE_FILE):
+        for file in (*_FILES, PROBE_FILE, TEMPLATE_FILE, GENERATION_FILE):
             source = self._get_path(name, file)
             if file in _FILES or source.is_file():
                 copy_file(source, folder / file)

@@ -17,6 +17,8 @@ from raylm.config.serving import ServeConfig
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ModelError, RaylmError
 from raylm.models.folder import derive_model_name, has_score_head, is_adapter, read_json
+from raylm.models.generation_config import GENERATION_FILE
+from raylm.models.template_defaults import read_default_variables
 from raylm.serving.plan import list_serving_nodes
 from raylm.serving.proxy import find_free_ports
 from raylm.serving.server import run_server
@@ -82,6 +84,9 @@ def list_pairs(spec: CommandSpec, resources: ChatResources) -> list[_Settings]:
     run = spec.run
     base: _Settings = {"model": spec.base, "name": derive_model_name(spec.base) + BASE_SUFFIX}
     engine: _Settings = {"revision": spec.base_revision} if spec.base_revision else {}
+    # The base gets the run's settings, so that differences between their replies come from training.
+    engine["override_generation_config"] = read_json(run.export / GENERATION_FILE)
+    engine["default_chat_template_kwargs"] = {**read_default_variables(str(run.export))}
     with_run_template = engine | {"chat_template": str(run.export / "chat_template.jinja")}
     pairs: list[_Settings] = []
     if resources.num_gpus and is_adapter(str(run.adapter)):

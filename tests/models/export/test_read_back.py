@@ -115,8 +115,8 @@ def test_an_ordinary_export_takes_four_forward_passes(
 def test_an_adapter_whose_files_differ_from_the_trained_one_is_measured(
     base: Path, gentle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:
-    def write_half(model: Any, tokenizer: Any, folder: Path) -> None:
-        save.export_adapter(model, tokenizer, folder)
+    def write_half(model: Any, tokenizer: Any, folder: Path, end_tokens: list[str]) -> None:
+        save.export_adapter(model, tokenizer, folder, end_tokens)
         file = folder / "adapter_model.safetensors"
         config = read(folder, "adapter_config.json")
         if damage == "weights":

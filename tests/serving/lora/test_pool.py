@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
+from raylm.config.serving import ModelArgs
 from raylm.errors import ModelError, ServingError
 from raylm.serving.lora import pool as pool_module
+from raylm.serving.lora.generation import AdapterSampling
 from raylm.serving.lora.pool import UnknownAdapterError
 from raylm.serving.lora.routes import AdapterResolver
 from raylm.serving.lora.store import AdapterStore
@@ -170,7 +172,7 @@ def test_the_list_of_models_reads_no_adapter(
     model_config = AsyncEngineArgs(model=str(served_model_dir)).create_model_config()
     client: Any = SimpleNamespace(model_config=model_config, renderer=None, input_processor=None)
     models = OpenAIServingModels(client, [BaseModelPath("base", "path")])
-    AdapterResolver(models, pool)
+    AdapterResolver(models, pool, AdapterSampling(ModelArgs(model=str(served_model_dir))))
     cards = asyncio.run(models.show_available_models()).data
     assert [(card.id, card.root, card.parent, card.max_model_len) for card in cards] == [
         ("base", "path", None, 256),

@@ -283,6 +283,34 @@ def test_the_terminal_talks_to_an_adapter(server: Running, tmp_path: Path) -> No
         said("nobody")
 
 
+def test_an_adapter_has_its_own_sampling_defaults_and_end_tokens(server: Running, root: Path, made: Path) -> None:
+    def post(path: str, model: str, **body: Any) -> Any:
+        return server.get(path, "POST", json={"model": model, **body}).raise_for_status().json()
+
+    chat: dict[str, Any] = {"messages": [{"role": "user", "content": "hello"}], "max_tokens": 6}
+
+    def reply(model: str, **options: Any) -> list[int]:
+        return post("/v1/chat/completions", model, **chat, **options, return_token_ids=True)["choices"][0]["token_ids"]
+
+    tokens = reply("three")
+    assert len(tokens) == 6
+    staged = shutil.copytree(made / "three", root / ".ending")
+    (staged / "generation_config.json").write_text(json.dumps({"temperature": 0.3, "eos_token_id": [tokens[0], 10**6]}))
+    staged.rename(root / "ending")
+    try:
+        wait_until(lambda: ":ending" in server.get("/v1/models").text, "the adapter is listed")
+        assert reply("ending") == tokens[:1]
+        assert post("/v1/messages", "ending", **chat)["usage"]["output_tokens"] == 1
+        assert reply("ending", ignore_eos=True) == reply("three") == tokens
+        assert len(reply("ending", min_tokens=3)) >= 3
+        assert post("/tokenize", "ending", prompt="hello")["count"]
+        for model, temperature in (("ending", 0.3), (BASE, 1.0)):
+            assert post("/v1/responses", model, input="hello", max_output_tokens=2)["temperature"] == temperature
+    finally:
+        shutil.rmtree(root / "ending")
+        wait_until(lambda: ":ending" not in server.get("/v1/models").text, "the adapter is gone")
+
+
 def test_the_access_log_names_adapters(server: Running) -> None:
     """As clients do, and as the token counters do."""
     for model, named in (("two", f"{BASE}:two"), (f"{BASE}:two", f"{BASE}:two"), (BASE, BASE)):
