@@ -137,6 +137,7 @@ class Replica:
             app,
             supports_auto_tool_choice=self._supports_auto_tool_choice,
             tokenizer_arguments=list_tokenizer_arguments(app),
+            max_model_len=self._engine.model_config.max_model_len,
             load_adapter=load_adapter,
         )
         add_overridden_end_tokens(self._engine)

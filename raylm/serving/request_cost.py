@@ -24,6 +24,8 @@ _MAX_PADDED_PROMPTS = 32  # each becomes as long as the context
 _MAX_TOTAL_DEPTH = 1_000_000
 _MAX_SHARED_MIB = 16
 _MAX_VARIABLES_MIB = 1  # tokenizing takes about 250 bytes per character
+_TEXT_BYTES_PER_TOKEN = 16  # prose has about four
+_MIN_TEXT_LIMIT_BYTES = 2**20
 _MAX_PIXELS = 250_000_000  # 1 GB once decoded
 _MAX_ITEMS = 1_000_000
 _LONG_REPETITION = re.compile(r"\{(\d*,)?0*[1-9]\d{3}")  # 1000 or more, as in a{1000} and a{2,1000}
@@ -36,6 +38,10 @@ _BATCH_FIELDS = (
 )
 """Fields of the other routes (scoring, reranking, Cohere's embeddings), where every entry is a prompt."""
 _SCHEMA_FIELDS = ("response_format", "structured_outputs", "text", "output_config")
+PART_LISTS = ("content", "content_parts", "output")
+"""Keys under which vLLM's routes accept content parts, such as images."""
+_MEDIA_FIELDS = ("prompt_embeds", "images", "features")
+_MEDIA_PART = re.compile("image|audio|video|embeds")
 
 
 def check_request_cost(request: BaseModel, tokenizer_arguments: Collection[str]) -> None:
@@ -57,6 +63,27 @@ async def check_image_sizes(body: Mapping[str, object]) -> None:
     if len(images) > 0 and await asyncio.to_thread(lambda: any(total > _MAX_PIXELS for total in totals)):
         message = f"An image is too large, or the images have more than {_MAX_PIXELS:,} pixels in total."
         raise make_validation_error(f"{message} Send fewer or smaller images.", "image_url")
+
+
+def check_text_size(body: Mapping[str, object], max_model_len: int) -> None:
+    """Raises vLLM's validation error if a JSON body has far more text than the context holds.
+
+    A replica has one tokenizer thread, which needs about 2 s per MiB while all new requests wait. vLLM's own check is
+    much looser, and misses batches, truncated prompts and several routes.
+    """
+    limit = max(_MIN_TEXT_LIMIT_BYTES, _TEXT_BYTES_PER_TOKEN * max_model_len)
+    total = 0
+    for name, value in body.items():
+        if name in _MEDIA_FIELDS:
+            continue
+        is_prompt = name in (*_PROMPT_FIELDS, *_BATCH_FIELDS, *PART_LISTS, "query", "tokens", "token_ids")
+        is_template_variable = name == "documents" and "messages" in body
+        for text in _find_prompt_texts(name, value) if is_prompt and not is_template_variable else [str(value)]:
+            total += len(text.encode(errors="replace"))
+            if total > limit:
+                problem = f"The request has over {limit:,} bytes of text"
+                context = f"this model's maximum context length is {max_model_len} tokens"
+                raise make_validation_error(f"{problem}, and {context}. Shorten it, or send several requests.", name)
 
 
 def check_nesting(body: Mapping[str, object]) -> None:
@@ -170,6 +197,26 @@ def _check_schemas(fields: Mapping[str, object]) -> None:
         if isinstance(pattern, str) and _LONG_REPETITION.search(pattern):
             message = "Repeat counts in a schema's pattern must be below 1000. Use maxLength instead."
             raise make_validation_error(message, "pattern")
+
+
+def _find_prompt_texts(name: str, prompts: object) -> Iterator[str]:
+    """Yields all of a field except token ids and media. Only content parts are media: elsewhere, such as in a tool
+    call's arguments, a template would print them."""
+    pending = [(name, prompts)]
+    while pending:
+        key, value = pending.pop()
+        if isinstance(value, list):
+            pending += ((key, entry) for entry in value if not isinstance(entry, int))
+        elif not isinstance(value, dict):
+            yield str(value)
+        elif key not in PART_LISTS or not _is_media_part(value):
+            yield str({field: child for field, child in value.items() if field not in PART_LISTS})
+            pending += ((field, value[field]) for field in PART_LISTS if field in value)
+
+
+def _is_media_part(part: Mapping[str, object]) -> bool:
+    kind = part.get("type") or list(part)  # without a type, vLLM goes by the keys
+    return bool(_MEDIA_PART.search(str(kind))) and not part.get("text")
 
 
 def _find_inline_media(body: Mapping[str, object]) -> Iterator[str]:

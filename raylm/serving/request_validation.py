@@ -9,14 +9,19 @@ from raylm.engines.openai_app import add_json_body_hook
 from raylm.engines.request_parsing import add_parsed_body_hook, restrict_image_formats
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.serving.middleware.asgi import get_route
-from raylm.serving.request_cost import check_image_sizes, check_nesting, check_request_cost, get_tool_choice
+from raylm.serving.request_cost import (
+    PART_LISTS,
+    check_image_sizes,
+    check_nesting,
+    check_request_cost,
+    check_text_size,
+    get_tool_choice,
+)
 
 if TYPE_CHECKING:
     from fastapi import FastAPI, Request
 
 _GENERATING_ROUTES = ("/v1/chat/completions", "/v1/messages", "/v1/responses")
-_PART_LISTS = ("content", "content_parts", "output")
-"""Keys under which vLLM's routes accept content parts, such as images."""
 
 
 class InvalidParameter(NamedTuple):
@@ -31,6 +36,7 @@ def add_request_validation(
     *,
     supports_auto_tool_choice: bool,
     tokenizer_arguments: Collection[str],
+    max_model_len: int,
     load_adapter: Callable[[dict[str, Any]], Awaitable[None]] | None = None,
 ) -> None:
     """Adds the checks to vLLM's routes. They run before tokenization and raise vLLM's own errors.
@@ -47,6 +53,7 @@ def add_request_validation(
         if invalid := check_tools(body, allows_auto):
             raise make_validation_error(invalid.message, invalid.parameter)
         check_nesting(body)
+        check_text_size(body, max_model_len)
         await check_image_sizes(body)  # the parsed content parts are iterators, which can only be read once
         remove_media_ids(body)
         # vLLM looks up requests and stored responses by id, so a client must not be able to reuse another client's.
@@ -70,7 +77,7 @@ def remove_media_ids(body: Mapping[str, Any]) -> None:
         if isinstance(value, list):
             pending += value
         elif isinstance(value, Mapping):
-            part_lists = [value[key] for key in _PART_LISTS if isinstance(value.get(key), list)]
+            part_lists = [value[key] for key in PART_LISTS if isinstance(value.get(key), list)]
             for part in chain.from_iterable(part_lists):
                 if isinstance(part, dict):
                     part.pop("uuid", None)

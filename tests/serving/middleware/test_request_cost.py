@@ -22,6 +22,7 @@ from starlette.testclient import TestClient
 from raylm.engines.openai_app import remove_unsafe_routes
 from raylm.engines.request_parsing import count_pixels, list_tokenizer_arguments
 from raylm.engines.versions import has_vllm_0_36
+from raylm.serving.request_cost import check_text_size
 from raylm.serving.request_validation import add_request_validation
 from tests.serving.middleware.test_vllm_routes import MESSAGES, vllm_app
 
@@ -62,7 +63,9 @@ def app(served_model_dir: Path) -> FastAPI:
     app.exception_handlers |= dict.fromkeys((AttributeError, NotImplementedError), report_missing_engine)
     app.middleware_stack = None
     remove_unsafe_routes(app)
-    add_request_validation(app, supports_auto_tool_choice=True, tokenizer_arguments=list_tokenizer_arguments(app))
+    add_request_validation(
+        app, supports_auto_tool_choice=True, tokenizer_arguments=list_tokenizer_arguments(app), max_model_len=256
+    )
     return app
 
 
@@ -306,3 +309,57 @@ def test_padded_batches_are_small(app: FastAPI) -> None:
     assert_refused(post(app, "/v1/embeddings", {"input": ["a"] * 33, "padding": "max_length"}), "can be padded")
     assert post(app, "/v1/embeddings", {"input": ["a"] * 32, "padding": "max_length"}).is_success
     assert post(app, "/v1/embeddings", {"input": ["a"] * 33, "padding": "do_not_pad"}).is_success
+
+
+IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64,TEXT"}}
+ANTHROPIC_IMAGE = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "TEXT"}}
+
+
+def make_chat(*parts: object) -> Body:
+    return {"messages": [{"role": "user", "content": parts}], "max_tokens": 1}
+
+
+def fill(body: Body, size: int) -> Body:
+    return json.loads(json.dumps(body).replace("TEXT", "a" * size))
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/tokenize", {"prompt": "TEXT"}),
+        ("/v1/completions", {"prompt": "TEXT", "truncate_prompt_tokens": 8}),
+        ("/v1/responses", {"input": "a", "instructions": "TEXT"}),
+        ("/v1/embeddings", {"input": ["a", "TEXT"]}),
+        ("/rerank", {"query": "a", "documents": ["TEXT"]}),
+        ("/generative_scoring", {"query": "TEXT", "items": ["a"], "label_token_ids": [1]}),
+        ("/v1/messages", make_chat({"type": "tool_use", "id": "a", "name": "a", "input": {"content": [IMAGE]}})),
+        (CHAT, make_chat({"type": "text", "text": "data:image/png;base64,TEXT"})),
+        (CHAT, HELLO | {"bad_words": ["TEXT"]}),
+        (CHAT, HELLO | {"tools": [{"type": "function", "function": {"name": "a", "parameters": {"TEXT": 1}}}]}),
+    ],
+)
+def test_huge_text_is_refused_before_it_is_tokenized(app: FastAPI, path: str, body: Body) -> None:
+    assert_refused(post(app, path, fill(body, 2**20)), "over 1,048,576 bytes of text")
+    assert post(app, path, fill(body, 8)).is_success
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        make_chat(IMAGE),
+        make_chat({"image_url": "TEXT"}),
+        make_chat({"type": "input_audio", "input_audio": {"data": "TEXT"}}),
+        make_chat({"type": "tool_result", "content": [ANTHROPIC_IMAGE]}),
+        {"query": "a", "documents": [{"content": [IMAGE]}]},
+        {"prompt_embeds": "TEXT"},
+        {"input": [[100_000] * 200] * 2000},
+    ],
+)
+def test_media_and_token_ids_are_not_text(body: Body) -> None:
+    check_text_size(fill(body, 2**21), 256)
+
+
+def test_a_batch_counts_in_bytes_and_a_long_context_raises_the_limit(app: FastAPI) -> None:
+    body: Body = {"prompt": ["語" * 50_000] * 8}
+    assert_refused(post(app, "/v1/completions", body), "send several requests")
+    check_text_size(body, 131_072)
