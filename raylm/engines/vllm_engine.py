@@ -7,6 +7,7 @@ import os
 import tempfile
 import uuid
 from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,6 +37,8 @@ logger = logging.getLogger(__name__)
 
 RESERVED = {"model": "model", "max_model_len": "max_model_len", "dtype": "dtype", "seed": "seed"}
 """Arguments that users cannot set in `engine`, and the fields of GenerateConfig that set them instead."""
+_WITHOUT_TORCHVISION = ("idefics3", "paligemma", "blip-2", "clip", "siglip")
+"""The few vision model types for which Pillow is enough."""
 
 
 def make_engine_environment(kv_cache_gib: float, engine: Mapping[str, Any], *, use_gpu: bool) -> dict[str, str]:
@@ -98,9 +101,12 @@ def cpu_lacks(instructions: str) -> bool:
 
 
 def check_vllm(model: str) -> None:
-    """Raises MissingVllmError if vLLM is not installed. Training does not need it."""
+    """Raises MissingVllmError if vLLM is not installed, and ModelError if it lacks torchvision for this model."""
     if reason := explain_missing_vllm():
         raise MissingVllmError(model, "cannot be loaded, because vLLM is not installed.", reason)
+    if find_spec("torchvision") is None and _needs_torchvision(read_config_json(model)):
+        remedy = "Install the build that matches your PyTorch: see docs/vision.md."
+        raise ModelError(model, "needs torchvision to run on vLLM, even for text.", remedy)
 
 
 def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
@@ -313,6 +319,13 @@ def is_cpu_platform() -> bool:
     from vllm.platforms import current_platform
 
     return current_platform.is_cpu()
+
+
+def _needs_torchvision(config: Mapping[str, Any]) -> bool:
+    model_type = config.get("model_type", "")
+    if model_type.startswith("qwen3_5"):  # its text-only class is in the same vLLM module
+        return True
+    return config.get("vision_config") is not None and model_type not in _WITHOUT_TORCHVISION
 
 
 def _extract_reason(error: BaseException) -> str:

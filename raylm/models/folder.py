@@ -143,10 +143,10 @@ def fetch_model_files(names: Sequence[str], model: str, revision: str | None = N
 
     model: folder, URI or Hub ID. Returns the Hub ID if its download fails; the library that loads it reports why.
     """
-    from transformers.utils import cached_file
-
     if get_scheme(model) or Path(model).is_dir():
         return fetch_model(model, weights=False)
+    from transformers.utils import cached_file
+
     folder = model
     for name in names:
         with contextlib.suppress(OSError):  # not every model has all of these files
@@ -237,11 +237,14 @@ def has_score_head(architectures: Sequence[str] | None) -> bool:
 def is_embedding_model(model: str) -> bool:
     """Returns whether a folder or Hub model has the files of sentence-transformers, or a class without an output
     layer."""
-    from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
-
     if (Path(fetch_model_files(["modules.json"], model)) / "modules.json").is_file():
         return True
-    return any(name in MODEL_MAPPING_NAMES.values() for name in read_config_json(model).get("architectures") or ())
+    names = read_config_json(model).get("architectures") or ()
+    if not (configs := {name.removesuffix("Model") + "Config" for name in names if name.endswith("Model")}):
+        return False
+    from transformers.models.auto.auto_mappings import CONFIG_MAPPING_NAMES  # the table of models would import PyTorch
+
+    return not configs.isdisjoint(CONFIG_MAPPING_NAMES.values())
 
 
 def list_model_files(folder: PathT) -> list[PathT]:

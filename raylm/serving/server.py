@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.engines.vllm_engine import check_vllm
 from raylm.errors import ServingError
+from raylm.models.folder import find_exported_model
 from raylm.runs.progress import show_phases
 from raylm.serving.application import build_application
 from raylm.serving.checks import check_port
@@ -101,7 +102,8 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
         check_port(config.host, config.port)
         early_plan = plan_server(config)
     if has_own_ray or uses_local_ray():  # on a cluster, only the replicas' nodes need vLLM
-        check_vllm(config.model or config.models[0].model)
+        for entry in config.models or [config]:
+            check_vllm(find_exported_model(entry.model))
     startup = ExitStack()
     begin_phase = startup.enter_context(show_phases(describe_connecting(config.cluster_address)))
     with (

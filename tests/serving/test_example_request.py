@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -73,3 +74,29 @@ def test_the_example_has_an_adapters_system_prompt(tiny_model_dir: Path, tmp_pat
     assert '{"role": "system", "content": "Be short."}' in make_curl_command(
         ServeArgs(model=str(tiny_model_dir), adapter=str(tmp_path)), None, URL, "m"
     )
+
+
+LIGHT_PROGRAM = """
+import sys
+from raylm.config.serving import ModelArgs
+from raylm.serving.example_request import make_curl_command
+
+for model in sys.argv[1:]:
+    route = make_curl_command(ModelArgs(model=model), None, "", "m").split()[1]
+    print(route, *sorted({"torch", "transformers", "vllm"} & sys.modules.keys()))
+"""
+
+
+def test_it_imports_nothing_heavy(tmp_path: Path) -> None:
+    expected = {
+        "LlamaForCausalLM": "/v1/completions",
+        "GPT2LMHeadModel": "/v1/completions transformers",  # only its table of names
+        "BertModel": "/v1/embeddings transformers",
+    }
+    folders = [tmp_path / name for name in expected]
+    for folder in folders:
+        folder.mkdir()
+        (folder / "config.json").write_text(json.dumps({"architectures": [folder.name]}))
+        save_file({}, folder / "model.safetensors")
+    output = subprocess.check_output([sys.executable, "-c", LIGHT_PROGRAM, *folders], text=True)
+    assert output.splitlines() == list(expected.values())
