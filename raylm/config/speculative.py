@@ -20,11 +20,15 @@ class SpeculationSpec(NamedTuple):
     """Default number of tokens that are proposed per step."""
     needs_model: bool = False
     """Whether `speculation.model` must be set."""
+    accepts_model: bool = True
+    gpu_method: str | None = None
+    """vLLM's name for the method on a GPU, if it differs."""
 
 
 SPECULATION_METHODS: Mapping[str, SpeculationSpec] = {
     # Copies what followed the same words earlier in the request. arXiv:2304.04487; vLLM's prompt lookup.
-    "ngram": SpeculationSpec(6),
+    # Under its plain name, vLLM would turn off async scheduling.
+    "ngram": SpeculationSpec(6, accepts_model=False, gpu_method="ngram_gpu"),
     # A small model with the target's vocabulary proposes. arXiv:2211.17192.
     "draft_model": SpeculationSpec(4, needs_model=True),
     # A head over the target's last hidden states proposes. arXiv:2401.15077.
@@ -32,6 +36,7 @@ SPECULATION_METHODS: Mapping[str, SpeculationSpec] = {
     # A head over the hidden states of three of the target's layers proposes. arXiv:2503.01840.
     "eagle3": SpeculationSpec(3, needs_model=True),
     # The layers for multi-token prediction that the target was trained with propose. arXiv:2412.19437.
+    # Gemma 4 publishes them as a separate model.
     "mtp": SpeculationSpec(1),
 }
 
@@ -70,10 +75,9 @@ class SpeculationConfig(BaseConfig):
 
     @model_validator(mode="after")
     def check_settings(self) -> Self:
-        needs_model = self.spec.needs_model
-        if needs_model and self.model is None:
+        if self.spec.needs_model and self.model is None:
             raise ValueError(f"method={self.method} needs model. Set speculation.model to its folder or Hub ID")
-        if not needs_model and self.model is not None:
+        if not self.spec.accepts_model and self.model is not None:
             raise ValueError(f"method={self.method} can't be combined with model. Remove it, or set method=draft_model")
         low = self.prompt_lookup_min
         high = self.prompt_lookup_max
@@ -104,6 +108,8 @@ class SpeculationConfig(BaseConfig):
     def build_speculative_config(self, draft: str | None = None, *, use_gpu: bool) -> dict[str, Any]:
         """Returns vLLM's `speculative_config`. draft: Hub ID or folder of the draft model, if the method needs one."""
         settings: dict[str, Any] = {"method": self.method, "num_speculative_tokens": self.num_tokens}
+        if use_gpu and self.spec.gpu_method:
+            settings["method"] = self.spec.gpu_method
         if draft is not None:
             settings["model"] = draft
         if self.method == "ngram":

@@ -10,6 +10,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from raylm.engines.versions import has_vllm_0_36
 from raylm.models.folder import read_config_json
 
 logger = logging.getLogger(__name__)
@@ -36,6 +37,8 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
     if use_gpu:
         for name, value in GPU_ENVIRONMENT.items():
             os.environ.setdefault(name, value)
+        if _drafts_faster_on_v1(arguments.get("speculative_config") or {}):
+            os.environ.setdefault("VLLM_USE_V2_MODEL_RUNNER", "0")
         defaults["gdn_prefill_backend"] = "triton"  # linear attention, as in Qwen 3.5
         if arguments.get("max_num_seqs") is None and _has_recurrent_state(folder):
             # With full CUDA graphs, vLLM refuses to start unless it has room for the states of `max_num_seqs`
@@ -47,6 +50,18 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
 def log_context_length(model: str, num_tokens: int) -> None:
     """Logs the context length that an engine has chosen. vLLM's own line stays in the log of the engine's process."""
     logger.info("%s: context length %s tokens (max_model_len defaults to as much as fits)", model, f"{num_tokens:,}")
+
+
+def _drafts_faster_on_v1(speculation: Mapping[str, Any] | str) -> bool:
+    """Returns whether to use the V1 model runner. In vLLM 0.32, V2 runs a draft model without CUDA graphs, and even
+    while speculation is paused. But V1 refuses drafts with M-RoPE, or with more than one kind of KV cache."""
+    if isinstance(speculation, str) or has_vllm_0_36():  # JSON text is left to vLLM's parser
+        return False
+    if speculation.get("method") != "draft_model" or not speculation.get("model"):
+        return False
+    draft = read_config_json(speculation["model"])
+    mixes_layers = len(set(draft.get("layer_types") or ())) > 1 or draft.get("cache_implementation") == "hybrid"
+    return not (mixes_layers or "vision_config" in draft)
 
 
 def _has_recurrent_state(folder: str) -> bool:

@@ -28,6 +28,8 @@ logger = logging.getLogger(__name__)
 CPU_WORKER_EXTENSION = "raylm.engines.patches.cpu.CpuWorkerExtension"
 """`worker_extension_cls` on a CPU, unless the user sets another. Without it, speculation samples wrong tokens."""
 _WHERE = "speculation.model"
+_MTP_FAMILIES = ("qwen3_5", "qwen3_next", "qwen4_exp", "deepseek_v3", "glm4_moe", "ernie4_5_moe", "exaone_moe", "mimo")
+"""Prefixes of model types that vLLM treats as MTP drafts, even if their config.json counts no MTP layers."""
 
 
 def check_speculation_conflicts(
@@ -85,11 +87,12 @@ def make_speculative_config(
     max_model_len: maximum number of tokens of a request, by default the model's.
     """
     target_config = read_config_json(target)
-    if config.method == "mtp" and target_config and not _has_mtp_layers(target_config):
+    if config.method == "mtp" and config.model is None and target_config and not _has_mtp_layers(target_config):
         raise ModelError(
             "speculation.method",
             f"mtp needs a model with multi-token prediction layers, but {target} has none.",
-            "Set speculation.method=ngram, or draft_model with a draft.",
+            "If they're published separately, like Gemma 4's assistant, set speculation.model to them. Otherwise, "
+            "use eagle3 or ngram.",
         )
     if config.model is None:
         return config.build_speculative_config(use_gpu=use_gpu)
@@ -103,6 +106,7 @@ def make_speculative_config(
     if not target_config or not draft_config:  # vLLM reports why they cannot be downloaded
         return settings
     if config.method == "draft_model":
+        _check_draft_is_standalone(config.model, draft_config, target_config)
         if _vocabularies_differ_in_length(config.model, draft, draft_config, target, target_config):
             settings["use_heterogeneous_vocab"] = True
         _warn_if_context_is_short(config.model, draft_config, target_config, max_model_len)
@@ -122,6 +126,19 @@ def make_draft_path_absolute(config: SpeculationConfig) -> SpeculationConfig:
 def _has_mtp_layers(model_config: Mapping[str, Any]) -> bool:
     text_config = _get_text_config(model_config)
     return any(text_config.get(key) or model_config.get(key) for key in MTP_KEYS)
+
+
+def _check_draft_is_standalone(name: str, draft_config: Mapping[str, Any], target_config: Mapping[str, Any]) -> None:
+    """Raises ModelError if vLLM would silently switch from `draft_model` to `mtp`."""
+    if "backbone_hidden_size" in draft_config:
+        raise ModelError(_WHERE, f"{name} holds another model's MTP layers.", "Set speculation.method=mtp.")
+    if _has_mtp_layers(draft_config) or draft_config.get("model_type", "").startswith(_MTP_FAMILIES):
+        method = "mtp" if _has_mtp_layers(target_config) else "ngram"
+        raise ModelError(
+            _WHERE,
+            f"{name} can't be a draft model, because vLLM would load only its multi-token prediction layers.",
+            f"Set speculation.method={method}, and remove speculation.model.",
+        )
 
 
 def _vocabularies_differ_in_length(
@@ -192,7 +209,9 @@ def _warn_if_context_is_short(
 def _check_hidden_size(
     name: str, draft_config: Mapping[str, Any], target: str, target_config: Mapping[str, Any]
 ) -> None:
-    expected = draft_config.get("target_hidden_size", draft_config.get("hidden_size"))
+    layers = draft_config.get("transformer_layer_config") or _get_text_config(draft_config)
+    declared = draft_config.get("target_hidden_size") or draft_config.get("backbone_hidden_size")
+    expected = declared or layers.get("hidden_size")
     actual = _get_text_config(target_config).get("hidden_size")
     if expected is not None and actual is not None and expected != actual:
         raise ModelError(

@@ -214,7 +214,8 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
 
     on_cpu = is_cpu_platform()
     native_bf16 = has_native_bf16(torch.device("cpu"))
-    defaults = prepare_engine(folder, {"max_model_len": args.max_model_len, **args.engine}, use_gpu=not on_cpu)
+    arguments = {"max_model_len": args.max_model_len, "speculative_config": dict(args.speculation or {}), **args.engine}
+    defaults = prepare_engine(folder, arguments, use_gpu=not on_cpu)
     args = args.model_copy(update={"engine": args.engine | defaults})
     if args.speculation and args.speculation.model:
         speculation = args.speculation.model_copy(update={"model": resolve_engine_folder(args.speculation.model)})

@@ -21,11 +21,12 @@ def test_without_the_section_nothing_is_speculated() -> None:
 
 def test_ngram_has_defaults_for_all_but_the_method() -> None:
     assert section(method="ngram").build_speculative_config(use_gpu=True) == {
-        "method": "ngram",
+        "method": "ngram_gpu",
         "num_speculative_tokens": 6,
         "prompt_lookup_min": 2,
         "prompt_lookup_max": 4,
     }
+    assert section(method="ngram").build_speculative_config(use_gpu=False)["method"] == "ngram"
 
 
 @pytest.mark.parametrize(("given", "low", "high"), [({"min": 6}, 6, 6), ({"max": 1}, 1, 1), ({"max": 9}, 2, 9)])

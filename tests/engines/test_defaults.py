@@ -1,5 +1,6 @@
 """The defaults of all engines. `make test-cuda-build` checks what vLLM's CUDA build makes of them."""
 
+import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -91,3 +92,24 @@ def test_a_context_that_does_not_fit_is_shortened(vllm: VllmPrograms, tmp_path: 
     model = build_tiny_model(tmp_path / "model", hidden_size=128, max_position_embeddings=131072)
     output = vllm.run(REPLICA, tmp_path, str(model), **make_replica_environment(ModelArgs(model="m"), on_cpu=True))
     assert 768 <= int(output.partition("CONTEXT ")[2].split()[0]) <= 1024
+
+
+@pytest.mark.parametrize(
+    ("method", "layer_types", "own", "expected"),
+    [
+        ("draft_model", None, None, "0"),
+        ("draft_model", ["full_attention"] * 2, None, "0"),
+        ("draft_model", None, "1", "1"),
+        ("draft_model", ["sliding_attention", "full_attention"], None, None),
+        ("eagle3", None, None, None),
+    ],
+)
+def test_a_draft_model_gets_the_v1_runner_if_that_supports_it(
+    tmp_path: Path, method: str, layer_types: list[str] | None, own: str | None, expected: str | None
+) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"layer_types": layer_types}))
+    if own:
+        os.environ["VLLM_USE_V2_MODEL_RUNNER"] = own
+    with mock.patch("raylm.engines.versions.version", return_value="0.32.0"):
+        prepare_engine(str(tmp_path), {"speculative_config": {"method": method, "model": str(tmp_path)}}, use_gpu=True)
+    assert os.environ.get("VLLM_USE_V2_MODEL_RUNNER") == expected

@@ -150,6 +150,37 @@ def test_multi_token_prediction_needs_layers_for_it(tmp_path: Path, target: Path
     assert settings_of(section, tmp_path / "t", use_gpu=True) == {"method": "mtp", "num_speculative_tokens": 1}
 
 
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"model_type": "qwen3_5", "text_config": {"mtp_num_hidden_layers": 1}},
+        {"model_type": "qwen3_5_text", "mtp_num_hidden_layers": 0},
+        {"model_type": "qwen3_next"},
+        {"model_type": "nemotron_h", "num_nextn_predict_layers": 1},
+    ],
+)
+def test_a_draft_that_vllm_would_turn_into_mtp_is_refused(tmp_path: Path, target: Path, keys: dict[str, Any]) -> None:
+    section = draft(tmp_path / "d")
+    edit(tmp_path / "d/config.json", **keys)
+    with pytest.raises(ModelError, match=r"can't be a draft model.* Set speculation.method=ngram, and remove"):
+        settings_of(section, target)
+    (tmp_path / "config.json").write_text('{"text_config": {"mtp_num_hidden_layers": 1}}')
+    with pytest.raises(ModelError, match=r"Set speculation\.method=mtp, and remove"):
+        settings_of(section, tmp_path)
+
+
+def test_gemma_4s_assistant_is_narrower_than_its_target(tmp_path: Path, target: Path) -> None:
+    as_draft = draft(tmp_path / "d", hidden_size=16)
+    section = SpeculationConfig(method="mtp", model=as_draft.model)
+    edit(tmp_path / "d/config.json", model_type="gemma4_assistant", backbone_hidden_size=32)
+    assert settings_of(section, target)["model"] == as_draft.model
+    with pytest.raises(ModelError, match=r"Set speculation\.method=mtp\."):
+        settings_of(as_draft, target)
+    edit(tmp_path / "d/config.json", backbone_hidden_size=64)
+    with pytest.raises(ModelError, match="expects hidden states of size 64"):
+        settings_of(section, target)
+
+
 def test_a_relative_draft_is_made_absolute_for_replicas(
     tmp_path: Path, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

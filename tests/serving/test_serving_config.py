@@ -135,7 +135,7 @@ def test_speculation_becomes_vllms_own_setting_once() -> None:
     args = ServeArgs.model_validate({"model": "a/b", "speculation": {"method": "ngram", "prompt_lookup_max": 3}})
     words = build_vllm_argv(args, "a/b", on_cpu=False, native_bf16=False)
     assert json.loads(words[words.index("--speculative-config") + 1]) == {
-        "method": "ngram",
+        "method": "ngram_gpu",
         "num_speculative_tokens": 6,
         "prompt_lookup_min": 2,
         "prompt_lookup_max": 3,
