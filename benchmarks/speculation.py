@@ -10,21 +10,27 @@ object.
 
     python benchmarks/speculation.py --quick
     python benchmarks/speculation.py --draft runs/draft/export
+
+Those servers run on the CPU. With --url, the script instead measures one running server, on any device:
+
+    python benchmarks/speculation.py --url http://127.0.0.1:8000 --prompts prompts.jsonl
 """
 
 import argparse
 import json
 import logging
+import os
 import random
 import statistics
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -45,6 +51,8 @@ from tests.serving.servers import bare_server
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 CONCURRENCIES = (1, 16, 64)
 Messages = list[dict[str, Any]]
+DrawTasks = Callable[[int, int], list[Messages]]
+"""Returns conversations, given their number and a seed."""
 KINDS: Mapping[str, Mapping[str, Any]] = {
     "ngram": {"method": "ngram"},
     "ngram, always": {"method": "ngram", "off_above": None},
@@ -82,7 +90,7 @@ class Measured:
     """Counts of proposed and accepted tokens."""
 
 
-def edit_tasks(count: int, *, seed: int = 0) -> list[Messages]:
+def edit_tasks(count: int, seed: int = 0) -> list[Messages]:
     """Requests to copy a paragraph and correct its spelling: the work that n-gram speculation is made for."""
     draw = random.Random(seed)
     tasks: list[Messages] = []
@@ -100,10 +108,37 @@ def edit_tasks(count: int, *, seed: int = 0) -> list[Messages]:
     return tasks
 
 
+def draw_prompts(file: Path, count: int, seed: int) -> list[Messages]:
+    """Draws conversations from a JSON Lines file with `prompt` or `messages`, leaving out their final replies."""
+    rows = [json.loads(line) for line in file.read_bytes().splitlines() if line.strip()]
+    tasks = []
+    for row in random.Random(seed).choices(rows, k=count):
+        prompt = row.get("messages") or row["prompt"]
+        messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+        tasks.append(messages[:-1] if messages[-1]["role"] == "assistant" else messages)
+    return tasks
+
+
+def measure_server(
+    url: str, draw_tasks: DrawTasks, *, concurrencies: Sequence[int], rounds: int, max_tokens: int
+) -> None:
+    """Prints a running server's throughput and acceptance at each concurrency. Every run sends the same requests."""
+    measure_load(url, edit_tasks(2), concurrency=2, max_tokens=16)
+    for concurrency in concurrencies:
+        tasks = draw_tasks(rounds * max(concurrency, 4), concurrency)
+        load = measure_load(url, tasks, concurrency=concurrency, max_tokens=max_tokens)
+        rate = compute_acceptance(load.counts)["acceptance_rate"]
+        accepted = "nothing drafted" if rate is None else f"{rate:.0%} of drafted tokens accepted"
+        print(f"{concurrency} at once: {load.tokens_per_second:.1f} tokens/s, {accepted}", flush=True)
+
+
 def measure_load(url: str, tasks: Sequence[Messages], *, concurrency: int, max_tokens: int) -> Measured:
     """Sends all tasks, `concurrency` at a time, to an idle server. url: `http://HOST:PORT`."""
-    options: dict[str, Any] = {"model": "model", "max_tokens": max_tokens, "temperature": 0}
+    options: dict[str, Any] = {"max_tokens": max_tokens, "temperature": 0}
     with httpx.Client(base_url=url, timeout=600, trust_env=False) as client, ThreadPoolExecutor(concurrency) as threads:
+        if key := os.environ.get("VLLM_API_KEY"):
+            client.headers["authorization"] = f"Bearer {key}"
+        options["model"] = client.get("/v1/models").raise_for_status().json()["data"][0]["id"]
 
         def ask(messages: Messages) -> tuple[str, int]:
             response = client.post("/v1/chat/completions", json={"messages": messages, **options}).raise_for_status()
@@ -158,7 +193,9 @@ def compute_acceptance(counts: Counter[str]) -> dict[str, float | None]:
     }
 
 
-def compare(urls: Mapping[str, str], *, concurrency: int, rounds: int, max_tokens: int) -> dict[str, Any]:
+def compare(
+    urls: Mapping[str, str], draw_tasks: DrawTasks, *, concurrency: int, rounds: int, max_tokens: int
+) -> dict[str, Any]:
     """Medians over rounds: tokens/s without, and for each kind its ratio and what was accepted."""
     ratios: dict[str, list[float]] = {name: [] for name in urls if name != "none"}
     last: dict[str, Measured] = {}
@@ -166,7 +203,7 @@ def compare(urls: Mapping[str, str], *, concurrency: int, rounds: int, max_token
     noise = []
     same = []
     for number in range(rounds):
-        tasks = edit_tasks(max(concurrency, 4), seed=1000 * concurrency + number)
+        tasks = draw_tasks(max(concurrency, 4), 1000 * concurrency + number)
 
         def measure(name: str, tasks: Any = tasks) -> Measured:
             return measure_load(urls[name], tasks, concurrency=concurrency, max_tokens=max_tokens)
@@ -195,6 +232,7 @@ def compare(urls: Mapping[str, str], *, concurrency: int, rounds: int, max_token
 def benchmark(
     model: str,
     kinds: Mapping[str, Mapping[str, Any]],
+    draw_tasks: DrawTasks,
     *,
     concurrencies: tuple[int, ...],
     rounds: int,
@@ -207,7 +245,7 @@ def benchmark(
         name="model",
         dtype=dtype,
         kv_cache_gib=0.5,
-        max_model_len=1024,
+        max_model_len=1024 if draw_tasks is edit_tasks else None,
         engine={"enable_prefix_caching": False},
     )
     table: dict[str, Any] = {}
@@ -220,7 +258,7 @@ def benchmark(
             measure_load(url, edit_tasks(2), concurrency=2, max_tokens=16)
         print(f"{'at once':>7}  {'kind':14} {'tokens/s':>8}  {'ratio':>5}  {'accepted':>8}  {'length':>6}")
         for concurrency in concurrencies:
-            found = compare(urls, concurrency=concurrency, rounds=rounds, max_tokens=max_tokens)
+            found = compare(urls, draw_tasks, concurrency=concurrency, rounds=rounds, max_tokens=max_tokens)
             table[str(concurrency)] = found
             rate = found["tokens_per_second"]
             print(f"{concurrency:7}  {'none':14} {rate:8.1f}  {found['none_to_none']:5.2f}", flush=True)
@@ -245,17 +283,29 @@ def main() -> None:
     parser.add_argument("--dtype", choices=["float32", "auto"], default="float32", help="auto: as raylm serve takes it")
     parser.add_argument("--model", default=SMOLLM2, help="Hub ID, folder or GGUF file (default: SmolLM2-135M)")
     parser.add_argument("--draft", help="folder of a draft model to measure as well")
+    parser.add_argument("--prompts", type=Path, help="JSON Lines with `prompt` or `messages` (default: text edits)")
+    parser.add_argument("--url", help="measure this running server; its key is read from VLLM_API_KEY")
     parser.add_argument("--quick", action="store_true", help="one round")
     options = parser.parse_args()
     logging.basicConfig(level=logging.WARNING)
+    draw_tasks: DrawTasks = partial(draw_prompts, options.prompts) if options.prompts else edit_tasks
+    draw_tasks(1, 0)  # an unreadable file fails before any server starts
+    rounds = 1 if options.quick else options.rounds
+    if options.url:
+        url = options.url.rstrip("/").removesuffix("/v1")
+        measure_server(
+            url, draw_tasks, concurrencies=options.concurrencies, rounds=rounds, max_tokens=options.max_tokens
+        )
+        return
     kinds = {name: KINDS[name] for name in options.kinds}
     if options.draft:
         kinds["draft"] = {"method": "draft_model", "model": options.draft}
     table = benchmark(
         options.model,
         kinds,
+        draw_tasks,
         concurrencies=tuple(options.concurrencies),
-        rounds=1 if options.quick else options.rounds,
+        rounds=rounds,
         max_tokens=options.max_tokens,
         dtype=options.dtype,
     )

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from huggingface_hub import constants
 
+from examples.replay_ngram import replay
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import (
     CPU_WORKER_EXTENSION,
@@ -238,3 +239,9 @@ def test_speculation_is_set_once(
         check_speculation_conflicts(section, engine, use_gpu=use_gpu)
     with pytest.raises(ConfigError, match=said):
         make_speculation_options(section, "m", use_gpu=use_gpu, engine=engine)
+
+
+def test_the_replay_counts_accepted_and_rejected_drafts() -> None:
+    prompt = list(range(20))
+    assert replay(prompt, prompt[:9]) == {"tokens": 9, "passes": 3, "positions": 9}
+    assert replay(prompt, [0, 1, 50, 51]) == {"tokens": 4, "passes": 4, "positions": 10}
