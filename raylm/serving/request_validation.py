@@ -36,13 +36,14 @@ def add_request_validation(
     *,
     supports_auto_tool_choice: bool,
     tokenizer_arguments: Collection[str],
-    max_model_len: int,
+    max_model_len: int = 0,
     load_adapter: Callable[[dict[str, Any]], Awaitable[None]] | None = None,
 ) -> None:
     """Adds the checks to vLLM's routes. They run before tokenization and raise vLLM's own errors.
 
     supports_auto_tool_choice: False if only forced tool calls work.
     tokenizer_arguments: keys that `chat_template_kwargs` may not have.
+    max_model_len: the context length; a long one raises the limit on text.
     load_adapter: called with the body of each request.
     """
 

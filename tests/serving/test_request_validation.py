@@ -67,7 +67,7 @@ def test_no_id_that_a_client_chooses_reaches_a_route(tokenizer: Any) -> None:
     from vllm.entrypoints.serve.utils.api_utils import validate_json_request
 
     app = FastAPI()
-    add_request_validation(app, supports_auto_tool_choice=True, tokenizer_arguments=(), max_model_len=256)
+    add_request_validation(app, supports_auto_tool_choice=True, tokenizer_arguments=())
 
     @app.post("/v1/chat/completions", dependencies=[Depends(validate_json_request)])
     async def echo(request: Request) -> dict[str, Any]:
