@@ -43,6 +43,7 @@ from raylm.models.folder import read_config_json
 from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.engine_check import EngineCheck
+from raylm.serving.lora.generation import add_adapter_end_tokens
 from raylm.serving.lora.routes import check_base_models, serve_adapters
 from raylm.serving.middleware.access_log import open_replica_access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
@@ -132,10 +133,13 @@ class Replica:
         load_adapter = await serve_adapters(
             models, self._engine, self._args, self._exit_stack, self._engine_check, self._adapters
         )
+        if load_adapter:
+            add_adapter_end_tokens(self._engine)
         add_request_validation(
             app,
             supports_auto_tool_choice=self._supports_auto_tool_choice,
             tokenizer_arguments=list_tokenizer_arguments(app),
+            max_model_len=self._engine.model_config.max_model_len,
             load_adapter=load_adapter,
         )
         add_overridden_end_tokens(self._engine)
@@ -215,7 +219,8 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
 
     on_cpu = is_cpu_platform()
     native_bf16 = has_native_bf16(torch.device("cpu"))
-    defaults = prepare_engine(folder, {"max_model_len": args.max_model_len, **args.engine}, use_gpu=not on_cpu)
+    arguments = {"max_model_len": args.max_model_len, "speculative_config": dict(args.speculation or {}), **args.engine}
+    defaults = prepare_engine(folder, arguments, use_gpu=not on_cpu)
     args = args.model_copy(update={"engine": args.engine | defaults})
     if args.speculation and args.speculation.model:
         speculation = args.speculation.model_copy(update={"model": resolve_engine_folder(args.speculation.model)})
