@@ -22,11 +22,11 @@ from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.models.folder import fetch_model_files, read_json, resolve_model_folder
 from raylm.models.generation_config import GENERATION_FILE
 from raylm.models.load import build_meta_model
-from raylm.models.output_embeddings import read_output_embeddings
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.models.weight_files import find_original_files
 from raylm.storage.filesystem import get_scheme
+from raylm.training.checks.output_embeddings import read_output_embeddings
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedTokenizerBase
