@@ -61,6 +61,7 @@ RUNS = {
     "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3",
     "large_models": "",
     "gpus_needed": "",
+    "gpu_estimate": "",
     "pass_planning": "",
     "resume": "--steps 1",
     "cluster": "",
@@ -89,21 +90,14 @@ whether the difference would disappear on a GPU. It comes from reading both side
 """
 GPU_ESTIMATE = """## On a GPU: an estimate
 
-**These numbers are estimates, not measurements.** raylm doesn't use fused kernels such as Liger's, and full fine-tuning
-keeps its weights in fp32. Compared with a bf16 model with Liger, as in a tuned TRL run, expect a step to take about 1.2
-times as long with LoRA, and 1.6 times as long with full fine-tuning.
+**These numbers are estimates, not measurements.** Compared with a bf16 model with Liger, as in a tuned TRL run,
+a Llama 3 8B pass on an H100 should take about 0.85 times as long with LoRA, and 1.14 times as long for full fine-tuning
+with FSDP. Without sharding it's 1.4, because raylm keeps trained weights in fp32 and has to convert them. In bf16, most
+small updates would be rounded away. [Details](#gpu_estimatepy)
 
-| Llama 3 8B, 2,048 tokens | memory traffic outside the large matmuls | H100 | RTX 4090 |
-|---|---|---|---|
-| LoRA, raylm | 360 GB | 252 ms | 972 ms |
-| LoRA, raylm if it kept PEFT's input cast | 404 GB | 267 ms | 1,021 ms |
-| LoRA, bf16 model with Liger | 263 GB | 217 ms | 864 ms |
-| full fine-tuning, raylm | 339 GB | 273 ms | |
-| full fine-tuning, bf16 model with Liger | 47 GB | 169 ms | |
-
-The times come from counting the operations and bytes of the 32 decoder blocks with gradient checkpointing, assuming 700
-TFLOP/s and 2.8 TB/s for the H100, and 150 TFLOP/s and 0.9 TB/s for the RTX 4090. They leave out attention scores, the
-loss, the optimizer and communication.
+The times come from counting the FLOPs and bytes of the 32 decoder blocks for 2,048 tokens with gradient checkpointing,
+assuming 700 TFLOP/s and 2.8 TB/s for the H100, and 150 TFLOP/s and 0.9 TB/s for the RTX 4090. They leave out attention
+scores, the loss, the optimizer, kernel launches and communication, where raylm's fp32 gradients are twice as large.
 """
 DETAILS = """\
 ## All results

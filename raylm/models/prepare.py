@@ -1,7 +1,7 @@
 """Prepares a loaded model for training, without moving or sharding it.
 
-Applies, in order: LoRA or trainable tokens (lora/apply.py), frozen parameters, dropout, gradient checkpointing and
-torch.compile.
+Applies, in order: LoRA or trainable tokens (lora/apply.py), frozen parameters, dropout, fast layers, gradient
+checkpointing and torch.compile.
 """
 
 import logging
@@ -15,6 +15,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.attention.sparse import find_indexers
 from raylm.models.checkpointing import enable_checkpointing
+from raylm.models.fast_layers import use_fast_layers
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.models.nf4 import adopt_published_quantization
 from raylm.models.structure import get_decoder_blocks, unwrap_model
@@ -57,6 +58,8 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
         freeze(model, config.training.freeze)
     if config.objective.spec.row_kind != SUPERVISED:
         disable_dropout(model)
+    if config.training.fast_layers:
+        use_fast_layers(unwrap_model(model))
     enable_checkpointing(unwrap_model(model), config.training)
     if config.training.compile:
         compile_blocks(model)

@@ -3,6 +3,7 @@
 Model families give these parts different names, so they are found by structure or by the accessors of Transformers.
 """
 
+from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -87,3 +88,15 @@ def get_logit_scale(model: "PreTrainedModel") -> float:
     multiplier = getattr(config, "lm_head_multiplier", None) or 1.0
     divisor = getattr(config, "logits_scaling", None) or 1.0
     return float(scale * multiplier / divisor)
+
+
+def add_mixin(module: nn.Module, mixin: type) -> None:
+    """Overrides a module's methods with the mixin's. The module keeps its class name, parameters and hooks."""
+    base: type = type(module)
+    module.__class__ = _make_subclass(base, mixin)
+
+
+@cache
+def _make_subclass(base: type, mixin: type) -> type:
+    """Cached because torch.compile would compile each block separately if their modules had different classes."""
+    return type(base.__name__, (mixin, base), {})

@@ -17,7 +17,6 @@ from raylm.config.objective import (
 )
 from raylm.config.train import TrainConfig
 from raylm.models.experts.quantized import replace_with_nf4_experts
-from raylm.models.lora.apply import leave_input_casts_to_autocast
 from raylm.models.nf4 import quantize_weights, replace_with_nf4_linears
 from raylm.models.precision import convert_weights
 from raylm.models.prepare import prepare_model
@@ -68,8 +67,6 @@ def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.dev
     Raises ModelError.
     """
     model = prepare_model(model, config)
-    if precision != "fp32":
-        leave_input_casts_to_autocast(model)
     if config.method.quantized:
         is_new_adapter = config.lora.adapter is None
         replace_with_nf4_linears(model, device, compute_dtype=DTYPES[precision], new_norms=is_new_adapter)

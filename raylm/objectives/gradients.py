@@ -22,6 +22,7 @@ from torch.utils.checkpoint import checkpoint
 
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.models.experts.quantized import Nf4Matrices
+from raylm.models.fast_layers import FastLayer
 from raylm.models.prepare import find_dropout_rates
 from raylm.models.structure import get_decoder_blocks, get_output_layer, unwrap_model
 from raylm.objectives.base import compute_sequence_log_probs, select_labeled
@@ -48,8 +49,9 @@ class ComputePath:
     packs_sequences: bool = False
     shares_prefixes: bool = False
     is_plain: bool = True
-    """Use PyTorch's cross-entropy, don't compile, and run the last block without gradient checkpointing and 4-bit
-    kernels. One block is enough to show a fault, and doing this in all blocks would need more memory than a step."""
+    """Use PyTorch's cross-entropy, bypass fast layers, don't compile, and run the last block without gradient
+    checkpointing and 4-bit kernels. One block is enough to show a fault, and doing this in all blocks would need more
+    memory than a step."""
     perturbs: bool = False
     """Whether to nudge the embeddings by one rounding error, which changes all later rounding."""
 
@@ -156,6 +158,9 @@ def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float
         override(text_config, "_attn_implementation", path.attention)
         if path.is_plain:
             stack.enter_context(torch.compiler.set_stance("force_eager"))
+            for layer in model.modules():
+                if isinstance(layer, FastLayer):
+                    override(layer, "is_bypassed", True)
             blocks = [part for part in model.get_decoder().modules() if isinstance(part, GradientCheckpointingLayer)]
             checkpointed = [block for block in blocks if block.gradient_checkpointing]
             if checkpointed:

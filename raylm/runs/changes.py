@@ -25,7 +25,7 @@ SAME_STEPS = (
     "cluster|fsdp|deepspeed",
     "model.attention",
     "data.cache",
-    "training.strategy|micro_batch_tokens|sequence_parallel_size|gradient_checkpointing|compile",
+    "training.strategy|micro_batch_tokens|sequence_parallel_size|gradient_checkpointing|fast_layers|compile",
     "rollout.num_engines|accelerator_type|label_selector|resources|replay",
     "rollout.rewards.*.num_gpus|accelerator_type|label_selector|resources",
     f"rollout.engine.{'|'.join(ENGINE_CAPACITY_KEYS)}",

@@ -376,6 +376,7 @@ def make_reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]
         model.model_dump(mode="json", exclude={"path"}),
         fingerprint_adapter(config),
         config.method.quantized,
+        config.training.fast_layers,
     )
     root = resolve_cache_root(config.data.cache)
     run_cache = Cache(str(run.reference), key)

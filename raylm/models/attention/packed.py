@@ -353,7 +353,7 @@ def varlen_attention(
         cu_seq_lens_k = cu_seq_lens_q
         max_length_q = tokens
         max_length_k = tokens
-    if dtype == torch.float32:  # norms of queries and keys, and rotary positions, return fp32
+    if dtype == torch.float32:  # norms of queries and keys, and rotary positions, can return fp32
         dtype = torch.get_autocast_dtype(query.device.type)
     parts = [states[0].transpose(0, 1).to(dtype) for states in (query, key, value)]
     output = varlen_attn(

@@ -93,7 +93,7 @@ def _attend_to_tree(
 
     device_type = query.device.type
     if torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type):
-        # Rotary positions return fp32, which the checkpoints would otherwise keep.
+        # Rotary positions can return fp32, which the checkpoints would otherwise keep.
         query, key, value = (states.to(torch.get_autocast_dtype(device_type)) for states in (query, key, value))
     parts = query.split([call.num_queries for call in layout.calls], dim=2)
     has_dropout = bool(kwargs.get("dropout"))

@@ -12,13 +12,15 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from itertools import count
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
+
+from raylm.models.structure import add_mixin
 
 RouterOutput = tuple[Tensor, ...]
 """Logits, weights of the chosen experts, and their indices. The content and the order depend on the family."""
@@ -83,8 +85,7 @@ def prepare_routers(model: nn.Module) -> list[nn.Module]:
     routers = find_routers(model)
     for router in routers:
         if not isinstance(router, _RouterMixin):
-            router_class: type = type(router)
-            router.__class__ = _add_mixin(router_class)
+            add_mixin(router, _RouterMixin)
     return routers
 
 
@@ -127,12 +128,6 @@ class _RouterMixin(nn.Module):
         """Returns the router's result, or its interceptor's."""
         forward: Callable[[], RouterOutput] = partial(super().forward, *args, **kwargs)
         return forward() if self.interceptor is None else self.interceptor(self, forward)
-
-
-@cache
-def _add_mixin(router_class: type) -> type:
-    """All routers of a model get the same class. Otherwise, each block would be compiled separately."""
-    return type(router_class.__name__, (_RouterMixin, router_class), {})
 
 
 class _TopKMode(TorchFunctionMode):

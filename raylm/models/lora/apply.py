@@ -85,14 +85,6 @@ def add_lora(model: "PreTrainedModel", config: LoraConfig, *, seed: int, vision_
     return peft_model
 
 
-def leave_input_casts_to_autocast(model: "PreTrainedModel | PeftModel") -> None:
-    """Keeps PEFT from casting each adapter's input to fp32, which autocast would cast right back. DoRA needs the cast,
-    because it computes its norms in the input's data type."""
-    for layer in model.modules():
-        if hasattr(layer, "cast_input_dtype_enabled") and not getattr(layer, "lora_variant", None):
-            layer.cast_input_dtype_enabled = False
-
-
 def check_lora(model: "PreTrainedModel", config: LoraConfig, *, vision_tower: bool = False) -> None:
     """Raises ModelError if a name in `config` has no effect, or names a module that cannot be trained.
 

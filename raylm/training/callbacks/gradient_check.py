@@ -173,7 +173,7 @@ def _list_paths(run: Run) -> list[ComputePath]:
 
 def _judge(run: Run, difference: GradientDifference | None) -> str:
     """Returns a warning, or an empty string if the gradients agree. Raises ModelError for a gross difference."""
-    advice = "If the loss looks wrong, compare a few steps with model.attention=eager"
+    advice = "If the loss looks wrong, compare a few steps with model.attention=eager training.fast_layers=false"
     if difference is None:
         return f"the gradients were not checked: the test batch's gradients are not finite in {run.precision}"
     if difference.may_be_rounding:
@@ -205,6 +205,8 @@ def _list_safer_settings(run: Run) -> Iterator[str]:
         for fallback in list_attention_fallbacks(model):
             if fallback != attention:
                 yield f"model.attention={fallback.removeprefix('raylm_')}"
+    if training.fast_layers and run.precision != "fp32":
+        yield "training.fast_layers=false"
     if run.strategy.module.packs_sequences and run.config.sequences_per_example == 1:
         yield "training.micro_batch_tokens=1"
     if training.compile:

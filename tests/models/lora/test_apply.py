@@ -15,7 +15,7 @@ from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
 from raylm.models.export.save import export_adapter
 from raylm.models.load import load_model
-from raylm.models.lora.apply import add_lora, leave_input_casts_to_autocast
+from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
 from raylm.training.step import train_step
@@ -134,21 +134,3 @@ def test_a_target_in_the_frozen_vision_tower_is_refused(vision_model_dir: Path) 
         add_lora(_load(vision_model_dir), section, seed=0)
     adapted = add_lora(_load(vision_model_dir), section, seed=0, vision_tower=True)
     assert any("fc1.lora_A" in name for name, _ in adapted.named_parameters())
-
-
-@pytest.mark.parametrize("use_dora", [False, True])
-def test_skipping_the_input_cast_changes_no_gradient(use_dora: bool, tiny_model_dir: Path) -> None:
-    model = _trained(tiny_model_dir, LoraConfig(use_dora=use_dora))
-    adapter = next(module for name, module in model.named_modules() if name.endswith("down_proj.lora_A.default"))
-    input_dtypes = []
-    adapter.register_forward_pre_hook(lambda _, inputs: input_dtypes.append(inputs[0].dtype))
-
-    def compute_gradients() -> tuple[torch.Tensor, ...]:
-        with torch.autocast("cpu", torch.bfloat16):
-            loss = model(input_ids=torch.arange(5, 25)[None]).logits.float().square().sum()
-        return torch.autograd.grad(loss, [parameter for parameter in model.parameters() if parameter.requires_grad])
-
-    expected = compute_gradients()
-    leave_input_casts_to_autocast(model)
-    torch.testing.assert_close(compute_gradients(), expected, rtol=0, atol=0)
-    assert input_dtypes[-1] == (torch.float32 if use_dora else torch.bfloat16)

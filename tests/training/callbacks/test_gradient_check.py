@@ -15,6 +15,7 @@ from transformers.models.llama.modeling_llama import LlamaDecoderLayer
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
+from raylm.models.fast_layers import FastLayer
 from raylm.objectives import gradients
 from raylm.objectives.module import LossModule
 from raylm.training.strategies.single import SingleStrategy
@@ -185,6 +186,26 @@ def test_the_settings_in_the_error_avoid_the_fault(
     *advised, skip = re.findall(r"\w+\.\w+=\w+", error.value.remedy)
     assert skip == "training.check_gradients=false"
     [message] = _check(tiny_model_dir, tmp_path, CHECK, setting, *advised)
+    assert message.startswith(AGREE)
+
+
+@pytest.mark.parametrize("mixin", FastLayer.__subclasses__(), ids=lambda mixin: mixin.__name__)
+def test_a_faulty_fast_layer_stops_the_run_and_the_advice_works(
+    mixin: type[FastLayer], tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    right = mixin.forward
+
+    def wrong(layer: FastLayer, states: torch.Tensor, **options: Any) -> Any:
+        output = right(layer, states, **options)
+        if not layer._is_fast(states):
+            return output
+        return (output[0], -output[1]) if isinstance(output, tuple) else scale_gradient(output, 3)
+
+    monkeypatch.setattr(mixin, "forward", wrong)
+    settings = [CHECK, "training.method=lora", "training.precision=bf16"]
+    with pytest.raises(ModelError, match=r"training\.fast_layers=false"):
+        _check(tiny_model_dir, tmp_path, *settings)
+    [message] = _check(tiny_model_dir, tmp_path, *settings, "training.fast_layers=false")
     assert message.startswith(AGREE)
 
 
