@@ -6,10 +6,14 @@ with nvcc on first use are replaced by its precompiled or Triton ones.
 """
 
 import logging
+import math
 import os
 from collections.abc import Mapping
+from contextlib import ExitStack
 from typing import Any
 
+from raylm.config.engine import count_engine_gpus, spans_nodes
+from raylm.errors import ClusterError
 from raylm.models.folder import read_config_json
 
 logger = logging.getLogger(__name__)
@@ -21,6 +25,10 @@ GPU_ENVIRONMENT = {
     "VLLM_ALLREDUCE_USE_FLASHINFER": "0",
     "VLLM_USE_DEEP_GEMM": "0",  # FP8 products on Hopper and Blackwell
 }
+_VLLM_GPU_SHARE = 0.92
+"""vLLM's default for `gpu_memory_utilization`."""
+_CUDA_BYTES = 2**30
+"""Room for the CUDA context and NCCL's buffers, which an engine creates before it checks the free memory."""
 
 
 def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) -> dict[str, Any]:
@@ -37,6 +45,8 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
         for name, value in GPU_ENVIRONMENT.items():
             os.environ.setdefault(name, value)
         defaults["gdn_prefill_backend"] = "triton"  # linear attention, as in Qwen 3.5
+        if arguments.get("gpu_memory_utilization") is None:
+            defaults["gpu_memory_utilization"] = fit_gpu_share(_VLLM_GPU_SHARE, arguments)
         if arguments.get("max_num_seqs") is None and _has_recurrent_state(folder):
             # With full CUDA graphs, vLLM refuses to start unless it has room for the states of `max_num_seqs`
             # sequences, which is 256 or more by default: 12 GiB for Qwen3.5-27B (vllm-project/vllm#34094).
@@ -44,9 +54,53 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
     return {name: value for name, value in defaults.items() if arguments.get(name) is None}
 
 
+def fit_gpu_share(max_share: float, arguments: Mapping[str, Any]) -> float:
+    """Returns a `gpu_memory_utilization` that's free on all of an engine's GPUs. vLLM refuses to start with more.
+
+    Args:
+        max_share: The value for GPUs that nothing else uses, such as a desktop or a notebook.
+        arguments: Engine arguments under vLLM's names.
+
+    Raises:
+        ClusterError: Other processes have filled a GPU.
+    """
+    if spans_nodes(arguments):  # its GPUs aren't this process's
+        return max_share
+    share = min([max_share, *_measure_free_shares(count_engine_gpus(arguments))])
+    if share <= 0:
+        remedy = "Run nvidia-smi to find what's using it, such as a server you left running, and stop that first."
+        raise ClusterError("vLLM", "can't start, because its GPU has almost no free memory.", remedy)
+    if share < max_share:
+        logger.info("vLLM gets %.0f%% of the GPU's memory, because the rest is in use (see nvidia-smi)", 100 * share)
+    return share
+
+
 def log_context_length(model: str, num_tokens: int) -> None:
     """Logs the context length that an engine has chosen. vLLM's own line stays in the log of the engine's process."""
     logger.info("%s: context length %s tokens (max_model_len defaults to as much as fits)", model, f"{num_tokens:,}")
+
+
+def _measure_free_shares(num_gpus: int) -> list[float]:
+    """Returns the share of each GPU that an engine could take, or an empty list if the driver doesn't say.
+
+    It asks NVML, because PyTorch would leave a CUDA context of its own on each GPU.
+    """
+    from vllm.platforms import current_platform
+    from vllm.utils.import_utils import import_pynvml
+
+    if not current_platform.is_cuda():
+        return []
+    nvml = import_pynvml()
+    ranks = range(min(num_gpus, current_platform.device_count()))
+    try:
+        with ExitStack() as stack:
+            nvml.nvmlInit()
+            stack.callback(nvml.nvmlShutdown)
+            indices = map(current_platform.device_id_to_physical_device_id, ranks)
+            memories = [nvml.nvmlDeviceGetMemoryInfo(nvml.nvmlDeviceGetHandleByIndex(index)) for index in indices]
+    except nvml.NVMLError:  # MIG slices, and GPUs that share the host's memory
+        return []
+    return [math.floor(100 * (memory.free - _CUDA_BYTES) / memory.total) / 100 for memory in memories]
 
 
 def _has_recurrent_state(folder: str) -> bool:

@@ -16,6 +16,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompts import collect_end_token_ids
+from raylm.engines.defaults import fit_gpu_share
 from raylm.engines.vllm_engine import (
     check_vllm,
     derive_seed,
@@ -195,7 +196,7 @@ class RolloutEngine:
         device_options: dict[str, float | bool] = {"block_size": _CPU_BLOCK_SIZE}
         if gpu_fraction:
             device_options = {
-                "gpu_memory_utilization": gpu_fraction * _GPU_MEMORY,
+                "gpu_memory_utilization": fit_gpu_share(gpu_fraction * _GPU_MEMORY, self._rollout_config.engine),
                 "enable_sleep_mode": self._can_sleep,
             }
         else:

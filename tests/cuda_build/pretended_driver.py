@@ -89,7 +89,7 @@ def _replace_nvml(package: Path, gpu: str) -> None:
         "DeviceGetHandleByIndex": 0,
         "DeviceGetCudaComputeCapability": GPUS[gpu],
         "DeviceGetName": gpu,
-        "DeviceGetMemoryInfo": SimpleNamespace(total=24 * 2**30),
+        "DeviceGetMemoryInfo": SimpleNamespace(total=24 * 2**30, free=23.5 * 2**30),
     }
     for name, value in answers.items():
         setattr(nvml, f"nvml{name}", lambda *_, value=value: value)

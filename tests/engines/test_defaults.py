@@ -37,8 +37,9 @@ def test_a_gpu_engine_samples_without_flashinfer_unless_the_user_asks_for_it(tin
 def test_only_unset_arguments_get_a_default(tiny_model_dir: Path) -> None:
     folder = str(tiny_model_dir)
     assert prepare_engine(folder, {"max_model_len": None}, use_gpu=False) == {"max_model_len": -1}
-    assert prepare_engine(folder, {"max_model_len": 64}, use_gpu=True) == {"gdn_prefill_backend": "triton"}
-    assert prepare_engine(folder, {"max_model_len": 64, "gdn_prefill_backend": "flashinfer"}, use_gpu=True) == {}
+    own = {"max_model_len": 64, "gpu_memory_utilization": 0.5}
+    assert prepare_engine(folder, own, use_gpu=True) == {"gdn_prefill_backend": "triton"}
+    assert prepare_engine(folder, own | {"gdn_prefill_backend": "flashinfer"}, use_gpu=True) == {}
 
 
 def test_a_hybrid_model_needs_no_room_for_the_states_of_256_sequences(published: Published) -> None:
