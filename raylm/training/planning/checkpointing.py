@@ -48,6 +48,8 @@ def advise_checkpointing(
     if has_room(current):
         if not config.training.checkpointing_interval or _has_uncounted_activations(config, model):
             return ""
+        if config.strategy == "deepspeed" and config.shards_weights:  # every rank would hold all the weights
+            return ""
         memory = estimate(False)
         return _describe(False, "is faster and also fits", memory) if has_room(memory) else ""
     advice = ""

@@ -28,6 +28,7 @@ from raylm.optim.registry import get_optimizer_spec, supports_strategy
 from raylm.training.planning.lisa import convert_parked_matrices, count_parked_bytes
 from raylm.training.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
 from raylm.training.planning.trace import TracedMemory, trace_micro_batch
+from raylm.utils.dtypes import DTYPES
 
 FP32 = 4
 NF4 = 0.5 + 1 / 64 + 4 / (64 * 256)
@@ -244,7 +245,7 @@ def _estimate_memory(
         full_state = estimate_state_bytes(config.optimizer, [p.shape for p in trained], names=names)
         host += (_count_bytes(trained) + full_state) // shards
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
-    buffers = _estimate_buffers(config, module, blocks, zero_settings, FP32 // 2 if converted else None)
+    buffers = _estimate_buffers(config, module, blocks, zero_settings, precision, FP32 // 2 if converted else None)
     holds_gradients = accumulated or config.strategy == "ddp"  # DDP's buckets stay allocated between steps
     traced = trace(is_fsdp or stage > 1, holds_gradients, converted)
     pass_peak = device_weights + device_state + buffers.gathered + traced.peak
@@ -329,6 +330,7 @@ def _estimate_buffers(
     module: LossModule,
     blocks: Sequence[nn.Module],
     zero_settings: Mapping[str, Any],
+    precision: str,
     gathered_bytes: int | None,
 ) -> _Buffers:
     """Returns the sizes of the strategy's communication buffers.
@@ -359,9 +361,20 @@ def _estimate_buffers(
     # ZeRO-3 keeps a gathered weight if it needs it again within this many parameters. `max_live_parameters` only limits
     # prefetching.
     reuse_distance = int(zero_settings.get("stage3_max_reuse_distance", 10**9))
-    live = min(_count_bytes(outside) + sum(sizes), reuse_distance * FP32)
+    live = max(in_use, reuse_distance * FP32) + _count_saved_weight_bytes(config, blocks, precision)
+    live = min(live, _count_bytes(outside) + sum(sizes))
     update = _estimate_zero_update_bytes(config, module, int(zero_settings["sub_group_size"]))
     return _Buffers(gathered=max(in_use, live), buckets=bucket, update=update)
+
+
+def _count_saved_weight_bytes(config: TrainConfig, blocks: Sequence[nn.Module], precision: str) -> int:
+    """Returns the size of the gathered matrices that ZeRO-3 can't free, because blocks without checkpointing save them
+    for the backward pass. If autocast converts a matrix, its copy is saved instead, and the trace counts that."""
+    interval = config.training.checkpointing_interval
+    saving = [block for index, block in enumerate(blocks) if not interval or index % interval]
+    return _count_bytes(
+        p for block in saving for p in block.parameters() if p.ndim > 1 and p.dtype == DTYPES[precision]
+    )
 
 
 def _estimate_zero_update_bytes(config: TrainConfig, module: LossModule, sub_group_size: int) -> int:

@@ -320,6 +320,7 @@ def test_a_plan_for_gpus_advises_on_checkpointing(
     assert "checkpointing   true" in format_plan(roomy)
     assert format_plan(roomy)[-1].startswith("training.gradient_checkpointing=false is faster and also fits")
     assert not plan_three_blocks(*settings, "model.attention=eager", memory_gib=80).checkpointing_advice
+    assert not plan_three_blocks(*settings, "training.strategy=deepspeed", memory_gib=80).checkpointing_advice
     windowed = build_tiny_model(tmp_path / "windowed", sliding_window=16, max_position_embeddings=512)
     assert not plan_three_blocks(*settings, f"model.path={windowed}", memory_gib=80).checkpointing_advice
     peak_gib = roomy.chosen.peak / 2**30
