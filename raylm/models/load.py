@@ -34,7 +34,7 @@ from raylm.models.folder import (
 from raylm.models.generation_config import check_generation_config, repair_generation_config
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
 from raylm.models.rope import get_max_positions, scale_rope
-from raylm.models.sizes import list_head_dims
+from raylm.models.sizes import find_largest_head_dim
 from raylm.models.versions import explain_unknown_type
 from raylm.models.vision import accepts_images
 from raylm.models.weight_files import (
@@ -272,7 +272,7 @@ def select_attention(
     text_config = hf_config.get_text_config()
     traits = AttentionTraits(
         unsupported=_find_unsupported_attention(hf_config),
-        head_dim=max(list_head_dims(hf_config), default=None),
+        head_dim=find_largest_head_dim(hf_config),
         dropout=getattr(text_config, "attention_dropout", None) or getattr(text_config, "attn_pdrop", None) or 0.0,
         precision=precision,
     )
@@ -410,6 +410,8 @@ def _from_pretrained(
     quantization_config = getattr(load_model_config(model_config), "quantization_config", None) or {}
     is_compressed = quantization_config.get("quant_method") == COMPRESSED_TENSORS
     warm_up_vector_math()
+    # On an H100 or newer, SDPA would prefer cuDNN, which takes about a second to plan each new sequence length.
+    torch.backends.cuda.enable_cudnn_sdp(False)
     try:
         # With a progress bar, because it can download the model.
         folder = resolve_weights_folder(model_config)

@@ -31,6 +31,15 @@ def list_head_dims(hf_config: "PreTrainedConfig") -> list[int]:
     return sorted(sizes)
 
 
+def find_largest_head_dim(hf_config: "PreTrainedConfig") -> int | None:
+    """Returns the largest query, key or value head that an attention kernel gets, or None without attention."""
+    sizes = list_head_dims(hf_config)
+    for layer in list_layer_configs(hf_config):  # in DeepSeek's latent attention, `head_dim` is only the rotary part
+        sizes.append(sum(getattr(layer, part, None) or 0 for part in ("qk_nope_head_dim", "qk_rope_head_dim")))
+        sizes.append(getattr(layer, "v_head_dim", None) or 0)
+    return max(sizes) or None
+
+
 def get_experts_per_token(hf_config: "PreTrainedConfig") -> int | None:
     """Returns the number of experts that process a token, or None if the model's configuration has none."""
     text_config = hf_config.get_text_config()

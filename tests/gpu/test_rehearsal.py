@@ -197,7 +197,11 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
     from tests.models import test_families as families
 
     settings = {**FAMILIES[family].settings, "hidden_size": 64, "head_dim": 16}
-    more = {"gemma4_text": {"global_head_dim": 16}, "granitemoehybrid": {"mamba_n_heads": 16}}
+    more = {
+        "gemma4_text": {"global_head_dim": 16},
+        "granitemoehybrid": {"mamba_n_heads": 16},
+        "deepseek_v3": {"head_dim": 64, "qk_rope_head_dim": 64, "qk_nope_head_dim": 128, "v_head_dim": 128},
+    }
     settings |= more.get(family, {})
     with pretended_gpu(has_flash=has_flash):
         chosen = select_attention(ModelConfig(path="x"), families._config(family, settings), GPU, precision="bf16")
@@ -212,11 +216,7 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
 @pytest.mark.parametrize("has_flash", [False, True], ids=["varlen", "flash"])
 @pytest.mark.parametrize(
     "family",
-    [
-        name if name in FAST else pytest.param(name, marks=pytest.mark.slow)
-        for name in FAMILIES
-        if name != "deepseek_v3"  # its tiny heads (12) are no multiple of 8
-    ],
+    [name if name in FAST else pytest.param(name, marks=pytest.mark.slow) for name in FAMILIES],
 )
 def test_auto_trains_packed_rows_of_each_family(family: str, has_flash: bool, process: Ranks) -> None:
     expected = "flash_attention_2" if has_flash else VARLEN
@@ -238,6 +238,7 @@ def compare_prefix_trees(rank: int, world_size: int, attention: str, feature: st
     ("attention", "feature", "option"),
     [
         ("varlen", "plain", ""),
+        ("varlen", "latent", ""),
         ("varlen", "window", "checkpointing"),
         ("flash_attention_2", "plain", "checkpointing"),
         ("flash_attention_2", "softcap", ""),

@@ -355,18 +355,25 @@ def varlen_attention(
         max_length_k = tokens
     if dtype == torch.float32:  # norms of queries and keys, and rotary positions, can return fp32
         dtype = torch.get_autocast_dtype(query.device.type)
-    parts = [states[0].transpose(0, 1).to(dtype) for states in (query, key, value)]
+    # The kernel needs one head size, but DeepSeek's values are smaller than its keys. Zeros don't change the result.
+    head_dim = max(query.shape[-1], value.shape[-1])
+    parts = [_pad_heads(states[0].transpose(0, 1).to(dtype), head_dim) for states in (query, key, value)]
     output = varlen_attn(
         *parts,
         cu_seq_lens_q,
         cu_seq_lens_k,
         max_length_q,
         max_length_k,
-        scale=scaling,
+        scale=query.shape[-1] ** -0.5 if scaling is None else scaling,
         window_size=(-1 if sliding_window is None else sliding_window - 1, 0),
         enable_gqa=query.shape[1] != key.shape[1],
     )
-    return output[None], None
+    return output[None, ..., : value.shape[-1]], None
+
+
+def _pad_heads(states: Tensor, head_dim: int) -> Tensor:
+    missing = head_dim - states.shape[-1]
+    return functional.pad(states, (0, missing)) if missing else states
 
 
 def _check_arguments(
