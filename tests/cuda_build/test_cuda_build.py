@@ -20,6 +20,7 @@ from tests.published import Published
 pytestmark = pytest.mark.cuda_build
 
 ROOT = Path(__file__).parents[2]
+KERNELS = [recurrence.kernel for recurrence in RECURRENCES.values() if recurrence.kernel]
 
 
 @pytest.mark.parametrize("gpu", GPUS)
@@ -39,7 +40,18 @@ def test_vllm_accepts_each_engine_and_selects_nothing_that_needs_nvcc(gpu: str, 
         assert found == {"needs nvcc": [], "max_model_len": max_model_len, "CUDA graphs": graphs}, engine
 
 
-@pytest.mark.parametrize("kernel", [recurrence.kernel for recurrence in RECURRENCES.values() if recurrence.kernel])
+def test_vllm_starts_on_a_gpu_that_also_drives_a_screen(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-m", "tests.cuda_build.busy_gpu", tmp_path], cwd=ROOT, check=True)
+
+
+@pytest.mark.parametrize("kernel", KERNELS)
+def test_the_real_kernels_give_the_reference_gradients(kernel: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TRITON_INTERPRET", "1")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    subprocess.run([sys.executable, "-m", "tests.cuda_build.interpreted_kernels", kernel], cwd=ROOT, check=True)
+
+
+@pytest.mark.parametrize("kernel", KERNELS)
 def test_the_kernels_of_linear_attention_have_the_arguments_that_raylm_passes(kernel: str) -> None:
     """They also accept any other keyword, and would ignore renamed boundaries."""
     names = list(inspect.signature(getattr(_import_fla(), kernel)).parameters)
