@@ -13,7 +13,7 @@ training:
   strategy: fsdp
   num_epochs: 2
   global_batch_size: 20  # keeps this demo short
-  gradient_checkpointing: true  # saves most activation memory, but steps take about a third longer
+  gradient_checkpointing: true  # saves most activation memory, but steps take 25% to 40% longer
 fsdp:
   reshard_after_forward: true  # false keeps gathered weights for the backward pass: less traffic, more memory
 cluster:

@@ -85,7 +85,7 @@ class TrainerConfig(BaseConfig):
     the device supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16); otherwise fp16 on GPUs (fp32
     with `deepspeed`) and fp32 on CPUs."""
     gradient_checkpointing: bool | Annotated[int, Field(ge=1)] | Literal["auto", "offload"] = "auto"
-    """Save memory by recomputing activations in the backward pass, which takes about a third longer. A number n
+    """Save memory by recomputing activations in the backward pass, which takes 25% to 40% longer. A number n
     checkpoints every nth decoder block, starting with the first. `offload` also moves block inputs to host memory.
     `auto`: on for GPUs if the model supports it, off for CPUs. `raylm plan` recommends a value. Results are the same
     either way."""
