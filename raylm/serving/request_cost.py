@@ -37,6 +37,8 @@ _BATCH_FIELDS = (
     *("texts", "images", "inputs", "questions"),
 )
 """Fields of the other routes (scoring, reranking, Cohere's embeddings), where every entry is a prompt."""
+_PASSAGE_FIELDS = ("input", "texts", "documents", "text_2", "data_2")
+"""Fields in which only embedding, classification and reranking models accept a list of strings."""
 _SCHEMA_FIELDS = ("response_format", "structured_outputs", "text", "output_config")
 PART_LISTS = ("content", "content_parts", "output")
 """Keys under which vLLM's routes accept content parts, such as images."""
@@ -69,17 +71,23 @@ def check_text_size(body: Mapping[str, object], max_model_len: int) -> None:
     """Raises vLLM's validation error if a JSON body has far more text than the context holds.
 
     A replica has one tokenizer thread, which needs about 2 s per MiB while all new requests wait. vLLM's own check is
-    much looser, and misses batches, truncated prompts and several routes.
+    much looser, and misses batches, truncated prompts and several routes. Passages to embed or rerank only count if
+    they're too long themselves, because indexing clients send a thousand at a time.
     """
-    limit = max(_MIN_TEXT_LIMIT_BYTES, _TEXT_BYTES_PER_TOKEN * max_model_len)
+    context_bytes = _TEXT_BYTES_PER_TOKEN * max_model_len
+    limit = max(_MIN_TEXT_LIMIT_BYTES, context_bytes)
     total = 0
     for name, value in body.items():
         if name in _MEDIA_FIELDS:
             continue
         is_prompt = name in (*_PROMPT_FIELDS, *_BATCH_FIELDS, *PART_LISTS, "query", "tokens", "token_ids")
         is_template_variable = name == "documents" and "messages" in body
+        is_text_list = isinstance(value, list) and all(isinstance(entry, str) for entry in value)
+        has_passages = name in _PASSAGE_FIELDS and is_text_list and not is_template_variable
         for text in _find_prompt_texts(name, value) if is_prompt and not is_template_variable else [str(value)]:
-            total += len(text.encode(errors="replace"))
+            size = len(text.encode(errors="replace"))
+            if not has_passages or size > context_bytes:
+                total += size
             if total > limit:
                 problem = f"The request has over {limit:,} bytes of text"
                 context = f"this model's maximum context length is {max_model_len} tokens"

@@ -363,3 +363,16 @@ def test_a_batch_counts_in_bytes_and_a_long_context_raises_the_limit(app: FastAP
     body: Body = {"prompt": ["語" * 50_000] * 8}
     assert_refused(post(app, "/v1/completions", body), "send several requests")
     check_text_size(body, 131_072)
+
+
+@pytest.mark.parametrize(
+    ("path", "field", "rest"), [("/v1/embeddings", "input", {}), ("/rerank", "documents", {"query": "a"})]
+)
+def test_passages_count_only_if_they_are_too_long(app: FastAPI, path: str, field: str, rest: Body) -> None:
+    assert post(app, path, rest | {field: ["word " * 240] * 1000}).is_success
+    assert_refused(post(app, path, rest | {field: ["word " * 2400] * 100}), "bytes of text")
+
+
+def test_the_messages_of_one_prompt_are_not_passages(app: FastAPI) -> None:
+    body: Body = {"input": [{"role": "user", "content": "word " * 240}] * 1000}
+    assert_refused(post(app, "/v1/responses", body), "bytes of text")
