@@ -59,12 +59,12 @@ def test_auto_is_on_with_gpus_if_the_model_supports_it(
     assert resolve_checkpointing(config, torch.device(device)).training.gradient_checkpointing is expected
 
 
-def test_a_token_of_qlora_on_8b_needs_at_most_370_kib(tmp_path: Path) -> None:
-    """With offloading, it does not depend on the number of blocks. 370 KiB are 200,000 tokens in 75 GiB."""
+def test_a_token_of_qlora_on_8b_needs_at_most_275_kib(tmp_path: Path) -> None:
+    """With offloading, it does not depend on the number of blocks. Without fast layers, it is 353 KiB."""
     model = save_without_weights(LlamaConfig(num_hidden_layers=3, **LLAMA_3_8B), tmp_path)
     peaks = []
     for tokens in (8192, 16384):
         lengths = (f"data.max_seq_len={tokens}", f"training.micro_batch_tokens={tokens}")
         config = make_config(model, tmp_path, "training.method=qlora", *lengths)
         peaks.append(plan_memory(config.replace_checkpointing("offload")).peak)
-    assert 300 < (peaks[1] - peaks[0]) / 8192 / 1024 <= 370
+    assert 240 < (peaks[1] - peaks[0]) / 8192 / 1024 <= 275
