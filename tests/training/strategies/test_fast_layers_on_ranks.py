@@ -63,7 +63,6 @@ def test_steps_match_and_no_more_stays_gathered(strategy: list[str], method: str
 
     fast = train("training.check_gradients=true")  # which switches between both orders
     plain = train("training.fast_layers=false")
-    print(fast, plain)
     np.testing.assert_allclose(fast["train/loss"], plain["train/loss"], rtol=2e-3)
     np.testing.assert_allclose(fast["train/grad_norm"], plain["train/grad_norm"], rtol=2e-2)
     assert fast["left_gathered"] == [0, 0, 0]
