@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "examples/recipes"
-RECIPES = sorted(path.stem for path in FOLDER.glob("*.yaml"))
+TWO_NODES = FOLDER / "llama3_1_8b_zero3.yaml"
+RECIPES = sorted(path.stem for path in FOLDER.glob("*.yaml") if path != TWO_NODES)
 GPU_GIB = {16: 14.5, 24: 22.0, 32: 31.0}
 """Size of a GPU in GB -> the least memory that common GPUs of this size have, such as the T4, L4 and RTX 5090."""
 CUDA_GIB = 1.5
@@ -120,3 +121,14 @@ def test_the_comment_of_a_recipe_has_the_numbers_of_the_planner(name: str, tmp_p
     memory = plan_memory(load_config(TrainConfig, config, {"model.path": str(folder)}))
     _, weights, peak = map(float, _read_comment(name))
     assert (memory.weights / GIB, memory.peak / GIB) == pytest.approx((weights, peak), abs=0.06)
+
+
+@pytest.mark.slow
+def test_the_two_node_recipe_and_its_guide_have_the_planned_peak(tmp_path: Path) -> None:
+    config = load_config(TrainConfig, TWO_NODES)
+    folder = write_config(config.model.path, tmp_path)
+    memory = plan_memory(load_config(TrainConfig, config, {"model.path": str(folder)}))
+    assert (memory.name, memory.workers) == ("deepspeed stage=3", 16)
+    assert load_config(TrainConfig, TWO_NODES, ["strategy=fsdp", "fsdp.shard_size=8"]).strategy == "fsdp"
+    for path in (TWO_NODES, ROOT / "docs/multi-gpu.md"):
+        assert f"peak of {memory.peak / GIB:.1f} GiB per GPU" in path.read_text()
