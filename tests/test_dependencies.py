@@ -36,7 +36,8 @@ def _imported() -> dict[str, Path]:
             modules = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
             modules += [str(node.module)] if isinstance(node, ast.ImportFrom) else []
             found |= {module.partition(".")[0]: path.relative_to(ROOT) for module in modules}
-    available = {"raylm", "IPython", *sys.stdlib_module_names}  # IPython is imported only in a notebook's kernel
+    # IPython is imported only in a notebook's kernel, and _typeshed only by type checkers.
+    available = {"raylm", "IPython", "_typeshed", *sys.stdlib_module_names}
     return {name: path for name, path in found.items() if name not in available}
 
 

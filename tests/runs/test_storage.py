@@ -315,10 +315,11 @@ def test_a_finished_run_is_the_result_of_its_reordered_file(train: Train, tmp_pa
     result = submit("aabc")
     finished = read_files(tmp_path / "one")
     assert submit("caba") == result
+    assert read_files(tmp_path / "one") == finished
     for texts, num_steps in (("abbc", 1), ("caba", 2)):
         with pytest.raises(CheckpointError, match=r"data\.train \(rows\) has changed"):
             submit(texts, num_steps)
-    assert read_files(tmp_path / "one") == finished
+    assert read_files(tmp_path / "one").items() >= finished.items()  # a refused start adds its data report
 
 
 def test_an_adapter_is_exported_without_room_for_the_merged_model(
