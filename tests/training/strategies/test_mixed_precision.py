@@ -116,18 +116,22 @@ def _train_and_record(rank: int, world_size: int, config: Any) -> tuple[list[dic
 
 
 @pytest.mark.parametrize("strategy", ["fsdp", "deepspeed"])
-def test_frozen_weights_stay_in_bf16(strategy: str, tmp_path: Path, pool: Ranks) -> None:
+@pytest.mark.parametrize(("fast_layers", "tolerance"), [(False, 1e-5), (True, 2e-3)])
+def test_frozen_weights_stay_in_bf16(
+    strategy: str, fast_layers: bool, tolerance: float, tmp_path: Path, pool: Ranks
+) -> None:
     """All frozen weights except norms need two bytes, distributed to the ranks. The steps are the same as in one
-    process."""
+    process. Fast layers sum the gradients of a norm's output in bf16, where the order of the sum matters more."""
     model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False)
     AutoModelForCausalLM.from_pretrained(model).bfloat16().save_pretrained(model)
     settings = ["training.method=lora", "training.precision=bf16", "optimizer.learning_rate=3e-3"]
+    settings.append(f"training.fast_layers={fast_layers}")
     settings.append("training.micro_batch_tokens=1")  # two ranks would pack other passes, which round differently
     settings.append(f"training.callbacks=[{__name__}:FrozenBytes]")
     expected = run_in_process(make_config(model, tmp_path / "one", *settings), Rows(20))
     settings += [f"training.strategy={strategy}", "cluster.num_workers=2"]
     lines = pool.run(2, train_rank, make_config(model, tmp_path / "two", *settings), Rows(20))[0]
-    np.testing.assert_allclose(_curve(lines)[:2], _curve(expected)[:2], rtol=1e-5)  # then roundings differ
+    np.testing.assert_allclose(_curve(lines)[:2], _curve(expected)[:2], rtol=tolerance)  # then roundings differ
     alone, shared = (next(line["frozen_bytes"] for line in run if "frozen_bytes" in line) for run in (expected, lines))
     assert alone == 2 * (2 * BLOCK + 2 * 287 * 32) + 4 * 5 * 32
     assert shared == pytest.approx(alone / 2, rel=0.01)
