@@ -18,6 +18,8 @@ from tests.training.support import Rows, make_config, read_checkpoint, run_in_pr
 
 BLOCK = 2 * 32 * 32 + 2 * 16 * 32 + 3 * 64 * 32
 """Elements of the matrices in a block of the tiny model."""
+FAST_TOLERANCE = 2**-7
+"""One bf16 rounding step. Fast layers sum some gradients in bf16, and we've seen 1.2e-3 with other CPU kernels."""
 
 
 SENT: dict[str, set[Any]] = {}
@@ -39,21 +41,22 @@ def _curve(lines: list[dict[str, Any]]) -> list[tuple[float, float]]:
 
 
 @pytest.mark.parametrize("sharded", ["fsdp", "deepspeed"])
+@pytest.mark.parametrize(("fast_layers", "tolerance"), [(False, 1e-5), (True, FAST_TOLERANCE)])
 def test_matrices_are_gathered_in_bf16_and_steps_are_those_of_ddp(
-    sharded: str, pool: Ranks, tiny_model_dir: Path, tmp_path: Path
+    sharded: str, fast_layers: bool, tolerance: float, pool: Ranks, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     """Autocast rounds the weights in the same way, so only the order of sums differs. If norms were gathered in bf16
     too, losses would differ by 1e-4."""
     curves = []
     for strategy in ("ddp", sharded):
         settings = [f"training.strategy={strategy}", "cluster.num_workers=2", "training.precision=bf16"]
-        settings += ["training.num_epochs=2", "optimizer.learning_rate=3e-3"]
+        settings += ["training.num_epochs=2", "optimizer.learning_rate=3e-3", f"training.fast_layers={fast_layers}"]
         settings += ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=2"]
         settings.append(f"training.callbacks=[{__name__}:ForgetStart]")
         config = make_config(tiny_model_dir, tmp_path / strategy, *settings)
         (lines, sent), _ = pool.run(2, _train_and_record, config)
         curves.append(_curve(lines))
-    np.testing.assert_allclose(curves[1][:4], curves[0][:4], rtol=1e-5)  # then some weights are rounded differently
+    np.testing.assert_allclose(curves[1][:4], curves[0][:4], rtol=tolerance)  # then some weights round differently
     gathered = sent["_allgather_base_.default"]
     if sharded == "fsdp":
         assert gathered == {(torch.bfloat16, BLOCK), (torch.float32, 288 * 32 + 5 * 32)}
@@ -66,9 +69,12 @@ def test_matrices_are_gathered_in_bf16_and_steps_are_those_of_ddp(
     assert {tensor.dtype for tensor in read_checkpoint(newest).values()} == {torch.float32}
 
 
-@pytest.mark.parametrize(("precision", "tolerance"), [("fp32", 1e-5), ("bf16", 1e-3)])
+@pytest.mark.parametrize(
+    ("precision", "fast_layers", "tolerance"),
+    [("fp32", True, 1e-5), ("bf16", False, 1e-3), ("bf16", True, FAST_TOLERANCE)],
+)
 def test_a_separate_output_layer_is_gathered_for_the_loss(
-    precision: str, tolerance: float, pool: Ranks, tmp_path: Path
+    precision: str, fast_layers: bool, tolerance: float, pool: Ranks, tmp_path: Path
 ) -> None:
     """In the data type of its product. The embedding is gathered in fp32, because models use it without autocast."""
     model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False)
@@ -76,7 +82,7 @@ def test_a_separate_output_layer_is_gathered_for_the_loss(
     for strategy in ("ddp", "fsdp"):
         settings = [f"training.strategy={strategy}", "cluster.num_workers=2", f"training.precision={precision}"]
         settings += ["training.num_epochs=2", "optimizer.learning_rate=1e-3", "training.eval_interval_steps=2"]
-        settings.append("data.eval=x.json")
+        settings += ["data.eval=x.json", f"training.fast_layers={fast_layers}"]
         (lines, sent), _ = pool.run(2, _train_and_record, make_config(model, tmp_path / strategy, *settings))
         curves.append([*_curve(lines), *((line["eval/loss"], 0) for line in lines if "eval/loss" in line)])
     assert len(curves[0]) > len(_curve(lines))
@@ -116,12 +122,12 @@ def _train_and_record(rank: int, world_size: int, config: Any) -> tuple[list[dic
 
 
 @pytest.mark.parametrize("strategy", ["fsdp", "deepspeed"])
-@pytest.mark.parametrize(("fast_layers", "tolerance"), [(False, 1e-5), (True, 2e-3)])
+@pytest.mark.parametrize(("fast_layers", "tolerance"), [(False, 1e-5), (True, FAST_TOLERANCE)])
 def test_frozen_weights_stay_in_bf16(
     strategy: str, fast_layers: bool, tolerance: float, tmp_path: Path, pool: Ranks
 ) -> None:
     """All frozen weights except norms need two bytes, distributed to the ranks. The steps are the same as in one
-    process. Fast layers sum the gradients of a norm's output in bf16, where the order of the sum matters more."""
+    process."""
     model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False)
     AutoModelForCausalLM.from_pretrained(model).bfloat16().save_pretrained(model)
     settings = ["training.method=lora", "training.precision=bf16", "optimizer.learning_rate=3e-3"]
