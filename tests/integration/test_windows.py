@@ -141,7 +141,8 @@ def test_steps_do_not_depend_on_resuming_the_feeder_or_the_cache(settings: dict[
         explained = [row for row in raylm.explain(tmp_path / "run", step=20, count=99) if "large" in row.row]
         assert explained
         for row in explained:
-            assert row.text.startswith(json.loads(lines[int(row.row.partition(":")[2]) - 1])["prompt"] + "⟦")
+            prompt = json.loads(lines[int(row.row.partition(":")[2]) - 1])["prompt"]
+            assert row.text.startswith(f"<|im_start|>user\n{prompt}<|im_end|>\n<|im_start|>assistant\n⟦")
 
         killed = {"run.output": str(tmp_path / "killed"), "data.cache": False}
         raylm.train(settings, killed, callbacks=[KillFeeder(psutil.Process().pid, (1, 7))])
