@@ -49,7 +49,7 @@ def test_a_run_that_loses_the_tokenizing_node_has_the_rows_of_an_undisturbed_one
 ) -> None:
     """The head has no CPUs, so the worker of Ray Train is on one of the two other nodes, and is lost with it or not."""
     shutil.copytree(tiny_model_dir, tmp_path / "model")
-    write_mix(tmp_path, 16_000, min_words=53)
+    write_mix(tmp_path, 17_000, min_words=49)
     undisturbed = in_process.train(json.loads(format_settings(tmp_path)), {"run.output": str(tmp_path / "run")})
     assert undisturbed.data["num_windows"] >= 5
     expected = read_steps(tmp_path / "run")
