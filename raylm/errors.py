@@ -5,6 +5,7 @@ traceback. Arguments are passed to `Exception` unchanged so that errors can be p
 """
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 
 def suggest_name(name: str, known: Iterable[str]) -> str:
@@ -35,6 +36,29 @@ def last_line(text: object) -> str:
     return next(iter(reversed(str(text).strip().splitlines())), "").strip()
 
 
+@dataclass(frozen=True, slots=True)
+class SettingFault:
+    """One of a configuration's mistakes. `where` is the setting, or empty for a conflict between sections."""
+
+    where: str
+    problem: str
+    remedy: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorReport:
+    """An error as data, for other processes. The `kind` of a RaylmError is the name of its class."""
+
+    kind: str
+    where: str
+    problem: str
+    remedy: str = ""
+    faults: tuple[SettingFault, ...] = ()
+
+    def __str__(self) -> str:
+        return " ".join(filter(None, (self.where and f"{self.where}:", self.problem, self.remedy)))
+
+
 class RaylmError(Exception):
     """An error that the user can fix. The CLI prints it in one line and exits with code 2.
 
@@ -47,11 +71,12 @@ class RaylmError(Exception):
             print(error.where, error.problem, error.remedy)
     """
 
-    def __init__(self, where: str, problem: str, remedy: str = "") -> None:
+    def __init__(self, where: str, problem: str, remedy: str = "", *, faults: Iterable[SettingFault] = ()) -> None:
         super().__init__(where, problem, remedy)
         self.where = where
         self.problem = problem
         self.remedy = remedy
+        self.faults = tuple(faults)
 
     def __str__(self) -> str:
         return " ".join(filter(None, (f"{self.where}: {self.problem}", self.remedy)))
@@ -59,6 +84,10 @@ class RaylmError(Exception):
     def _render_traceback_(self) -> list[str]:
         """Returns what IPython shows for the error. As on the command line, raylm's own frames would only hide it."""
         return [f"{type(self).__name__}: {self}"]
+
+
+class UsageError(RaylmError):
+    """The command line has an unknown command or option, or lacks an argument."""
 
 
 class ConfigError(RaylmError):

@@ -3,11 +3,11 @@
 Exit codes: 0 success; 1 a bug (with a traceback); 2 a one-line error the user can fix; 3 finished, but some rows have
 no completion or score, a planned run won't fit in memory, a replayed step differs, a sweep's export failed, or a server
 is running a different model; 4 `raylm verify` or `--fail-if` was inconclusive; 130 and 143 interrupted. With --json,
-stdout is a single JSON object and everything else goes to stderr.
+stdout is a single JSON object, with the key `error` after a failure, and everything else goes to stderr.
 """
 
 import argparse
-import errno
+import json
 import logging
 import os
 import select
@@ -16,13 +16,21 @@ import signal
 import sys
 import textwrap
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from itertools import takewhile
+from typing import NoReturn
 
 import raylm
 from raylm.cli import chat, data, evaluation, inference, runs, serving, training, ui, weights
 from raylm.cli.arguments import list_usual_settings, read_settings
-from raylm.errors import RaylmError, suggest_name
+from raylm.errors import ErrorReport, UsageError, suggest_name
+from raylm.runs.error_reports import BUG, report_error
+from raylm.storage.urls import hide_arguments
 from raylm.utils.display import make_log_formatter
 
+_JSON_OPTIONS = ("--json", "--json=true", "json=true")
+"""Spellings to look for in a command line that can't be parsed."""
 # In the order of `raylm --help`.
 _COMMANDS = (
     training.add,
@@ -46,30 +54,40 @@ def main(arguments: Sequence[str] | None = None) -> int:
     handler.setFormatter(make_log_formatter())
     logging.basicConfig(handlers=[handler])  # of other libraries, only warnings
     logging.getLogger("raylm").setLevel(logging.INFO)
+    words = sys.argv[1:] if arguments is None else arguments
+    as_json = any(word.lower() in _JSON_OPTIONS for word in takewhile(lambda word: word != "--", words))
     try:
-        options = parse(arguments)
+        options = parse(words)
+        as_json = options.json
         code: int = options.run(options) or 0
         sys.stdout.flush()
-    except RaylmError as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
-    except OSError as error:
+    except Exception as error:
         if isinstance(error, BrokenPipeError) and _discard_output():
             return 128 + signal.SIGPIPE
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+        report = _report(error, as_json=as_json)
+        if report.kind == BUG:
             raise
-        where = f"{error.filename}: " if error.filename else ""
-        print(f"error: {where}{error.strerror}. Free up disk space and rerun the command.", file=sys.stderr)
+        print(f"error: {report}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
         return 130
     except SystemExit as end:
+        if isinstance(end.__cause__, UsageError):
+            _report(end.__cause__, as_json=as_json)
         if end.code != signal.SIGTERM:
             raise
         print("terminated", file=sys.stderr)
         return 128 + signal.SIGTERM
     return code
+
+
+def _report(error: Exception, *, as_json: bool) -> ErrorReport:
+    report = report_error(error)
+    if as_json:
+        with suppress(OSError):  # stdout may be on the disk that is full
+            print(json.dumps({"error": asdict(report)}), flush=True)
+    return report
 
 
 def _discard_output() -> bool:
@@ -113,6 +131,11 @@ class _Parser(argparse.ArgumentParser):
             parts += [_format_list("common settings (key=value or --key value)", settings)] if settings else []
             parts.append("For any setting, run `raylm config explain KEY`, or see docs/configuration.md.\n")
         return "\n".join(parts if self.get_default("example") else parts[1:])
+
+    def error(self, message: str) -> NoReturn:
+        problem = hide_arguments(message)
+        print(f"{self.format_usage()}{self.prog}: error: {problem}", file=sys.stderr)
+        raise SystemExit(2) from UsageError(self.prog, problem, f"See `{self.prog} --help`.")
 
     def _check_value(self, action: argparse.Action, value: str) -> None:
         if action.choices is not None and value not in action.choices:

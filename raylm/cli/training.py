@@ -13,7 +13,7 @@ import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
 from raylm.config.load import dump_yaml, is_yaml_file, load_config
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, ErrorReport
 from raylm.schemas import list_schemas, locate_schema
 from raylm.storage.urls import hide_secrets
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
@@ -122,9 +122,12 @@ def _sweep(options: Namespace) -> int:
             options.config, options.overrides, resume=options.resume, retry_failed=options.retry_failed
         )
     all_failed = result.best is None and "failed" in result.states
+    output = hide_secrets(dataclasses.asdict(result))
     if all_failed:
-        print(f"error: all trials failed. See {result.results} for details.", file=sys.stderr)
-    print(json.dumps(hide_secrets(dataclasses.asdict(result))) if options.json else result)
+        error = ErrorReport("TrainingError", "", "all trials failed.", f"See {output['results']} for details.")
+        output["error"] = dataclasses.asdict(error)
+        print(f"error: {error}", file=sys.stderr)
+    print(json.dumps(output) if options.json else result)
     if all_failed:
         return 2
     if result.interrupted:

@@ -20,7 +20,7 @@ from raylm.config.names import (
     qualify_name,
     suggest_setting,
 )
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, SettingFault
 from raylm.storage.urls import hide_secrets, to_local_path
 from raylm.utils.ray_jobs import make_job_paths_relative
 
@@ -84,7 +84,7 @@ def load_config(
         return config_class.model_validate(tree, context=STORED if is_stored else None)
     except ValidationError as error:
         remedy = _suggest_resuming(source, tree)
-        raise ConfigError(where, _describe(error.errors(), config_class, tree), remedy) from None
+        raise _explain(where, error.errors(), config_class, tree, remedy) from None
 
 
 def is_yaml_file(source: object) -> TypeGuard[str | os.PathLike[str]]:
@@ -267,13 +267,19 @@ def check_key(config_class: type[BaseConfig], dotted: str, where: str, *values: 
             value_errors = [fault for fault in error.errors() if values and fault["loc"][: len(path)] == path]
             faults = [fault for fault in error.errors() if fault["type"] == "extra_forbidden"] or value_errors
             if faults:
-                raise ConfigError(where, _describe(faults, config_class, tree)) from None
+                raise _explain(where, faults, config_class, tree) from None
 
 
-def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig], tree: Mapping[str, Any]) -> str:
-    """Describes errors of pydantic, one per line."""
+def _explain(
+    where: str,
+    errors: Sequence[Mapping[str, Any]],
+    config_class: type[BaseConfig],
+    tree: Mapping[str, Any],
+    remedy: str = "",
+) -> ConfigError:
+    """Combines pydantic's errors into one, with a line and a fault for each mistake."""
     unknown: dict[str, list[str]] = {}  # hint -> unknown keys
-    faults: dict[str, list[str]] = {}  # problem -> what each of the accepted types expects
+    invalid: dict[SettingFault, list[str]] = {}  # what each of the accepted types expects
     # pydantic drops invalid items from a list and may then report that the list is too short as well.
     errors = [error for error in errors if error["type"] != "too_short" or len(errors) == 1]
     for fault in errors:
@@ -285,22 +291,22 @@ def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig
             hint = suggest_setting(config_class, names, known) or f"Known keys: {', '.join(known)}."
             unknown.setdefault(hint, []).append(key)
         elif fault["type"] == "missing":
-            faults[f"{key} is missing." + (f" Add {key}=…" if find_field(config_class, key) else "")] = []
+            hint = f"Add {key}=…" if find_field(config_class, key) else ""
+            invalid[SettingFault(key, f"{key} is missing.", hint)] = []
         elif fault["type"] == "value_error":
             message = str(fault["ctx"]["error"]) if "ctx" in fault else fault["msg"]
-            faults[f"{key}: {message}." if key else f"{message}."] = []
+            invalid[SettingFault(key, f"{key}: {message}." if key else f"{message}.")] = []
         else:
             problem = f"{key}={hide_secrets(fault['input'])!r} is not valid: "
-            faults.setdefault(problem, []).append(_describe_expectation(fault, section_class))
+            invalid.setdefault(SettingFault(key, problem), []).append(_describe_expectation(fault, section_class))
     lines = [f"unknown key{'s' if keys[1:] else ''} {', '.join(keys)}. {hint}" for hint, keys in unknown.items()]
-    for problem, expectations in faults.items():
-        if expectations:
-            lines.append(f"{problem}{', or '.join(dict.fromkeys(expectations))}.")
-        else:
-            lines.append(problem)
-    if len(lines) == 1:
-        return lines[0]
-    return "\n  ".join([f"has {len(lines)} errors:", *lines])
+    faults = [SettingFault(key, f"unknown key {key}.", hint) for hint, keys in unknown.items() for key in keys]
+    for mistake, expectations in invalid.items():
+        expected = f"{', or '.join(dict.fromkeys(expectations))}." if expectations else ""
+        faults.append(SettingFault(mistake.where, mistake.problem + expected, mistake.remedy))
+        lines.append(f"{mistake.problem}{expected} {mistake.remedy}".rstrip())
+    problem = lines[0] if len(lines) == 1 else "\n  ".join([f"has {len(lines)} errors:", *lines])
+    return ConfigError(where, problem, remedy, faults=faults)
 
 
 def _locate_error(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
 from raylm.data.sources.raw_tables import read_files
-from raylm.data.sources.readers import format_position
+from raylm.data.sources.readers import format_position, name_row
 from raylm.data.sources.resolve import list_files
 from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
@@ -28,13 +28,14 @@ _MAX_PENDING = 32
 class PreviewRow:
     """A training sequence, or the reason its row was rejected. A preference pair yields two: chosen and rejected.
 
-    where: file and position of the row.
+    where: file and position of the row. position: the same without the file.
     tokens: (id, text, whether it carries loss). If a character consists of several tokens, the last one has its text.
     In a run of repeated control tokens, such as image tokens, the first holds all the text.
     omitted: parts of the row that are not trained.
     """
 
     where: str
+    position: str
     tokens: list[tuple[int, str, bool]]
     problem: str = ""
     omitted: Sequence[str] = ()
@@ -51,6 +52,7 @@ def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> 
     for raw in read_files(range(len(files)), files, config):
         for row in row_tokenizer.tokenize(raw.slice(0, count)).to_pylist():
             where = format_position(files[row["file"]].path, row["index"], row["line"])
+            position = name_row(files[row["file"]].path, row["index"], row["line"])
             first_length = row["first"]
             parts = {"": slice(first_length or None)}  # the second completion of a KTO row belongs to another row
             if first_length and row["kind"] == PAIRS:
@@ -58,7 +60,7 @@ def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> 
             for name, part in parts.items():
                 ids = row["input_ids"][part]
                 tokens = list(zip(ids, decode_tokens(tokenizer, ids), row["loss_mask"][part], strict=True))
-                yield PreviewRow(where + name, tokens, row["problem"], row["omitted"] or ())
+                yield PreviewRow(where + name, position + name, tokens, row["problem"], row["omitted"] or ())
         count -= min(count, raw.num_rows)
         if not count:
             return

@@ -113,6 +113,17 @@ class LayoutProblem(RowProblem):
     """A row whose columns don't match a format. data/sources/advice.py suggests a `columns` mapping."""
 
 
+class WrongType(RowProblem):
+    """A value that doesn't have the expected type, such as `text`."""
+
+    def __init__(self, key: str, value: object, expected: str, remedy: str = "") -> None:
+        super().__init__(f"{key} is {describe_type(value)}, not {expected}.", remedy)
+        self.args = (key, value, expected, remedy)  # for pickling
+        self.key = key
+        self.value = value
+        self.expected = expected
+
+
 class UnusedRow(RowProblem):
     """A valid row that cannot be trained on."""
 
@@ -173,7 +184,7 @@ def build_conversation(messages: list[Message], instance: Mapping[str, Any]) -> 
         conversation["tools"] = tools
     if options := parse_if_json(instance.get("chat_template_kwargs")):
         if not isinstance(options, dict):
-            raise RowProblem(f"chat_template_kwargs is {describe_type(options)}, not an object.")
+            raise WrongType("chat_template_kwargs", options, "an object")
         conversation["chat_template_kwargs"] = options
     if any(message["role"] == "system" for message in conversation["messages"][1:]):
         raise RowProblem("has a system message after the first message.")
@@ -189,7 +200,7 @@ def get_messages(key: str, instance: Mapping[str, Any]) -> list[Any]:
         raise RowProblem(f"{key} is text, not a list.", "A list may be stored as text, but only as JSON.")
     if not raw:
         raise RowProblem(f"has no {key}.")
-    raise RowProblem(f"{key} is {describe_type(raw)}, not a list.")
+    raise WrongType(key, raw, "a list")
 
 
 def parse_messages(raw: list[Any], role_map: Mapping[str, str]) -> list[Message]:
@@ -223,7 +234,7 @@ def parse_tools(raw: JsonValue, key: str = "tools") -> list[Tool]:
         except ValueError:
             raise RowProblem(f"{key} is text, but not valid JSON.") from None
     if not isinstance(raw, list):
-        raise RowProblem(f"{key} is {describe_type(raw)}, not a list.")
+        raise WrongType(key, raw, "a list")
     tools: list[Tool] = []
     for position, tool in enumerate(raw):
         if not isinstance(tool, dict | str):
@@ -262,7 +273,7 @@ def format_as_text(value: JsonValue) -> str:
 def check_text(value: JsonValue, where: str) -> str:
     """Returns the value if it is valid text. Raises RowProblem."""
     if not isinstance(value, str):
-        raise RowProblem(f"{where} is {describe_type(value)}, not text.")
+        raise WrongType(where, value, "text")
     try:
         value.encode()
     except UnicodeEncodeError:  # JSON can contain half of a surrogate pair
@@ -285,7 +296,7 @@ def describe_type(value: object) -> str:
 
 def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) -> Message:
     if not isinstance(message, dict):
-        raise RowProblem(f"{where} is {describe_type(message)}, not an object with role and content.")
+        raise WrongType(where, message, "an object with role and content")
     role_name = message.get("role", message.get("from"))
     content = message.get("content", message.get("value"))
     if not isinstance(role_name, str):

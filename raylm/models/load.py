@@ -58,9 +58,9 @@ if TYPE_CHECKING:
     )
 
 
-def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
+def load_model_config(config: ModelConfig, *, setting: str = "model.path") -> "PreTrainedConfig":
     """Returns the Transformers configuration of a model, or of its bf16 form if it `is_converted`. Raises
-    ModelError."""
+    ModelError, whose remedy names `setting`."""
     from transformers import AutoConfig
 
     folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
@@ -72,10 +72,10 @@ def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
             fetch_model(folder, weights=False), revision=config.revision, trust_remote_code=config.trust_remote_code
         )
     except OSError as error:
-        raise _make_load_error(config.path, error) from None
+        raise _make_load_error(config.path, error, setting) from None
     except (KeyError, ValueError) as error:
         unknown = explain_unknown_type(config.path, read_config_json(folder, config.revision), error)
-        raise unknown or _make_load_error(config.path, error) from None
+        raise unknown or _make_load_error(config.path, error, setting) from None
     except ImportError as error:
         raise ModelError(config.path, f"cannot be loaded: {first_line(error)}", TORCHVISION) from None
     record_origin(hf_config, config.path, config.revision)
@@ -393,10 +393,10 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
     return model
 
 
-def _make_load_error(path: str, error: Exception) -> ModelError:
-    remedy = "Check model.path."
+def _make_load_error(path: str, error: Exception, setting: str = "model.path") -> ModelError:
+    remedy = f"Check {setting}."
     if "/" not in path:
-        remedy = "Names on the Hub have the form ORGANIZATION/NAME: check model.path."
+        remedy = f"Names on the Hub have the form ORGANIZATION/NAME: check {setting}."
     return ModelError(path, f"cannot be loaded: {first_line(error)}", remedy)
 
 

@@ -137,11 +137,11 @@ def locate_tokenizer(config: ModelConfig) -> TokenizerSource:
 def _load_config(use: ModelUse) -> "PretrainedConfig":
     """Calls `load_model_config`. Its errors name the role's settings instead of the `model` section."""
     try:
-        return load_model_config(use.config)
+        return load_model_config(use.config, setting=use.role.path_setting)
     except ModelError as error:
-        remedy = error.remedy.replace("model.path", use.role.path_setting)
-        if "custom code" in error.problem:
-            remedy = f"If you trust its authors, set {use.role.trust_setting}."
+        if "custom code" not in error.problem:  # quoted from Transformers
+            raise
+        remedy = f"If you trust its authors, set {use.role.trust_setting}."
         raise ModelError(error.where, error.problem, remedy) from None
 
 

@@ -26,7 +26,7 @@ from raylm.engines.vllm_engine import (
     make_model_options,
 )
 from raylm.engines.weight_transfer import init_weight_transfer, transfer_weights
-from raylm.rollouts.agents.runner import LIMIT_REACHED, SEED_BITS, AgentOutcome, AgentRunner, Seeds
+from raylm.rollouts.agents.runner import SEED_BITS, AgentOutcome, AgentRunner, Seeds
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.cluster import get_results, uses_local_ray
@@ -299,7 +299,7 @@ class RolloutEngine:
         )
         with self._server.serve_conversation(conversation) as base_url:
             outcome = await runner.run(request.prompt.row, base_url, derive_seeds(request, self._config))
-        is_truncated = conversation.is_truncated or conversation.is_full or LIMIT_REACHED in outcome.problem
+        is_truncated = conversation.is_truncated or conversation.is_full or outcome.is_truncated
         if not (conversation.sequences or outcome.has_failed):  # the prompt is too long, or no response was awaited
             reason = outcome.problem and f": {outcome.problem}"
             outcome = AgentOutcome(None, f"never received a completion from the model{reason}", has_failed=True)

@@ -9,6 +9,7 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,8 +24,6 @@ if TYPE_CHECKING:
 
 JsonLine = dict[str, Any]
 
-STARTING = "starting"
-"""The first phase of each attempt."""
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
 EXPORT_PERCENT = "export_percent"
@@ -119,19 +118,44 @@ class MetricsWriter:
         self._file.close()
 
 
+class Phase(StrEnum):
+    """What a run is doing. Each attempt begins with STARTING."""
+
+    STARTING = "starting"
+    TOKENIZING = "tokenizing"
+    STARTING_WORKERS = "starting the workers"
+    WAITING_FOR_WORKERS = "waiting for workers"
+    RESTARTING_WORKERS = "restarting the workers"
+    LOADING_MODEL = "loading the model"
+    PLACING_MODEL = "placing the model"
+    LOADING_TEACHER = "loading the teacher"
+    STARTING_ENGINES = "starting the engines"
+    COMPUTING_REFERENCE = "computing reference log-probabilities"
+    CHECKING_GRADIENTS = "checking the gradients"
+    WAITING_FOR_DATA = "waiting for data"
+    GENERATING_ROLLOUTS = "generating rollouts"
+    TRAINING = "training"
+    EVALUATING = "evaluating"
+    SAVING = "saving"
+    EXPORTING = "exporting"
+    SENDING_METRICS = "sending metrics to trackers"
+    STOPPED = "stopped"
+    DONE = "done"
+
+
 class EventsWriter:
     """Appends the phases of a run, and messages of its workers, to events.jsonl."""
 
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / EVENTS_FILE
 
-    def write(self, phase: str, **details: JsonValue) -> None:
-        """Appends a line for a phase that begins now."""
+    def write(self, phase: Phase, **details: JsonValue) -> None:
+        """Appends a line for a phase that begins now. If it has a `label`, that's shown instead of its name."""
         self.write_message(phase=phase, **details)
 
     def write_start(self, start_time: float) -> None:
         """Appends an attempt's first phase, which began before the run directory was opened. start_time: Unix time."""
-        self.write(STARTING, time=round(start_time, 3))
+        self.write(Phase.STARTING, time=round(start_time, 3))
 
     def write_message(self, **details: JsonValue) -> None:
         """Appends a line that does not change the phase, such as one with the key `warning`."""
@@ -204,11 +228,16 @@ def read_metrics_dataframe(run_dir: AnyPath) -> "pd.DataFrame":
     return pd.DataFrame(list(steps.values())) if steps else pd.DataFrame(columns=["step", "time"])
 
 
+def describe_phase(event: Mapping[str, Any]) -> str:
+    """Returns an event's phase for display, such as `rollouts 3 of 64`."""
+    return str(event.get("label") or event["phase"])
+
+
 def read_events(run_dir: AnyPath) -> list[JsonLine]:
     """Returns the phases and messages in events.jsonl. A message gets the phase in which it was written."""
     lines = read_jsonl(run_dir / EVENTS_FILE)
     events = [line for line in lines if EXPORT_PERCENT not in line]
-    phase = "starting"
+    phase = Phase.STARTING.value
     for event in events:
         phase = event.setdefault("phase", phase)
     return events

@@ -5,17 +5,17 @@ Workers may be on other machines, so the progress of a run is read from its dire
 
 import logging
 import math
-import re
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import fmean
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
 
-from raylm.runs.metrics import EVENTS_FILE, EXPORT_PERCENT, METRICS_FILE, STARTING, JsonLine, JsonlTail
+from raylm.runs.metrics import EVENTS_FILE, EXPORT_PERCENT, METRICS_FILE, JsonLine, JsonlTail, Phase, describe_phase
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
 from raylm.utils.display import draw_in_notebook, is_notebook, shorten_paths
@@ -23,8 +23,6 @@ from raylm.utils.formatting import format_duration
 
 logger = logging.getLogger(__name__)
 
-EXPORTING = "exporting"
-"""The phase of a run after its workers have ended."""
 POLL_S = 0.5
 _BAR_WIDTH = 10
 _NUM_LOSS_LINES = 10
@@ -32,27 +30,36 @@ _RECENT_STEPS = 20
 """The progress line averages at most this many logged steps."""
 
 
+class ProgressLines(NamedTuple):
+    """The lines to show. A log gets them at once if `phase` has changed, and has it as an attribute of its records."""
+
+    phase: str
+    lines: Sequence[str]
+
+
 @contextmanager
 def show_progress(
-    get_lines: Callable[[], Sequence[str]], stream: TextIO | None = None, *, interval_s: float = 60.0
+    get_lines: Callable[[], ProgressLines], stream: TextIO | None = None, *, interval_s: float = 60.0
 ) -> Iterator[None]:
     """Shows the lines that `get_lines` returns until the block ends, by default on stderr. The last lines stay visible.
 
     interval_s: if the stream isn't a terminal, the lines are logged at each new phase, and this often within one.
     """
     stream = stream or sys.stderr
+    draw = None
     if is_notebook():
-        show = draw_in_notebook()
+        draw = draw_in_notebook()
     elif stream.isatty():
-        show = _draw_on(stream)
-    else:
-        show = _log_at_intervals(interval_s)
+        draw = _draw_on(stream)
+    log = _log_at_intervals(interval_s)
     stop = threading.Event()
 
     def follow() -> None:
         while True:
             is_last = stop.wait(POLL_S)
-            show([shorten_paths(line) for line in get_lines()], is_last)
+            phase, lines = get_lines()
+            show = draw or partial(log, phase)
+            show([shorten_paths(line) for line in lines], is_last)
             if is_last:
                 return
 
@@ -76,7 +83,10 @@ def show_phases(first: str) -> Iterator[Callable[[str], None]]:
         nonlocal phase
         phase = name
 
-    with show_progress(lambda: [f"{phase}  {format_duration(time.monotonic() - began)} elapsed"], interval_s=30):
+    def read_lines() -> ProgressLines:
+        return ProgressLines(phase, [f"{phase}  {format_duration(time.monotonic() - began)} elapsed"])
+
+    with show_progress(read_lines, interval_s=30):
         yield begin
 
 
@@ -92,18 +102,19 @@ def watch_export(run_dir: Path) -> AbstractContextManager[None]:
     began = time.monotonic()
     percent = 0
 
-    def read_lines() -> list[str]:
+    def read_lines() -> ProgressLines:
         nonlocal percent
         for event in events.read():
             worker_log.show(event)
             percent = event.get(EXPORT_PERCENT, percent)
-        return [f"{_format_export(percent)}  {format_duration(time.monotonic() - began)} elapsed"]
+        line = f"{_format_export(percent)}  {format_duration(time.monotonic() - began)} elapsed"
+        return ProgressLines(f"{Phase.EXPORTING} {percent - percent % 10}%", [line])
 
     return show_progress(read_lines)
 
 
 def _format_export(percent: int) -> str:
-    return f"{EXPORTING}  {_format_bar(percent, 100)} {percent}%"
+    return f"{Phase.EXPORTING}  {_format_bar(percent, 100)} {percent}%"
 
 
 def _format_bar(done: int, total: int) -> str:
@@ -122,7 +133,8 @@ class RunProgress:
         self._worker_log = WorkerLog(f"trial {trial}: " if self._is_trial else "")
         self._started = time.monotonic()
         self._ended: float | None = None
-        self._phase = STARTING
+        self._phase: str = Phase.STARTING
+        self._label = self._phase
         self._export_percent = 0
         self._num_steps = 0
         self._model = ""
@@ -137,7 +149,7 @@ class RunProgress:
         """Last step that was shown for each loss. Empty until the workers start: earlier lines are of previous
         attempts."""
 
-    def read_lines(self) -> list[str]:
+    def read_lines(self) -> ProgressLines:
         """Returns the progress in one line. Logs the mean loss after each tenth of the run, and each evaluation."""
         metrics = self._metrics.read()  # before the events, which have the first step of these metrics
         for event in [*self._start.read(), *self._events.read()]:
@@ -152,10 +164,11 @@ class RunProgress:
                 self._add_step(line)
             if self._is_new(line, "eval/loss") and not self._is_trial:
                 _log_evaluation(line)
-        return [self._format_progress()]
+        return self._format_progress()
 
     def _begin_phase(self, event: dict[str, Any]) -> None:
         self._phase = event["phase"]
+        self._label = describe_phase(event)
         self._export_percent = 0
         self._num_steps = event.get("num_steps", self._num_steps)
         self._takes_steps = event.get("step", self._num_steps) < self._num_steps
@@ -177,22 +190,22 @@ class RunProgress:
         if self._has_tenth_ended and not self._is_trial:
             logger.info("step %*d/%d  %s", len(str(total)), step, total, "  ".join(_format_means(self._recent)))
 
-    def _format_progress(self) -> str:
+    def _format_progress(self) -> ProgressLines:
         if not (self._recent and self._takes_steps):
-            phase = _format_export(self._export_percent) if self._phase == EXPORTING else self._phase
+            phase = _format_export(self._export_percent) if self._phase == Phase.EXPORTING else self._label
             elapsed = format_duration((self._ended or time.monotonic()) - self._started)
             model = f"  model: {self._model}" if self._model else ""
-            return f"{phase}  {elapsed} elapsed{model}"
+            return ProgressLines(self._phase, [f"{phase}  {elapsed} elapsed{model}"])
         recent = self._recent[-_RECENT_STEPS:]
         step = recent[-1]["step"]
         left_s = (self._num_steps - step) * fmean(line["train/step_s"] for line in recent)
         parts = [f"step {step}/{self._num_steps}", _format_bar(step, self._num_steps), *_format_means(recent)]
         parts.append(f"{format_duration(left_s)} left")
-        if self._phase != "training":
-            parts.append(f"({self._phase})")
+        if self._phase != Phase.TRAINING:
+            parts.append(f"({self._label})")
         elif speed := recent[-1].get("train/tokens_per_second"):
             parts.append(f"{speed:,.0f} tokens/s")
-        return "  ".join(parts)
+        return ProgressLines("steps", ["  ".join(parts)])
 
     def _is_new(self, line: dict[str, Any], loss: str) -> bool:
         if loss not in line or line["step"] <= self._shown.get(loss, math.inf):
@@ -236,20 +249,19 @@ def _draw_on(terminal: TextIO) -> Callable[[Sequence[str], bool], None]:
     return show
 
 
-def _log_at_intervals(interval_s: float) -> Callable[[Sequence[str], bool], None]:
+def _log_at_intervals(interval_s: float) -> Callable[[str, Sequence[str], bool], None]:
     due = time.monotonic() + interval_s
-    phases: list[str] = []
+    logged_phase = ""
     logged: Sequence[str] = ()
 
-    def show(lines: Sequence[str], is_last: bool) -> None:
-        nonlocal due, phases, logged
-        previous_phases = phases
-        phases = [re.sub(r"\d+", "", line.partition("  ")[0]) for line in lines[:1]]
-        if phases != previous_phases or (is_last and lines != logged) or time.monotonic() >= due:
+    def show(phase: str, lines: Sequence[str], is_last: bool) -> None:
+        nonlocal due, logged_phase, logged
+        if phase != logged_phase or (is_last and lines != logged) or time.monotonic() >= due:
             due = time.monotonic() + interval_s
+            logged_phase = phase
             logged = lines
             for line in lines:
-                logger.info("%s", line)
+                logger.info("%s", line, extra={"phase": phase})
 
     return show
 

@@ -71,7 +71,7 @@ def wait_for_application(plan: ServePlan, url: str) -> None:
             previous = message
             message = "\n".join(filter(None, parts))
             if application.status == "DEPLOY_FAILED":
-                raise ServingError(where, extract_failure_reason(message))
+                raise ServingError(where, extract_failure_reason(message, where))
             if application.status == "RUNNING" and is_ready(url):
                 return
             if message and message != previous and "to initialize" not in message:  # engines take over 30 s to start
@@ -99,11 +99,10 @@ def _make_context_key(plan: ServePlan, args: ModelArgs) -> bytes:
     return f"context-lengths/{plan.config.app_name}/{get_served_name(args)}".encode()
 
 
-def extract_failure_reason(message: str) -> str:
-    """Returns our own error from Serve's report of a failed deployment, or else the report's last line."""
-    reasons = re.findall(r"ServingError: (?:.*?: )?(the engine did not start: .+|engine: .+)", message)
-    if reasons:
-        return reasons[-1].strip()
+def extract_failure_reason(message: str, where: str) -> str:
+    """Returns the last ServingError in Serve's traceback without repeating `where`, or else the last line."""
+    if reasons := re.findall(rf"{ServingError.__name__}: (?:{re.escape(where)}: )?(.+)", message):
+        return str(reasons[-1]).strip()
     return last_line(message) or "the deployment failed."
 
 

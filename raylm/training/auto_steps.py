@@ -55,12 +55,15 @@ def choose_online_steps(config: TrainConfig) -> TrainConfig:
     return replace_auto(config, global_batch_size=_ONLINE_PROMPTS, num_epochs=1.0, micro_batch_tokens=pass_tokens)
 
 
-def describe_choice(requested: TrainConfig, chosen: TrainConfig, *, has_auto_rate: bool = False) -> str:
+def describe_choice(
+    requested: TrainConfig, chosen: TrainConfig, *, has_auto_rate: bool = False, short_names: bool = False
+) -> str:
     """Returns the values that `auto` filled in, as command-line overrides. Empty if it had no choice."""
     values = {name: getattr(chosen.training, name) for name in _SETTINGS if getattr(requested.training, name) == "auto"}
-    overrides = [f"training.{name}={value:.10g}" for name, value in values.items() if value is not None]
+    training, optimizer = ("", "") if short_names else ("training.", "optimizer.")
+    overrides = [f"{training}{name}={value:.10g}" for name, value in values.items() if value is not None]
     if has_auto_rate:
-        overrides.append(f"optimizer.learning_rate={chosen.optimizer.peak_rate:g}")
+        overrides.append(f"{optimizer}learning_rate={chosen.optimizer.peak_rate:g}")
     return " ".join(overrides)
 
 

@@ -28,7 +28,7 @@ from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader,
 from raylm.errors import DataError
 from raylm.models.folder import read_json
 from raylm.runs.fingerprint import Model, fingerprint_content
-from raylm.runs.metrics import EventsWriter
+from raylm.runs.metrics import EventsWriter, Phase
 from raylm.runs.run_dir import (
     COUNTS_FILE,
     EVAL_SUMMARY_FILE,
@@ -145,7 +145,7 @@ def prepare_data(
     """
     config = resolved.config
     data_config = config.data
-    EventsWriter(folder).write("tokenizing")
+    EventsWriter(folder).write(Phase.TOKENIZING)
     dataset = open_dataset(
         data_config.train,
         resolved.train_files,

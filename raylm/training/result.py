@@ -15,6 +15,7 @@ from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import (
     EventsWriter,
     JsonLine,
+    Phase,
     read_events,
     read_latest_metrics,
     read_metrics,
@@ -149,9 +150,9 @@ def write_end_event(run: RunDir, result: WorkerResult, *, model: str | None = No
     events = EventsWriter(run.path)
     num_attempts = len(read_attempts(run.path))
     if result.stopped:
-        events.write("stopped", model=model, steps=result.steps, num_attempts=num_attempts, reason=result.stopped)
+        events.write(Phase.STOPPED, model=model, steps=result.steps, num_attempts=num_attempts, reason=result.stopped)
     else:
-        events.write("done", model=model, steps=result.steps, num_attempts=num_attempts)
+        events.write(Phase.DONE, model=model, steps=result.steps, num_attempts=num_attempts)
 
 
 def read_end_event(run: RunDir) -> JsonLine | None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import LoadedConfig
 from raylm.runs.control import stop_on_signals
-from raylm.runs.metrics import EventsWriter
+from raylm.runs.metrics import EventsWriter, Phase
 from raylm.runs.naming import claim_output
 from raylm.runs.progress import watch_run
 from raylm.runs.run_dir import open_run_dir
@@ -99,5 +99,5 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
 
             # Export, now that the GPUs are free, and report.
             exported = export_trained_model(job, result)
-            EventsWriter(run.path).write("sending metrics to trackers")
+            EventsWriter(run.path).write(Phase.SENDING_METRICS)
         return report_run(run, result, exported)

@@ -5,7 +5,6 @@ run directory change, so a refused attempt changes nothing.
 """
 
 import logging
-import re
 import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,7 +27,7 @@ from raylm.runs.attempts import (
 from raylm.runs.changes import SAME_STEPS
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.fingerprint import fingerprint_content
-from raylm.runs.metrics import EventsWriter
+from raylm.runs.metrics import EventsWriter, Phase
 from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
 from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
@@ -92,9 +91,8 @@ def begin_attempt(
     from raylm.training.passes import warn_about_idle_workers
 
     config = data.resolve_auto(data.config)
-    if choice := describe_choice(resolved.config, config, has_auto_rate=resolved.has_auto_rate):
-        short_names = re.sub(r"\b(training|optimizer)\.", "", choice)
-        logger.info("%s", format_labeled([("auto", short_names)]))
+    if choice := describe_choice(resolved.config, config, has_auto_rate=resolved.has_auto_rate, short_names=True):
+        logger.info("%s", format_labeled([("auto", choice)]))
     resolved = replace(resolved, config=config)
     logger.info("%s", format_labeled([("steps", describe_steps(data.order))]))
     warn_about_run_length(config, data.order.num_steps)
@@ -113,7 +111,7 @@ def begin_attempt(
     _clear_outdated_windows(job, len(data.dataset.windows))
     write_piece_list(run, data.dataset)
     data.write_summary(run, data.report)
-    EventsWriter(run.path).write("starting the workers")
+    EventsWriter(run.path).write(Phase.STARTING_WORKERS)
     return job
 
 

@@ -1,7 +1,6 @@
 """The Ray Tune callback that writes trials to their folders, shows their progress, and enforces the budget."""
 
 import logging
-import re
 import time
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,7 @@ from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, DataError, last_line
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
-from raylm.runs.progress import RunProgress
+from raylm.runs.progress import ProgressLines, RunProgress
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
 from raylm.training.launch.failures import describe_loss
@@ -139,8 +138,7 @@ class TrialRecorder(JsonLoggerCallback):
         free_placement_group(run)
         if isinstance(cause := getattr(error, "cause", error), TrialFailedError):
             trial.max_failures = 0
-            sentences = re.split(r"(?<=\.) ", str(cause))  # the advice for resuming a single run doesn't apply
-            self._reasons[trial] = " ".join(sentence for sentence in sentences if "training.resume" not in sentence)
+            self._reasons[trial] = str(cause)
         else:
             self._reasons[trial] = run.stuck.read_text() if run.stuck.is_file() else describe_loss(cause)
 
@@ -163,14 +161,15 @@ class TrialRecorder(JsonLoggerCallback):
     def _explain(self, trial: TuneTrial) -> str:
         return self._reasons.pop(trial, "") or last_line(Path(trial.error_file).read_text())  # its actor didn't start
 
-    def format_progress(self) -> list[str]:
+    def format_progress(self) -> ProgressLines:
         """Returns the sweep's progress, and a line for each running trial."""
         trials = list(self.trials.values())
         summary = f"{sum(trial.has_ended for trial in trials)}/{self._num_trials or '?'} trials done"
         if best := find_best(trials, self.configs.config.mode):
             trial, report = best
             summary += f"  best {self.configs.metric} {report.value:.4g} (trial {trial.number}, step {report.step})"
-        return [summary, *(f"trial {number}  {run.read_lines()[0]}" for number, run in sorted(self._running.items()))]
+        lines = [f"trial {number}  {run.read_lines().lines[0]}" for number, run in sorted(self._running.items())]
+        return ProgressLines("trials", [summary, *lines])
 
     def close(self) -> None:
         """Waits for the trackers, and frees the workers of trials that Tune has killed."""

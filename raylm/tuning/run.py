@@ -213,7 +213,7 @@ def _name_file_in_errors(source: str) -> Iterator[None]:
     except RaylmError as error:
         if not source or error.where.startswith(source):
             raise
-        raise type(error)(f"{source}: {error.where}", error.problem, error.remedy) from None
+        raise type(error)(f"{source}: {error.where}", error.problem, error.remedy, faults=error.faults) from None
 
 
 def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: bool) -> SweepResult:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ray.tune import Trainable
 
-from raylm.errors import TrainingError
+from raylm.errors import RaylmError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step, read_meta
 from raylm.runs.control import REQUESTED, STOP_FILE, pause_at_step
@@ -45,6 +45,13 @@ _LOCK_TIMEOUT_S = 600.0
 """How long to wait for a lost or orphaned process to release a trial's run directory."""
 _TRAINING_THREAD = ThreadPoolExecutor(1, "raylm-trial")
 """One thread for all trials. Each new thread could get another malloc arena, and each arena keeps its memory."""
+
+
+def describe_trial_failure(error: Exception) -> str:
+    """Returns an error's message, without a remedy that needs `training.resume`, which a sweep doesn't have."""
+    if isinstance(error, RaylmError) and "training.resume" in error.remedy:
+        return f"{error.where}: {error.problem}"
+    return describe_failure(error)
 
 
 class TrialFailedError(Exception):
@@ -92,7 +99,7 @@ class SweepTrial(Trainable):
                 self._running.advance()
         except Exception as error:  # either way, Tune replaces the actor, whose GPU may be in a bad state
             if find_lasting_error([error]):
-                raise TrialFailedError(describe_failure(error)) from error
+                raise TrialFailedError(describe_trial_failure(error)) from error
             raise
 
     def save_checkpoint(self, checkpoint_dir: str) -> None:

@@ -128,7 +128,7 @@ class TrialConfigs:
                 except ConfigError as other:
                     if other.problem == error.problem:
                         where = source
-            raise ConfigError(where, error.problem, error.remedy) from None
+            raise ConfigError(where, error.problem, error.remedy, faults=error.faults) from None
 
     def build(self, number: int, settings: Mapping[str, Any]) -> TrainConfig:
         """Returns the complete configuration of a trial. Raises ConfigError."""

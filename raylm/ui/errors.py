@@ -9,8 +9,7 @@ from starlette.exceptions import HTTPException
 
 from raylm.errors import RaylmError
 from raylm.serving.middleware.asgi import make_error_body
-from raylm.ui.fine_tuning.advice import adapt_for_api, adapt_for_page
-from raylm.ui.fine_tuning.fields import LABELS
+from raylm.ui.fine_tuning.fields import LABELS, add_form_labels, add_request_fields
 from raylm.ui.folder import NotFoundError
 
 _MAX_FAULTS = 10
@@ -33,12 +32,12 @@ def make_error_response(
 
 
 def _respond_with_error(request: Request, error: RaylmError) -> Response:
-    """Responds with the command line's message, without advice that the sender can't follow."""
+    """Responds with the command line's message, and the sender's names for its settings."""
     message = str(error)
-    if request.url.path.startswith("/views/"):
-        message = adapt_for_page(message)
+    if request.url.path.startswith("/views/new"):
+        message = add_form_labels(message)
     elif request.url.path.startswith("/v1/fine_tuning/"):
-        message = adapt_for_api(message)
+        message = add_request_fields(message)
     return make_error_response(404 if isinstance(error, NotFoundError) else 400, message)
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raylm.runs.metrics import MetricsWriter, read_events, read_metrics, read_metrics_dataframe
-from raylm.runs.progress import show_phases, show_progress, watch_run
+from raylm.runs.progress import ProgressLines, show_phases, show_progress, watch_run
 from raylm.runs.worker_log import WorkerLog, log_to_events
 from raylm.utils.display import details
 from tests.terminal import Terminal, check_log_stands_above
@@ -152,7 +152,10 @@ def test_the_current_phase_has_the_time_since_the_first_one(caplog: pytest.LogCa
 
 def test_the_last_lines_are_not_logged_twice(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raylm.runs.progress")
-    with (tmp_path / "out.txt").open("w") as stream, show_progress(lambda: ["3 of 3 trials", "trial 0"], stream):
+    with (
+        (tmp_path / "out.txt").open("w") as stream,
+        show_progress(lambda: ProgressLines("trials", ["3 of 3 trials", "trial 0"]), stream),
+    ):
         while not caplog.messages:
             time.sleep(0.05)
     assert caplog.messages == ["3 of 3 trials", "trial 0"]

@@ -36,7 +36,7 @@ def test_progress_replaces_one_output_and_an_error_is_one_line(tmp_path: Path) -
     code = """
 import logging
 import threading
-from raylm.runs.progress import show_progress
+from raylm.runs.progress import ProgressLines, show_progress
 from raylm.utils.display import shows_log
 
 num_calls = 0
@@ -46,7 +46,7 @@ def get_lines():
     global num_calls
     num_calls += 1
     is_shown.set()
-    return [f"call {num_calls}", "second line"]
+    return ProgressLines("calls", [f"call {num_calls}", "second line"])
 
 with show_progress(get_lines):
     is_shown.wait()

@@ -324,11 +324,12 @@ def test_only_the_owner_can_open_the_folder_of_the_admin_socket(tmp_path: Path) 
             "the engine did not start: ValueError: no memory",
         ),
         ("Traceback (most recent call last):\n  File x\nImportError: no vllm\n\n", "ImportError: no vllm"),
+        ("raylm.errors.ServingError: /other: any wording.\nRetrying.", "/other: any wording."),
         ("", "the deployment failed."),
     ],
 )
 def test_one_line_says_why_the_engine_failed(message: str, expected: str) -> None:
-    assert extract_failure_reason(message) == expected
+    assert extract_failure_reason(message, "/m") == expected
 
 
 @pytest.mark.integration

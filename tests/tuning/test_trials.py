@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 from ray.tune.experiment import Trial as TuneTrial
 
-from raylm.errors import DataError, RunDirError
+from raylm.errors import DataError, RunDirError, TrainingError
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder
-from raylm.tuning.trainable import TrialFailedError
+from raylm.tuning.trainable import TrialFailedError, describe_trial_failure
 from raylm.tuning.trials import Trial, rank_trials, read_trials, write_trial
 from tests.conftest import PAIRS, WriteDataset
 from tests.tuning.support import RATE, load_sweep, make_recorder, make_reports, make_trial_configs
@@ -74,10 +74,11 @@ def test_a_sweep_without_a_number_of_trials_gives_up_after_eight_failures(tmp_pa
         assert recorder.may_add(number)
         recorder.add_trial(number, {})
         trial = start(recorder, number)
-        recorder.note_error(trial, TrialFailedError("The loss is nan. Continue with training.resume=auto."))
+        error = TrainingError("step 3", "the loss is nan.", "Continue with training.resume=auto.")
+        recorder.note_error(trial, TrialFailedError(describe_trial_failure(error)))
         recorder.on_trial_error(0, [trial], trial)
     assert not recorder.may_add(8)
-    assert read_trials(tmp_path)[7].reason == "The loss is nan."
+    assert read_trials(tmp_path)[7].reason == "step 3: the loss is nan."
 
 
 @pytest.mark.parametrize(("tokens", "state"), [(8, "failed"), (9, "unfinished")])
@@ -93,7 +94,7 @@ def test_the_progress_has_the_best_trial_and_a_line_for_each_running_one(tmp_pat
     recorder = make_recorder(make_trial_configs(tmp_path))
     for number in (0, 1):
         start(recorder, number)
-    summary, running = recorder.format_progress()
+    summary, running = recorder.format_progress().lines
     assert summary == "1/30 trials done  best train/loss 1.25 (trial 0, step 1)"
     assert running.startswith("trial 1  starting")
 

@@ -16,9 +16,9 @@ from raylm.data.schema import (
     Message,
     RowProblem,
     UnusedRow,
+    WrongType,
     build_conversation,
     check_text,
-    describe_type,
     get_messages,
     get_optional_text,
     get_required_text,
@@ -67,7 +67,7 @@ def parse_labeled(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, A
         label = parse_if_json(label.lower())
     if label not in (True, False):  # also 1 and 0
         remedy = "If it does not rate the completion, rename the column or set the dataset's format."
-        raise RowProblem(f"label is {describe_type(label)}, not true or false.", remedy)
+        raise WrongType("label", label, "true or false", remedy)
     key = "completion"
     if instance.get("completion") is None and "messages" in instance:
         key = "messages"
@@ -92,7 +92,7 @@ def parse_ranked(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, An
     """Parses a text with a list of continuations. Raises RowProblem."""
     outputs = parse_if_json(instance["output"])
     if not isinstance(outputs, list) or not outputs:
-        raise RowProblem(f"output is {describe_type(outputs)}, not a list of texts.")
+        raise WrongType("output", outputs, "a list of texts")
     texts = [check_text(text, f"output {position}") for position, text in enumerate(outputs)]
     return {"input": get_required_text(instance, "input"), "outputs": texts}
 
@@ -101,7 +101,7 @@ def parse_scored(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, An
     """Parses a text with a list of scored continuations. Raises RowProblem."""
     outputs = parse_if_json(instance["output"])
     if not isinstance(outputs, list) or not outputs:
-        raise RowProblem(f"output is {describe_type(outputs)}, not a list of scored texts.")
+        raise WrongType("output", outputs, "a list of scored texts")
     scored = []
     for position, item in enumerate(outputs):
         if not isinstance(item, dict):
@@ -151,7 +151,7 @@ def mask_assistant_turns(prompt: list[Message]) -> list[Message]:
 def parse_history(history: JsonValue, role_map: RoleMap) -> list[Message]:
     """Parses earlier turns, given as messages or as (user, assistant) text pairs."""
     if not isinstance(history, list):
-        raise RowProblem(f"history is {describe_type(history)}, not a list.")
+        raise WrongType("history", history, "a list")
     if is_messages(history):
         return parse_messages(history, role_map)
     messages: list[Message] = []
@@ -262,5 +262,5 @@ def _parse_turns(value: JsonValue, where: str, role_map: RoleMap, role: str = "a
     if isinstance(value, dict):
         value = [value]
     if not isinstance(value, list):
-        raise RowProblem(f"{where} is {describe_type(value)}, not text or messages.")
+        raise WrongType(where, value, "text or messages")
     return parse_messages(value, role_map)

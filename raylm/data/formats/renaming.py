@@ -11,6 +11,7 @@ from raylm.data.schema import (
     MESSAGE_KEYS,
     LayoutProblem,
     RowProblem,
+    WrongType,
     as_utf8,
     describe_type,
     format_as_text,
@@ -59,9 +60,8 @@ def name_columns(key: str, columns: Columns) -> str:
 
 def name_columns_in(problem: RowProblem, columns: Columns) -> RowProblem:
     """Rewrites a problem about an empty cell to use the original column name. Other problems are unchanged."""
-    key, _, predicate = problem.problem.partition(" ")
-    if key in columns and predicate.startswith("is null"):
-        return RowProblem(f"{name_columns(key, columns)} {predicate}", problem.remedy)
+    if isinstance(problem, WrongType) and problem.value is None and problem.key in columns:
+        return WrongType(name_columns(problem.key, columns), None, problem.expected, problem.remedy)
     return problem
 
 

@@ -108,16 +108,21 @@ def count_rows(path: str) -> int:
 
 def format_position(path: str, index: int, line: int) -> str:
     """Formats a row's position: `a.jsonl: line 3`, `a.json: instance 2 (line 9)` or `a.parquet: row 5`."""
+    return f"{format_path(path)}: {name_row(path, index, line)}" if index >= 0 else format_path(path)
+
+
+def name_row(path: str, index: int, line: int) -> str:
+    """Formats a row's position within its file, such as `line 3`."""
     path = format_path(path)
     if index < 0:
-        return path
+        return "the file"
     if line <= 0:
-        return f"{path}: row {index}"
+        return f"row {index}"
     if get_suffix(path) == ".json":
-        return f"{path}: instance {index} (line {line})"
+        return f"instance {index} (line {line})"
     if get_suffix(path) in (".csv", ".tsv"):
-        return f"{path}: row {line}"
-    return f"{path}: line {line}"
+        return f"row {line}"
+    return f"line {line}"
 
 
 def _read_lines(path: str) -> Iterator[RawRow]:

@@ -22,7 +22,7 @@ from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import describe_column
 from raylm.data.schema import BLANK
 from raylm.data.sources.advice import ContentCounter, UnusedContent
-from raylm.data.sources.readers import format_position
+from raylm.data.sources.readers import format_position, name_row
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
@@ -59,6 +59,11 @@ class RejectedRow:
     def where(self) -> str:
         """File and position, for messages."""
         return format_position(self.file, self.index, self.line)
+
+    @property
+    def position(self) -> str:
+        """Position within the file, for messages."""
+        return name_row(self.file, self.index, self.line)
 
     def to_json(self) -> str:
         """Returns the row's line in rejected.jsonl."""

@@ -24,7 +24,7 @@ from raylm.errors import ModelError
 from raylm.models.attention.prefixes import accept_trees, compute_boundaries
 from raylm.models.attention.ulysses import attend_by_heads
 from raylm.utils.device import raise_recompile_limit
-from raylm.utils.kernels import find_package_problem
+from raylm.utils.kernels import find_package_problem, has_package
 
 SEGMENTS = "raylm_segments"
 VARLEN = "raylm_varlen"
@@ -115,10 +115,12 @@ def resolve_attention(name: str, device: torch.device, traits: AttentionTraits |
     if name == "auto":
         name = _select_fastest(device, traits)
     check_attention(name, on_gpu=device.type == "cuda")
-    missing = _find_missing_requirement(name, device, traits)
-    if missing:
-        remedy = "Set model.attention=auto."
-        if missing == "the package flash-attn":  # not suggest_extra: its command cannot compile this package
+    remedy = "Set model.attention=auto."
+    if missing := _find_missing_requirement(name, device, traits):
+        raise ModelError(f"model.attention={name}", f"needs {missing}.", remedy)
+    spec = ATTENTIONS[name]
+    if spec.package and (missing := find_package_problem(spec.package, spec.module)):
+        if spec.package == "flash-attn" and not has_package(spec.package):  # suggest_extra's command can't compile it
             remedy = "Install the `flash-attn` extra (see docs/installation.md), or set model.attention=auto."
         raise ModelError(f"model.attention={name}", f"needs {missing}.", remedy)
     logger.debug("attention: %s", name)
@@ -137,16 +139,18 @@ def _select_fastest(device: torch.device, traits: AttentionTraits) -> str:
     for name in BY_SPEED:
         if name == "flex_attention" and (traits.head_dim or 0) > FLASH_MAX_HEAD_DIM:
             continue
-        missing = _find_missing_requirement(name, device, traits)
-        if not missing:
+        if _find_missing_requirement(name, device, traits):
+            continue
+        spec = ATTENTIONS[name]
+        if not spec.package or not (missing := find_package_problem(spec.package, spec.module)):
             return name
-        if "cannot be imported" in missing:
+        if has_package(spec.package):
             logger.warning("model.attention=auto is skipping %s: it needs %s.", name, missing)
     return "eager"
 
 
 def _find_missing_requirement(name: str, device: torch.device, traits: AttentionTraits) -> str:
-    """Returns what an implementation needs and does not have, or an empty string if it can run."""
+    """Returns what an implementation needs from the device or the model and lacks, or an empty string."""
     spec = ATTENTIONS[name]
     if spec.not_on_cpu and device.type != "cuda":
         return "a CUDA device"
@@ -164,7 +168,7 @@ def _find_missing_requirement(name: str, device: torch.device, traits: Attention
         return "a head dimension that is a multiple of 8"
     if name in ("varlen", "flex_attention") and traits.dropout:
         return "a model without attention dropout"
-    return find_package_problem(spec.package, spec.module) if spec.package else ""
+    return ""
 
 
 def build_packed_arguments(

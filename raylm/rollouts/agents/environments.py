@@ -16,7 +16,7 @@ from transformers.utils import get_json_schema
 
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError, first_line
-from raylm.rollouts.agents.runner import CONTEXT_IS_FULL, LIMIT_REACHED, Assignment
+from raylm.rollouts.agents.runner import CONTEXT_IS_FULL, Assignment
 from raylm.rollouts.agents.supervisor import AgentContext
 from raylm.utils.imports import describe_error, load_function
 
@@ -164,7 +164,7 @@ def _converse(
             response: ChatCompletion = context.wait(asyncio.to_thread(create_completion))
         except BadRequestError as error:
             if CONTEXT_IS_FULL.search(str(error)):
-                context.report(f"{LIMIT_REACHED} data.max_seq_len")
+                context.report_limit("data.max_seq_len")
                 return
             raise
         message = response.choices[0].message
@@ -186,7 +186,7 @@ def _converse(
             messages.append({"role": "user", "content": reply})
         else:
             messages += reply
-    context.report(f"{LIMIT_REACHED} rollout.max_turns")
+    context.report_limit("rollout.max_turns")
 
 
 def to_openai_format(messages: Sequence[Message]) -> list[Message]:

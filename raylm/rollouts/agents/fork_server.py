@@ -104,7 +104,8 @@ def _supervise_conversation(config: RolloutConfig, caller: socket.socket) -> Non
 
     result = supervise(converse, config, caller)
     problem = "; ".join(filter(None, [result.failure, *result.problems]))
-    caller.sendall(pickle.dumps(AgentOutcome(result.value, problem, has_failed=bool(result.failure))))
+    outcome = AgentOutcome(result.value, problem, has_failed=bool(result.failure), is_truncated=result.is_truncated)
+    caller.sendall(pickle.dumps(outcome))
 
 
 def _set_variables(config: RolloutConfig, base_url: str, seeds: Seeds) -> None:

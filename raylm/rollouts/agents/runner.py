@@ -34,8 +34,6 @@ from typing import Any, NamedTuple
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 
-LIMIT_REACHED = "the conversation ended because it has reached"
-"""Prefix of the problem an environment reports when its conversation is cut short."""
 CONTEXT_IS_FULL = re.compile("maximum (context|model) length")
 """Part of vLLM's error for a prompt that is too long."""
 SEED_BITS = 31
@@ -53,6 +51,8 @@ class AgentOutcome(NamedTuple):
     """Text for the log."""
     has_failed: bool = False
     """Whether the conversation must not be trained on."""
+    is_truncated: bool = False
+    """Whether an environment has cut the conversation short."""
 
 
 @dataclass(frozen=True)

@@ -63,6 +63,7 @@ class SupervisedResult(Generic[T]):
     """Reason why there is no value."""
     problems: list[str] = field(default_factory=list)
     """Errors that did not make the function fail."""
+    is_truncated: bool = False
 
 
 @dataclass(frozen=True)
@@ -71,6 +72,10 @@ class _CallStart:
 
     name: str
     deadline: float
+
+
+class _LimitReached(str):
+    """Message from the child: a problem that has cut the conversation short."""
 
 
 class _CallEnd:
@@ -141,6 +146,10 @@ class AgentContext:
     def report(self, problem: str) -> None:
         """Records a nonfatal problem."""
         self._writer.send(problem)
+
+    def report_limit(self, setting: str) -> None:
+        """Records that a setting has cut the conversation short."""
+        self.report(_LimitReached(f"the conversation ended because it has reached {setting}"))
 
     def call_at_end(self, name: str, function: Callable[[], object]) -> None:
         """Registers a sync or async cleanup function. name: for messages."""
@@ -230,7 +239,8 @@ class _Supervisor(Generic[T]):
         if sys.platform != "linux":  # orphans were not adopted
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process_id, signal.SIGKILL)
-        result.problems = self._problems
+        result.problems = list(map(str, self._problems))
+        result.is_truncated = any(isinstance(problem, _LimitReached) for problem in self._problems)
         return result
 
     def _wait_for_result(self) -> SupervisedResult[T]:

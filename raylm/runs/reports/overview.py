@@ -7,13 +7,13 @@ from typing import Any
 
 import numpy as np
 
-from raylm.runs.metrics import read_events
+from raylm.runs.metrics import Phase, describe_phase, read_events
 from raylm.runs.reports.curves import Series
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import is_working_copy
 from raylm.storage.locks import is_locked
 
-LAST_PHASES = ("done", "stopped")
+LAST_PHASES = (Phase.DONE, Phase.STOPPED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,10 +66,11 @@ def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
     """Returns a run's state. events: from `read_events`."""
-    phase = events[-1]["phase"] if events else "starting"
-    if phase in LAST_PHASES:
+    last = events[-1] if events else {"phase": Phase.STARTING}
+    phase = describe_phase(last)
+    if last["phase"] in LAST_PHASES:
         reason = next((event["reason"] for event in reversed(events) if "reason" in event), "")
-        return RunState("done", phase) if phase == "done" else RunState("stopped", phase, reason)
+        return RunState("done", phase) if last["phase"] == Phase.DONE else RunState("stopped", phase, reason)
     if is_locked(run_dir / MARKER):
         return RunState("running", phase)
     failure = RunDir(run_dir).failure

@@ -2,7 +2,6 @@
 
 import json
 import math
-import re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -23,7 +22,7 @@ from raylm.errors import CheckpointError, ConfigError, RunDirError
 from raylm.pages.render import render, write_report
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
-from raylm.runs.metrics import STARTING, JsonlTail, read_events, read_metrics
+from raylm.runs.metrics import JsonlTail, Phase, read_events, read_metrics
 from raylm.runs.reports.curves import build_panels, read_series
 from raylm.runs.reports.explain import extract_prompt_text
 from raylm.runs.reports.overview import LAST_PHASES, read_overview
@@ -112,10 +111,10 @@ def sum_phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[s
     """Returns the wall time of each phase, summed over all attempts. The time between two attempts is not counted."""
     lines = sorted((line for line in [*events, *metrics] if "time" in line), key=lambda line: line["time"])
     seconds: dict[str, float] = {}
-    phase = STARTING
+    phase = Phase.STARTING.value
     for line, following in pairwise(lines):
-        phase = re.sub(r"^rollouts \d+ of \d+$", "generating rollouts", line.get("phase", phase))
-        if phase not in LAST_PHASES and following.get("phase") != STARTING:
+        phase = line.get("phase", phase)
+        if phase not in LAST_PHASES and following.get("phase") != Phase.STARTING:
             seconds[phase] = seconds.get(phase, 0.0) + following["time"] - line["time"]
     return seconds
 

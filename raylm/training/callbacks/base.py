@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
-from raylm.runs.metrics import EventsWriter, MetricsWriter
+from raylm.runs.metrics import EventsWriter, MetricsWriter, Phase
 
 if TYPE_CHECKING:
     import numpy as np
@@ -117,8 +117,8 @@ class Run:
     """The file to which `log` writes. None except on rank 0."""
     events_file: EventsWriter | None = None
     """The file to which `show` writes. None except on rank 0."""
-    phase: str = ""
-    """The phase last passed to `show`."""
+    shown: tuple[Phase, str | float | None] | None = None
+    """The phase and label last passed to `show`."""
 
     @property
     def config(self) -> TrainConfig:
@@ -151,11 +151,12 @@ class Run:
         """
         self.requested_stop = self.requested_stop or reason
 
-    def show(self, phase: str, **details: str | float) -> None:
+    def show(self, phase: Phase, **details: str | float) -> None:
         """Sets the phase in the progress line, such as `evaluating`."""
-        if self.events_file and phase != self.phase:
+        shown = (phase, details.get("label"))
+        if self.events_file and shown != self.shown:
             self.events_file.write(phase, step=self.step, num_steps=self.job.num_steps, **details)
-        self.phase = phase
+        self.shown = shown
 
 
 def get_step_seed(run: Run) -> int:

@@ -13,6 +13,7 @@ from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED, TIME_LIMIT
+from raylm.runs.metrics import Phase
 from raylm.runs.storage import check_ownership
 from raylm.storage.remote_path import retry
 from raylm.training.callbacks.base import Callback, Run, StepResult
@@ -84,7 +85,7 @@ class Checkpoints(Callback):
         self._saved_at = time.monotonic()
         if run.job.replay and not (run.job.replay.saves and run.is_over):
             return
-        run.show("saving")
+        run.show(Phase.SAVING)
         run.heartbeat(f"is saving step {run.step}")
         self._wait(run)
         pieces = run.strategy.collect_pieces()

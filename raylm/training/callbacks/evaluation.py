@@ -9,7 +9,7 @@ from torch import Tensor
 from raylm.data.batching.batch import PackedBatch
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.control import TIME_LIMIT
-from raylm.runs.metrics import read_metrics
+from raylm.runs.metrics import Phase, read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.ema import use_averaged_weights
 from raylm.training.callbacks.interval import Interval
@@ -53,7 +53,7 @@ class Evaluation(Callback):
         self._is_delayed = False
 
     def _evaluate(self, run: Run) -> None:
-        run.show("evaluating")
+        run.show(Phase.EVALUATING)
         with use_averaged_weights(run.strategy, run.config):
             results = [measure(run) for measure in self._measures]
         for metrics in results:  # after all measures, so that a failed evaluation has no metrics

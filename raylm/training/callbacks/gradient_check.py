@@ -32,6 +32,7 @@ from raylm.objectives.gradients import (
     make_probe_batches,
 )
 from raylm.objectives.module import get_attention, list_attention_fallbacks
+from raylm.runs.metrics import Phase
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.strategies.sequence_parallel import split_micro_batches
 from raylm.utils.device import autocast
@@ -80,7 +81,7 @@ class GradientCheck(Callback):
         if run.config.objective.spec.scores and not any(p.requires_grad for p in model.base_model.parameters()):
             logger.info("the gradients were not checked: only the score head is trained, which needs no fast kernel")
             return
-        run.show("checking the gradients")
+        run.show(Phase.CHECKING_GRADIENTS)
         started = time.perf_counter()
         if self._lisa:
             run.strategy.train_only(self._lisa.select_parameters(run.step // run.config.lisa.interval_steps))

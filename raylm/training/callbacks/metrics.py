@@ -5,7 +5,7 @@ import math
 import numpy as np
 import torch
 
-from raylm.runs.metrics import EventsWriter, MetricsWriter
+from raylm.runs.metrics import EventsWriter, MetricsWriter, Phase
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.utils.device import measure_memory, measure_peak_flops
 
@@ -22,11 +22,11 @@ class Metrics(Callback):
         peak = torch.tensor(measure_peak_flops(run.precision, strategy.device), device=strategy.device)
         self._peak_flops = float(strategy.sum_over_ranks(peak))
         self._epoch_starts = np.cumsum([0, *run.job.steps_per_epoch])
-        run.show("training", precision=run.precision, workers=strategy.world_size)
+        run.show(Phase.TRAINING, precision=run.precision, workers=strategy.world_size)
 
     def before_step(self, run: Run) -> None:
         """Resets the phase in the progress line."""
-        run.show("training")
+        run.show(Phase.TRAINING)
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Logs the metrics of the step, at intervals and after the last step."""

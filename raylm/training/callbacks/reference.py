@@ -21,6 +21,7 @@ from raylm.errors import last_line
 from raylm.objectives.base import compute_sequence_log_probs
 from raylm.objectives.dpo import PairObjective
 from raylm.objectives.kto import KtoObjective
+from raylm.runs.metrics import Phase
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.evaluation import forward_all
 from raylm.utils.formatting import format_count
@@ -63,7 +64,7 @@ class Reference(Callback):
         caches = [replace(cache, key=f"{cache.key}-{run.precision}") for cache in self._caches]
         stored = [_load(cache) for cache in caches] if run.strategy.rank == 0 else []
         known = run.strategy.broadcast(_join(stored))
-        run.show("computing reference log-probabilities")
+        run.show(Phase.COMPUTING_REFERENCE)
         table = _join([known, *self._compute(run, known["digest"].to_numpy())])
         if computed := table.num_rows - known.num_rows:
             logger.info("computed reference log-probabilities for %s", format_count(computed, "row"))

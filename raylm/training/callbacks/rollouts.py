@@ -25,6 +25,7 @@ from raylm.rollouts.engine import PolicyWeights, choose_weights_folder
 from raylm.rollouts.scores import describe_rewards
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.runs.metrics import Phase
 from raylm.storage.locks import work_folder
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.passes import get_pass_options
@@ -67,7 +68,7 @@ class RolloutEvaluation(Callback):
         """Starts the engines, and creates the folder from which they load weights."""
         if self._start_engines:
             self._engines = self._start_engines()
-        run.show("starting the engines")
+        run.show(Phase.STARTING_ENGINES)
         self._dtype = self._wait(run, self._submit(lambda engines: engines.start()), "is starting the engines")
         folder = None
         if run.strategy.rank == 0:
@@ -140,7 +141,7 @@ class RolloutEvaluation(Callback):
                 break
             if progress != last_progress:
                 run.heartbeat(f"{activity}: {progress}")
-                run.show(progress)
+                run.show(Phase.GENERATING_ROLLOUTS, label=progress)
             last_progress = progress
         result: T | UnscoredError | LateDataError | None = None
         if is_rank_zero:
@@ -174,7 +175,7 @@ class Rollouts(RolloutEvaluation):
         steps_per_generation = self._config.steps_per_generation
         index = run.step // steps_per_generation
         if index != self._generation_index:
-            run.show("generating rollouts")
+            run.show(Phase.GENERATING_ROLLOUTS)
             end = min(index + self._config.max_staleness, (run.job.num_steps - 1) // steps_per_generation) + 1
             for ahead in range(index, end):
                 if ahead not in self._pending:

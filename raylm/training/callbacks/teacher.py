@@ -13,6 +13,7 @@ from raylm.objectives.distillation import DistillObjective
 from raylm.objectives.load import load_checked, locate_tokenizer
 from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.objectives.roles import make_teacher_use
+from raylm.runs.metrics import Phase
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.online_reference import add_reference_log_probs
 from raylm.utils.device import autocast
@@ -23,7 +24,7 @@ class Teacher(Callback):
 
     def start(self, run: Run) -> None:
         """Loads the teacher, and passes it to a distillation objective."""
-        run.show("loading the teacher")
+        run.show(Phase.LOADING_TEACHER)
         strategy = run.strategy
         use = make_teacher_use(run.config)
         self._teacher = load_checked(

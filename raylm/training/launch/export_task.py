@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError
 from raylm.runs.control import REQUESTED
-from raylm.runs.metrics import EventsWriter
-from raylm.runs.progress import EXPORTING
+from raylm.runs.metrics import EventsWriter, Phase
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
@@ -46,7 +45,7 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
         return None
     from raylm.training.export import select_checkpoint  # imports PyTorch
 
-    EventsWriter(job.run.path).write(EXPORTING)
+    EventsWriter(job.run.path).write(Phase.EXPORTING)
     with record_failure(job.run):
         checkpoint = retry(select_checkpoint, job.config, job.run) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
@@ -114,7 +113,7 @@ def _export_on_cluster(config: TrainConfig, run: RunDir, checkpoint: AnyPath, no
                 warning=f"The export was lost and is restarting: {describe_loss(error)}"
             )
         except exceptions.OutOfMemoryError as error:
-            raise explain_in_phase(error, config, phase=EXPORTING, where="the export") from None
+            raise explain_in_phase(error, config, phase=Phase.EXPORTING, where="the export") from None
         except (KeyboardInterrupt, SystemExit):
             # It must not keep writing into an unlocked run directory. Not in `finally`: Ray can abort this process
             # if a task is canceled just as it completes.
@@ -152,7 +151,9 @@ def _export_here(config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, is_dr
         with log_to_events(run.path, rank=0, is_driver=is_driver), torch.random.fork_rng(devices=[]):
             return export_checkpoint(config, run, checkpoint)
     except Exception as error:
-        explained = explain_in_phase(error, config, phase=EXPORTING, where=f"the export on {socket.gethostname()}")
+        explained = explain_in_phase(
+            error, config, phase=Phase.EXPORTING, where=f"the export on {socket.gethostname()}"
+        )
         if explained is error:
             raise
         raise explained from None

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError, RunDirError, first_line
-from raylm.runs.metrics import read_events
+from raylm.runs.metrics import Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
 from raylm.training.launch.out_of_memory import explain_memory
@@ -49,7 +49,7 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
     where: the process that raised it, such as `rank 1 on node-2`.
     """
     events = read_events(job.run.path)
-    phase = events[-1]["phase"] if events else "starting"
+    phase = Phase(events[-1]["phase"]) if events else Phase.STARTING
     config = job.config
     choices = [event["checkpointing"] for event in events if "checkpointing" in event]
     if choices and config.training.gradient_checkpointing == "auto":
@@ -57,7 +57,7 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
     return explain_in_phase(error, config, phase=phase, where=where, longest=job.longest_example)
 
 
-def explain_in_phase(error: Exception, config: TrainConfig, *, phase: str, where: str, longest: int = 0) -> Exception:
+def explain_in_phase(error: Exception, config: TrainConfig, *, phase: Phase, where: str, longest: int = 0) -> Exception:
     """Like `explain_error`, for a known phase."""
     if isinstance(error, RaylmError):
         return error

@@ -5,7 +5,7 @@ import re
 from raylm.config.train import TrainConfig
 from raylm.errors import TrainingError
 from raylm.runs.changes import MAY_CHANGE, matches
-from raylm.runs.progress import EXPORTING
+from raylm.runs.metrics import Phase
 
 _GPU = re.compile(r"out of memory|CUBLAS_STATUS_ALLOC_FAILED")
 _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memory|running low on memory).*")
@@ -13,7 +13,7 @@ _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memor
 
 
 def explain_memory(
-    error: Exception, config: TrainConfig, *, phase: str, where: str, longest: int = 0
+    error: Exception, config: TrainConfig, *, phase: Phase, where: str, longest: int = 0
 ) -> TrainingError | None:
     """Returns an error that explains what to do, or None if `error` is not about memory.
 
@@ -30,7 +30,7 @@ def explain_memory(
         amounts = _describe_gpu_memory(text)
     else:
         return None
-    if phase == EXPORTING:
+    if phase == Phase.EXPORTING:
         remedy = "The checkpoint is complete: run `raylm export` on a machine with more memory."
     else:
         settings = list_memory_settings(config, phase=phase, on_gpu=kind == "GPU", longest=longest)
@@ -51,16 +51,16 @@ def _describe_settings(settings: list[str]) -> str:
     return f"Settings that save memory: {'; '.join(parts)}."
 
 
-def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool, longest: int = 0) -> list[str]:
+def list_memory_settings(config: TrainConfig, *, phase: Phase, on_gpu: bool, longest: int = 0) -> list[str]:
     """Returns settings that would reduce memory use in a phase before the export."""
     training = config.training
     fsdp = config.fsdp
     zero = config.deepspeed
-    is_computing = phase in ("training", "evaluating")
-    is_training = phase == "training"
+    is_computing = phase in (Phase.TRAINING, Phase.EVALUATING)
+    is_training = phase == Phase.TRAINING
     offloads = training.gradient_checkpointing == "offload"
     fills_host = offloads and not on_gpu
-    has_model = phase != "loading the model"
+    has_model = phase != Phase.LOADING_MODEL
     on_fsdp = has_model and config.strategy == "fsdp"
     uses_zero = training.strategy == "deepspeed"
     on_zero = has_model and uses_zero

@@ -14,7 +14,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, TrainingError, first_line
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.control import STOP_FILE
-from raylm.runs.metrics import METRICS_FILE, EventsWriter, read_latest_metrics
+from raylm.runs.metrics import METRICS_FILE, EventsWriter, Phase, read_latest_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
@@ -194,7 +194,7 @@ def _stop_on_lasting_errors(job: WorkerJob) -> "UserCallback":
             if error is not None:
                 raise error
             warning = f"The workers were lost and are restarting: {describe_loss(errors[0])}"
-            EventsWriter(job.run.path).write("restarting the workers", warning=warning)
+            EventsWriter(job.run.path).write(Phase.RESTARTING_WORKERS, warning=warning)
 
     return StopOnLastingErrors()
 
@@ -235,7 +235,7 @@ class _StartTimeout:
             raise ClusterError("cluster.num_workers", problem, "Continue with training.resume=auto.")
         if waited_s > _SHORT_WAIT_S and not self._is_reported:
             self._is_reported = True
-            EventsWriter(self._run_dir).write(f"waiting for {self._needed}")
+            EventsWriter(self._run_dir).write(Phase.WAITING_FOR_WORKERS, label=f"waiting for {self._needed}")
 
 
 def _configure_process_group(config: TrainConfig, resources: Resources) -> "TorchConfig":

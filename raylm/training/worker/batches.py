@@ -6,9 +6,9 @@ from contextlib import contextmanager
 
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import DataError, LateDataError
+from raylm.runs.metrics import Phase
 from raylm.training.callbacks.base import Run
 
-WAITING_PHASE = "waiting for data"
 _SHORT_WAIT_S = 1.0
 """Wait for data after which the progress line shows it."""
 
@@ -37,7 +37,7 @@ def receive_steps(run: Run, steps: Iterable[Sequence[PackedBatch]]) -> Iterator[
 @contextmanager
 def _show_wait(run: Run) -> Iterator[None]:
     """Changes the phase if the block takes long. The next step changes it back."""
-    timer = threading.Timer(_SHORT_WAIT_S, run.show, [WAITING_PHASE])
+    timer = threading.Timer(_SHORT_WAIT_S, run.show, [Phase.WAITING_FOR_DATA])
     timer.start()
     try:
         yield

@@ -26,7 +26,7 @@ from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
 from raylm.optim.registry import get_optimizer_spec
 from raylm.runs.environment import write_host
-from raylm.runs.metrics import EventsWriter
+from raylm.runs.metrics import EventsWriter, Phase
 from raylm.storage.files import write_atomically
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.checkpoints import Checkpoints
@@ -80,7 +80,7 @@ def train_worker(
     if device.type == "cuda":
         avoid_fragmentation()
     if events:
-        events.write("loading the model")
+        events.write(Phase.LOADING_MODEL)
         job.run.stopped.unlink(missing_ok=True)  # left by lost workers, or by an earlier attempt on this node
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
@@ -215,7 +215,7 @@ def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter)
     total = sum(count_original_elements(module).values())
     trained = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     checkpointing = config.training.gradient_checkpointing  # for the advice after an error about memory
-    events.write("placing the model", parameters=total, trainable_parameters=trained, checkpointing=checkpointing)
+    events.write(Phase.PLACING_MODEL, parameters=total, trainable_parameters=trained, checkpointing=checkpointing)
     if config.training.method == "lisa":
         details.info("LISA trains %s of %s parameters, a few layers at a time", f"{trained:,}", f"{total:,}")
     else:

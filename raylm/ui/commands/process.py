@@ -4,23 +4,20 @@ The process ends when its stdin closes (worker.py), which the kernel also does i
 report are files without a name, so nothing is left behind.
 """
 
-import os
-import re
 import secrets
-import signal
 import subprocess
-import sys
 import tempfile
-from typing import IO, Literal
+import time
+from pathlib import Path
+from typing import Literal
 
-from raylm.errors import last_line
+from raylm.errors import ErrorReport
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.ui.commands.spec import CommandReport, CommandSpec, describe_export_lag, read_export_time
-from raylm.ui.fine_tuning.advice import adapt_for_page
+from raylm.ui.process import read_error, read_output, read_tail, start_command
+from raylm.utils.formatting import format_duration
 
 CommandState = Literal["running", "ready", "stopping", "done", "failed"]
-
-_LOG_BYTES = 2**15
 
 
 class RunCommand:
@@ -34,15 +31,15 @@ class RunCommand:
         # Requests may still read these files after the command has stopped, so they close with this object.
         self._log = tempfile.TemporaryFile()  # noqa: SIM115
         self._reports = tempfile.TemporaryFile()  # noqa: SIM115
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", "raylm.ui.commands.worker", spec.model_dump_json(), str(self._reports.fileno())],
+        self._started = time.monotonic()
+        self._process = start_command(
+            ["raylm.ui.commands.worker", spec.model_dump_json()],
             stdin=subprocess.PIPE,
-            stdout=self._log,
-            stderr=self._log,
-            pass_fds=[self._reports.fileno()],
-            env={**os.environ, KEY_VARIABLE: self.api_key},
-            cwd="/",  # Python and Ray's workers import from the working directory, which could be a run
-            start_new_session=True,
+            stdout=self._reports,
+            log=self._log,
+            variables={KEY_VARIABLE: self.api_key},
+            cwd=Path("/"),  # Python and Ray's workers import from the working directory, which could be a run
+            is_detached=True,
         )
 
     def __del__(self) -> None:
@@ -77,28 +74,22 @@ class RunCommand:
     @property
     def report(self) -> CommandReport:
         """The latest report."""
-        *lines, _ = _read_tail(self._reports, sys.maxsize).split("\n")
-        return CommandReport.model_validate_json(lines[-1]) if lines else CommandReport()
+        return CommandReport.model_validate(read_output(self._reports))
 
     @property
     def log(self) -> str:
         """The end of the command's output."""
-        return _read_tail(self._log, _LOG_BYTES).replace(self.api_key, "***")
+        return read_tail(self._log).replace(self.api_key, "***")
 
     @property
     def progress(self) -> str:
-        """The latest progress message, without the terminal's progress bar."""
-        messages: list[str] = re.findall(r"^[\d-]+ [\d:]+ INFO (.+)", self.log, re.MULTILINE)
-        return re.sub(r"  (\[[#-]+\] )?", " · ", messages[-1]) if messages else "starting"
+        """What the command is doing, and how long ago it started."""
+        return f"{self.report.progress} · {format_duration(time.monotonic() - self._started)} elapsed"
 
     @property
-    def error(self) -> str:
-        """Why the command failed. Command-line advice appears only in the log."""
-        if self._process.returncode == -signal.SIGKILL:
-            return "The process was killed, most likely because the machine ran out of memory."
-        if error := self.report.error:
-            return adapt_for_page(error)
-        return f"The process exited with code {self._process.returncode}: {last_line(self.log)}"
+    def error(self) -> ErrorReport:
+        """Why the command failed."""
+        return read_error(f"raylm {self.spec.name}", self._process.returncode, self._reports, self.log)
 
     def stop(self) -> None:
         """Ends the process, and waits until it has released its memory."""
@@ -106,10 +97,3 @@ class RunCommand:
         assert self._process.stdin
         self._process.stdin.close()
         self._process.wait()
-
-
-def _read_tail(file: IO[bytes], max_bytes: int) -> str:
-    """Reads without moving the file position, which the writing process shares."""
-    size = os.fstat(file.fileno()).st_size
-    start = max(0, size - max_bytes)
-    return os.pread(file.fileno(), size - start, start).decode(errors="replace")

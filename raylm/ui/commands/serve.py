@@ -23,7 +23,6 @@ from raylm.serving.plan import list_serving_nodes
 from raylm.serving.proxy import find_free_ports
 from raylm.serving.server import run_server
 from raylm.ui.commands.spec import BASE_SUFFIX, CommandReport, CommandSpec
-from raylm.ui.fine_tuning.advice import adapt_for_page
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.placement import sum_resource
 
@@ -67,7 +66,7 @@ def serve_run(spec: CommandSpec, announce: Callable[[CommandReport], None]) -> N
                 endpoint = stack.enter_context(run_server(configure_server(spec, pair)))
             except RaylmError as error:
                 logger.warning("can't serve the run with its base model: %s", error)
-                base_problem = adapt_for_page(str(error))
+                base_problem = str(error)
             else:
                 base_problem = ""
                 break

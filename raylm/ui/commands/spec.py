@@ -12,7 +12,7 @@ from pydantic import AliasPath, BaseModel, Field, ValidationError
 
 from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
-from raylm.errors import RunDirError
+from raylm.errors import ErrorReport, RunDirError
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, check_no_link
@@ -44,9 +44,10 @@ class CommandSpec(BaseModel):
 
 
 class CommandReport(BaseModel):
-    """A command's error, or the address of a server that is ready."""
+    """A command's progress and error, or the address of a server that is ready."""
 
-    error: str = ""
+    progress: str = "starting"
+    error: ErrorReport | None = None
     url: str = ""
     uses_gpu: bool = False
     base_problem: str = ""

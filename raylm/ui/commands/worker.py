@@ -1,5 +1,6 @@
-"""The process that serves, exports or evaluates a run: `python -m raylm.ui.commands.worker SPEC REPORT_DESCRIPTOR`."""
+"""The process that serves, exports or evaluates a run: `python -m raylm.ui.commands.worker SPEC`."""
 
+import json
 import logging
 import os
 import signal
@@ -7,13 +8,16 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from raylm.config.evaluation import EvaluateConfig
-from raylm.errors import ClusterError, RaylmError
+from raylm.errors import ClusterError
+from raylm.runs.error_reports import BUG, report_error
 from raylm.runs.progress import show_phases
 from raylm.runs.run_dir import MARKER
+from raylm.runs.trackers.secrets import redact_secrets
 from raylm.serving.processes import clean_up_processes, kill_group_at_exit
 from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec, locate_evaluation
@@ -30,11 +34,12 @@ _GRACE_S = 30
 
 def main() -> None:
     """Runs the command until it finishes or stdin closes."""
+    reporter = _Reporter()
     kill_group_at_exit()
     threading.Thread(target=_stop_when_stdin_closes, daemon=True).start()
     handler = logging.StreamHandler()
     handler.setFormatter(make_log_formatter())
-    logging.basicConfig(handlers=[handler])
+    logging.basicConfig(handlers=[handler, reporter])
     logging.getLogger("raylm").setLevel(logging.INFO)
     spec = CommandSpec.model_validate_json(sys.argv[1])
     if spec.cluster_address is None:
@@ -43,10 +48,16 @@ def main() -> None:
         with clean_up_processes(), ExitStack() as stack:
             if spec.name != "export" and spec.cluster_address is None and count_usable_gpus():
                 stack.enter_context(claim_gpus(spec.folder))
-            _COMMANDS[spec.name](spec)
-    except RaylmError as error:
-        logger.error("%s", error)
-        _send(CommandReport(error=str(error)))
+            commands: dict[CommandName, Callable[[CommandSpec], None]] = {
+                "serve": partial(_serve, announce=reporter.send),
+                "export": _export,
+                "evaluate": _evaluate,
+            }
+            commands[spec.name](spec)
+    except Exception as error:
+        report = report_error(error)
+        logger.error("%s", report, exc_info=report.kind == BUG)
+        reporter.send(CommandReport(error=report))
         sys.exit(2)
 
 
@@ -86,14 +97,27 @@ def _stop_when_stdin_closes() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _send(report: CommandReport) -> None:
-    os.write(int(sys.argv[2]), f"{report.model_dump_json()}\n".encode())
+class _Reporter(logging.Handler):
+    """Takes over stdout for reports, and reports each new phase or informational message as the progress."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._stdout = os.dup(sys.stdout.fileno())
+        os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+
+    def send(self, report: CommandReport) -> None:
+        os.write(self._stdout, f"{json.dumps(report.model_dump(exclude_defaults=True))}\n".encode())
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.levelno == logging.INFO:
+            with suppress(OSError):  # the disk may be full
+                self.send(CommandReport(progress=redact_secrets(getattr(record, "phase", record.getMessage()))))
 
 
-def _serve(spec: CommandSpec) -> None:
+def _serve(spec: CommandSpec, announce: Callable[[CommandReport], None]) -> None:
     from raylm.ui.commands.serve import serve_run
 
-    serve_run(spec, _send)
+    serve_run(spec, announce)
 
 
 def _export(spec: CommandSpec) -> None:
@@ -115,12 +139,6 @@ def _evaluate(spec: CommandSpec) -> None:
     with show_phases("scoring the validation set"):
         run_evaluation(config)
 
-
-_COMMANDS: dict[CommandName, Callable[[CommandSpec], None]] = {
-    "serve": _serve,
-    "export": _export,
-    "evaluate": _evaluate,
-}
 
 if __name__ == "__main__":
     main()

@@ -1,6 +1,10 @@
 """The training settings that the form and the fine-tuning API can change, and what each of them calls them."""
 
+import re
 from typing import NamedTuple
+
+from raylm.config.names import find_field
+from raylm.config.train import TrainConfig
 
 
 class JobField(NamedTuple):
@@ -29,3 +33,26 @@ FIELDS = {
     "run.seed": JobField("seed", "Seed"),
 }
 LABELS = {field.name: field.label for field in FIELDS.values()}
+_SETTING = re.compile(r"(?<![\w./'-])(?:\w+(?:\.\w+)+|\w+(?=: \{|`))")
+"""A dotted name, or a dataset's key in YAML or backticks."""
+
+
+def add_form_labels(message: str) -> str:
+    """Returns a message unchanged, followed by the form's labels for the settings in it."""
+    labels = {key: f"“{field.label}”" for key, field in FIELDS.items()}
+    return _add_names(message, "In the form", labels | {"columns": "the role you choose for each column"})
+
+
+def add_request_fields(message: str) -> str:
+    """Returns a message unchanged, followed by the API's names for the settings in it."""
+    names = {key: field.name for key, field in FIELDS.items()}
+    return _add_names(message, "In a request", names | {"objective.name": "method.type (supervised or dpo)"})
+
+
+def _add_names(message: str, place: str, names: dict[str, str]) -> str:
+    keys = dict.fromkeys(_SETTING.findall(message))
+    if known := [f"{key} is {names[key]}" for key in keys if key in names]:
+        message += f" {place}, {'; '.join(known)}."
+    if others := [key for key in keys if key not in names and "." in key and find_field(TrainConfig, key)]:
+        message += f" Only the command line can set {', '.join(others)}."
+    return message

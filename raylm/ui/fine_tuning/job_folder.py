@@ -3,27 +3,27 @@
 job.json        the request, and the values of `auto` (JobRecord)
 job.yaml        the configuration of `raylm train`
 events.jsonl    the history (JobEvent). Each start or resumption is an attempt, which begins with `queued`
-attempt-N.log   the output of `raylm train`
+attempt-N.log   the log of `raylm train --json`
+attempt-N.json  its result or error
 lock            locked while a process of the job exists, so a killed job never seems to run
 """
 
-import re
 import signal
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
 from pydantic import BaseModel
 
-from raylm.errors import last_line
-from raylm.runs.metrics import EventsWriter, read_events
+from raylm.errors import ErrorReport
+from raylm.runs.metrics import EventsWriter, Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.ui.fine_tuning.request import JobRequest
+from raylm.ui.process import read_error, read_tail
 
 RECORD_FILE = "job.json"
 JobState = Literal["queued", "running", "stopping", "paused", "succeeded", "failed", "cancelled"]
 ACTIVE_STATES = ("queued", "running", "stopping")
-_LOG_TAIL_BYTES = 2**15
 
 
 class JobRecord(BaseModel):
@@ -41,7 +41,7 @@ class JobEvent(BaseModel):
 
     phase: JobState
     time: float
-    error: str = ""
+    error: ErrorReport | None = None
     is_ray_job: bool = False
 
 
@@ -92,6 +92,10 @@ class JobFolder:
         """Returns the file with the output of an attempt."""
         return self.path / f"attempt-{attempt}.log"
 
+    def locate_result(self, attempt: int) -> Path:
+        """Returns the file with the result or error of an attempt."""
+        return self.path / f"attempt-{attempt}.json"
+
     def locate_run(self, record: JobRecord) -> RunDir:
         """Returns the run directory, which is in the runs folder: the parent of `.raylm-ui/jobs`."""
         return RunDir(self.path.parents[2] / record.run_name)
@@ -108,21 +112,14 @@ class JobFolder:
         """Returns the content of events.jsonl."""
         return JobHistory([JobEvent.model_validate(line) for line in read_events(self.path)])
 
-    def append(self, phase: JobState, **details: str | bool) -> None:
-        """Appends an event that happens now. details: fields of JobEvent."""
-        EventsWriter(self.path).write(phase, **details)
+    def append(self, phase: JobState, *, error: ErrorReport | None = None, is_ray_job: bool = False) -> None:
+        """Appends an event that happens now."""
+        EventsWriter(self.path).write_message(
+            phase=phase, error=asdict(error) if error else None, is_ray_job=is_ray_job
+        )
 
-    def read_log_tail(self, attempt: int) -> str:
-        """Returns the end of the output of an attempt."""
-        try:
-            with self.locate_log(attempt).open("rb") as file:
-                file.seek(max(0, file.seek(0, 2) - _LOG_TAIL_BYTES))
-                return file.read().decode(errors="replace")
-        except FileNotFoundError:
-            return ""
-
-    def find_outcome(self, exit_code: int | None) -> tuple[JobState, str]:
-        """Returns the state after the last attempt, and its error or "".
+    def find_outcome(self, exit_code: int | None) -> tuple[JobState, ErrorReport | None]:
+        """Returns the state after the last attempt, and its error.
 
         exit_code: of `raylm train`; negative for a signal, and None if the runner was killed.
         """
@@ -130,24 +127,18 @@ class JobFolder:
         start = history.find("running")
         events = read_events(self.locate_run(self.read_record()).path)
         # An earlier end is of another run, which the command line has written into the same directory.
-        if start and any(event["phase"] == "done" and event["time"] >= start.time for event in events):
-            return "succeeded", ""
+        if start and any(event["phase"] == Phase.DONE and event["time"] >= start.time for event in events):
+            return "succeeded", None
         is_terminated = exit_code in (-signal.SIGTERM, 128 + signal.SIGTERM)
         if exit_code == 0 or (is_terminated and history.find("stopping", "cancelled")):
-            return "paused", ""  # exit code 0 also after a stop that did not come from the server
-        return "failed", _describe_error(exit_code, self.read_log_tail(history.attempt))
+            return "paused", None  # exit code 0 also after a stop that did not come from the server
+        log = read_tail(self.locate_log(history.attempt))
+        error = read_error("raylm train", exit_code, self.locate_result(history.attempt), log)
+        if error.kind == "Killed":
+            error = replace(error, remedy="Resume the job from its last checkpoint.")
+        return "failed", error
 
 
 def list_job_folders(root: Path) -> list[JobFolder]:
     """Returns the jobs in `.raylm-ui/jobs`. job.json is written last, so a folder without it is not a job."""
     return [JobFolder(record.parent) for record in root.glob(f"*/{RECORD_FILE}")]
-
-
-def _describe_error(exit_code: int | None, log: str) -> str:
-    """Returns the message of the command line, or why there is none."""
-    _, *messages = re.split(r"^error: ", log, flags=re.MULTILINE)
-    if messages:
-        return str(messages[-1]).strip()
-    if exit_code is None or exit_code == -signal.SIGKILL:
-        return "The job was killed, possibly because it ran out of memory. Resume it from its last checkpoint."
-    return f"`raylm train` failed with exit code {exit_code}: {last_line(log)}"

@@ -4,11 +4,11 @@ import itertools
 import re
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raylm.config.ui import UiConfig
-from raylm.errors import ClusterError, ConfigError, RunDirError
+from raylm.errors import ClusterError, ConfigError, ErrorReport, RunDirError
 from raylm.models.folder import derive_model_name
 from raylm.runs.attempts import read_attempts
 from raylm.runs.control import STOP_FILE
@@ -39,6 +39,7 @@ from raylm.ui.fine_tuning.state_folder import (
 )
 from raylm.ui.fine_tuning.uploads import UploadStore
 from raylm.ui.folder import NotFoundError
+from raylm.ui.process import read_tail
 
 _ID_PREFIX = "ftjob"
 _RESERVED_NAMES = ("export", "adapter", "best")
@@ -70,7 +71,7 @@ class FineTuneJob:
     @property
     def error(self) -> str:
         """The error that ended the last attempt, or ""."""
-        return self.end.error if self.end else ""
+        return str(self.end.error) if self.end and self.end.error else ""
 
     @property
     def run(self) -> RunDir:
@@ -85,7 +86,7 @@ class FineTuneJob:
 
     def read_log_lines(self, count: int = 20) -> list[str]:
         """Returns the last lines of the output of the last attempt."""
-        return self.folder.read_log_tail(self.history.attempt).splitlines()[-count:]
+        return read_tail(self.folder.locate_log(self.history.attempt)).splitlines()[-count:]
 
 
 def list_jobs(config: UiConfig) -> list[FineTuneJob]:
@@ -205,7 +206,7 @@ def _read_job(config: UiConfig, folder: JobFolder) -> FineTuneJob:
         return _read_job(config, folder)
     state, error = folder.find_outcome(exit_code=None)
     if error and ray_message:
-        error = f"{error} Ray reports: {ray_message}"
+        error = replace(error, problem=f"{error.problem} Ray reports: {ray_message.rstrip('.')}.")
     log = folder.locate_log(history.attempt)
     last_sign_of_life = max(history.events[-1].time, log.stat().st_mtime if log.exists() else 0)
     return FineTuneJob(folder, record, history, JobEvent(phase=state, time=last_sign_of_life, error=error))
@@ -235,4 +236,6 @@ def _start_attempt(config: UiConfig, folder: JobFolder, record: JobRecord) -> No
             else:
                 start_process(folder, attempt, lock)
         except (ClusterError, OSError) as error:
-            folder.append("failed", error=f"The job could not be started. {error}")
+            folder.append(
+                "failed", error=ErrorReport(type(error).__name__, "", f"The job could not be started. {error}")
+            )

@@ -1,7 +1,6 @@
 """Starts a job's runner (runner.py) as a Ray job on a cluster, or otherwise as a detached process."""
 
 import shlex
-import subprocess
 import sys
 import threading
 from collections.abc import Callable
@@ -10,6 +9,7 @@ from typing import IO, TypeVar
 from raylm.errors import ClusterError, first_line
 from raylm.serving.application import make_runtime_env
 from raylm.ui.fine_tuning.job_folder import JobFolder
+from raylm.ui.process import start_command
 from raylm.utils.cluster import HEAD
 from raylm.utils.ray_jobs import STOP_WAIT_VARIABLE
 
@@ -24,21 +24,15 @@ def start_process(job: JobFolder, attempt: int, lock: IO[str]) -> None:
     """Starts a process that outlives the server. lock: the job's lock file, which the process inherits so that it's
     never released in between. Raises OSError."""
     with job.locate_log(attempt).open("ab") as log:
-        process = subprocess.Popen(
-            [*_build_command(job, attempt), f"--lock={lock.fileno()}"],
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            cwd=job.path,
-            pass_fds=[lock.fileno()],
-            start_new_session=True,
-        )
+        command = [*_build_command(job, attempt), f"--lock={lock.fileno()}"]
+        process = start_command(command, stdout=log, log=log, cwd=job.path, lock=lock.fileno(), is_detached=True)
     threading.Thread(target=process.wait, name="raylm-job", daemon=True).start()  # else it would become a zombie
 
 
 def submit_ray_job(job: JobFolder, attempt: int) -> None:
     """Submits a job to the cluster that this process is connected to. Raises ClusterError."""
-    _call_on_head(_submit, _name_ray_job(job, attempt), shlex.join(_build_command(job, attempt)))
+    entrypoint = shlex.join([sys.executable, "-m", *_build_command(job, attempt)])
+    _call_on_head(_submit, _name_ray_job(job, attempt), entrypoint)
 
 
 def find_ray_job_end(job: JobFolder, attempt: int) -> str | None:
@@ -47,7 +41,7 @@ def find_ray_job_end(job: JobFolder, attempt: int) -> str | None:
 
 
 def _build_command(job: JobFolder, attempt: int) -> list[str]:
-    return [sys.executable, "-m", "raylm.ui.fine_tuning.runner", str(job.path), str(attempt)]
+    return ["raylm.ui.fine_tuning.runner", str(job.path), str(attempt)]
 
 
 def _name_ray_job(job: JobFolder, attempt: int) -> str:

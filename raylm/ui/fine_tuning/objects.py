@@ -21,9 +21,9 @@ from pydantic import BaseModel, JsonValue
 
 from raylm.config.objective import ObjectiveConfig
 from raylm.runs.checkpoints.layout import list_checkpoints, parse_checkpoint_step
-from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.metrics import describe_phase, read_events, read_metrics
 from raylm.runs.run_dir import SUMMARY_FILE
-from raylm.ui.fine_tuning.advice import adapt_for_api
+from raylm.ui.fine_tuning.fields import add_request_fields
 from raylm.ui.fine_tuning.job_folder import JobState
 from raylm.ui.fine_tuning.jobs import FineTuneJob
 from raylm.ui.fine_tuning.request import DpoOptions
@@ -115,7 +115,7 @@ def describe_job(job: FineTuneJob) -> JobObject:
         finished_at=int(end.time) if end and job.state != "paused" else None,
         status=_STATUSES[job.state],
         state=job.state,
-        error=Error(code="training_failed", message=adapt_for_api(job.error)) if job.state == "failed" else None,
+        error=Error(code="training_failed", message=add_request_fields(job.error)) if job.state == "failed" else None,
         model=request.model,
         fine_tuned_model=job.record.run_name if has_succeeded else None,
         run=job.record.run_name,
@@ -173,10 +173,10 @@ def _iterate_events(job: FineTuneJob) -> Iterator[tuple[float, FineTuningJobEven
         changes.append(job.end)
     for index, change in enumerate(changes):
         level: _Level = "error" if change.error else "info"
-        message = f"Job {change.phase}. {change.error}".strip()
+        message = f"Job {change.phase}. {change.error or ''}".strip()
         yield change.time, _build_event(f"job-{index}", change.time, message, level)
     for index, line in enumerate(read_events(job.run.path)):
-        message = line.get("warning") or line.get("info") or line["phase"]
+        message = line.get("warning") or line.get("info") or describe_phase(line)
         level = "warn" if "warning" in line else "info"
         yield line["time"], _build_event(f"run-{index}", line["time"], message, level)
     for index, line in enumerate(read_metrics(job.run.path)):

@@ -8,7 +8,6 @@ import argparse
 import json
 import math
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -16,6 +15,7 @@ from pathlib import Path
 from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.fine_tuning.job_folder import JobFolder, JobHistory
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK
+from raylm.ui.process import start_command
 
 _POLL_S = 0.5
 
@@ -68,13 +68,13 @@ def _run_attempt(job: JobFolder, attempt: int, lock: int) -> int:
 
 def _train(job: JobFolder, attempt: int, lock: int) -> int:
     run = job.locate_run(job.read_record())  # differs from the YAML file's if the runs folder was copied
-    command = [sys.executable, "-m", "raylm.cli", "train", str(job.yaml), f"run.output={json.dumps(str(run.path))}"]
+    command = ["raylm.cli", "train", "--json", str(job.yaml), f"run.output={json.dumps(str(run.path))}"]
     if attempt > 1:
         command.append("training.resume=auto")
     job.append("running")
-    with job.locate_log(attempt).open("ab") as log:
+    with job.locate_log(attempt).open("ab") as log, job.locate_result(attempt).open("ab") as stdout:
         # The training inherits the lock, so the job still counts as running if only this process is killed.
-        process = subprocess.Popen(command, stdout=log, stderr=log, cwd=job.path, pass_fds=[lock])
+        process = start_command(command, stdout=stdout, log=log, cwd=job.path, lock=lock)
     signal.signal(signal.SIGTERM, lambda number, frame: process.terminate())
     while process.poll() is None:
         if _should_stop(job.read_history()):

@@ -3,18 +3,21 @@
 It runs in a subprocess, because measuring the device would leave a CUDA context and its memory in the server.
 """
 
+import logging
 import subprocess
-import sys
-import tempfile
 from pathlib import Path
+from tempfile import TemporaryDirectory, TemporaryFile
 from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
 
-from raylm.errors import ConfigError, last_line
+from raylm.errors import RaylmError
+from raylm.ui.process import read_error, read_output, read_tail, start_command
 
 if TYPE_CHECKING:
     from raylm.training.planning.plan import Plan
+
+logger = logging.getLogger(__name__)
 
 _TIMEOUT_S = 300
 _DOES_NOT_FIT = 3
@@ -22,21 +25,25 @@ _DOES_NOT_FIT = 3
 
 
 def compute_plan(yaml: str, gpu_memory_gib: float | None) -> "Plan":
-    """Returns the plan of a configuration. Raises ConfigError with the message of the command.
+    """Returns the plan of a configuration. Raises RaylmError if the command fails.
 
     gpu_memory_gib: plans for GPUs of this size. Default: for the devices of this machine.
     """
     from raylm.training.planning.plan import Plan
 
-    command = [sys.executable, "-m", "raylm.cli", "plan", "--json", "run.yaml"]
+    command = ["raylm.cli", "plan", "--json", "run.yaml"]
     if gpu_memory_gib:
         command += ["cluster.use_gpu=true", f"--memory-gib={gpu_memory_gib}"]
-    with tempfile.TemporaryDirectory(prefix="raylm-plan-") as folder:
+    with TemporaryDirectory(prefix="raylm-plan-") as folder, TemporaryFile() as stdout, TemporaryFile() as log:
         (Path(folder) / "run.yaml").write_text(yaml, encoding="utf-8")
-        try:
-            process = subprocess.run(command, capture_output=True, text=True, cwd=folder, timeout=_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
-            raise ConfigError("raylm plan", f"timed out after {_TIMEOUT_S} s.", "Try again.") from None
-    if process.returncode not in (0, _DOES_NOT_FIT):
-        raise ConfigError("raylm plan", last_line(process.stderr).removeprefix("error: "))
-    return TypeAdapter(Plan).validate_json(process.stdout)
+        with start_command(command, stdout=stdout, log=log, cwd=Path(folder)) as process:
+            try:
+                exit_code = process.wait(_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                raise RaylmError("raylm plan", f"timed out after {_TIMEOUT_S} s.", "Try again.") from None
+        if exit_code not in (0, _DOES_NOT_FIT):
+            error = read_error("raylm plan", exit_code, stdout, read_tail(log))
+            logger.warning("raylm plan failed:\n%s", read_tail(log))
+            raise RaylmError(error.where or "raylm plan", error.problem, error.remedy)
+        return TypeAdapter(Plan).validate_python(read_output(stdout))

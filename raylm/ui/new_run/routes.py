@@ -10,8 +10,7 @@ from fastapi.responses import HTMLResponse
 
 from raylm.config.ui import UiConfig
 from raylm.pages.render import render
-from raylm.ui.fine_tuning.advice import adapt_for_page
-from raylm.ui.fine_tuning.fields import LABELS
+from raylm.ui.fine_tuning.fields import LABELS, add_form_labels
 from raylm.ui.fine_tuning.jobs import choose_run_dir, find_job
 from raylm.ui.fine_tuning.recipes import DEFAULT_RECIPE, LORA_RECIPES, RECIPES, get_default_recipe, list_models
 from raylm.ui.fine_tuning.request import ColumnKey, JobRequest
@@ -63,7 +62,7 @@ def create_router(config: UiConfig) -> APIRouter:
         for row in checked.rows.preview:
             tokens = row.tokens[:_MAX_PREVIEW_TOKENS]
             spans = join_spans([text for _, text, _ in tokens], [is_trained for _, _, is_trained in tokens])
-            rows.append((row.where.rpartition(": ")[2], row, spans))
+            rows.append((row, spans))
         run_dir = choose_run_dir(config, request)
         yaml = checked.format_yaml(run_dir)
         return render(
@@ -72,7 +71,7 @@ def create_router(config: UiConfig) -> APIRouter:
             rows=rows,
             yaml=yaml,
             name=run_dir.name,
-            adapt=adapt_for_page,
+            add_form_labels=add_form_labels,
         )
 
     @router.post("/plan")

@@ -1,7 +1,8 @@
 """The state of a run that a job has started. The job knows more than the run directory, which is empty at first."""
 
+from raylm.runs.metrics import Phase
 from raylm.runs.reports.overview import RunState
-from raylm.ui.fine_tuning.advice import adapt_for_page
+from raylm.ui.fine_tuning.fields import add_form_labels
 from raylm.ui.fine_tuning.jobs import FineTuneJob
 
 
@@ -14,7 +15,7 @@ def combine_states(job: FineTuneJob, run: RunState) -> RunState:
     """Returns the state of a job with the phase of its run."""
     name = name_job_state(job)
     if name == "running":
-        return RunState(name, run.phase if run.name in ("running", "done") else "starting")
+        return RunState(name, run.phase if run.name in ("running", "done") else Phase.STARTING)
     if name == "failed":
-        return RunState(name, run.phase, adapt_for_page(job.error))
+        return RunState(name, run.phase, add_form_labels(job.error))
     return RunState(name, name)

@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 
-from raylm.runs.metrics import read_events
+from raylm.runs.metrics import describe_phase, read_events
 from raylm.ui.fine_tuning.jobs import FineTuneJob
 from raylm.ui.fine_tuning.state_folder import has_no_link
 
@@ -17,6 +17,6 @@ def read_run_log(run_dir: Path, job: FineTuneJob | None) -> str:
     lines = []
     for event in read_events(run_dir)[-_MAX_LINES:]:
         clock = time.strftime("%H:%M:%S", time.localtime(event["time"]))
-        message = f"warning: {event['warning']}" if "warning" in event else event.get("info", event["phase"])
+        message = f"warning: {event['warning']}" if "warning" in event else event.get("info", describe_phase(event))
         lines.append(f"{clock} {message}")
     return "\n".join(lines)

@@ -259,7 +259,9 @@ def test_a_bad_close_does_not_cost_the_reward(sandbox: SandboxRun) -> None:
 
 @pytest.mark.parametrize(("case", "limit"), [("endless", "rollout.max_turns"), ("long", "data.max_seq_len")])
 def test_a_limit_that_ends_a_conversation_is_reported(sandbox: SandboxRun, case: str, limit: str) -> None:
-    assert sandbox.outcomes[case] == AgentOutcome(1.0, f"the conversation ended because it has reached {limit}")
+    assert sandbox.outcomes[case] == AgentOutcome(
+        1.0, f"the conversation ended because it has reached {limit}", is_truncated=True
+    )
 
 
 def test_a_bad_tool_costs_at_most_its_own_conversation(sandbox: SandboxRun) -> None:

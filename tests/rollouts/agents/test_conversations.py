@@ -13,7 +13,7 @@ from raylm.config.load import load_config
 from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.rollouts.agents.runner import LIMIT_REACHED, AgentOutcome, Seeds, inspect_agent
+from raylm.rollouts.agents.runner import AgentOutcome, Seeds, inspect_agent
 from raylm.rollouts.agents.server import AgentServer
 from raylm.rollouts.engine import Prompt, RolloutEngine, RolloutRequest, derive_seeds
 from raylm.training.resolve import make_inputs_absolute
@@ -83,16 +83,16 @@ def test_a_conversation_must_end_before_the_run_counts_as_stuck(settings: dict[s
 
 
 @pytest.mark.parametrize(
-    ("status", "text", "problem", "is_truncated"),
+    ("status", "text", "outcome", "is_truncated"),
     [
-        (200, "The maximum context length of a model is …", "", False),
-        (400, "This model's maximum context length is 8 tokens.", "", True),
-        (400, "Unknown role.", "search raised KeyError", False),
-        (200, "", f"search raised KeyError; {LIMIT_REACHED} rollout.max_turns", True),
+        (200, "The maximum context length of a model is …", AgentOutcome(1.0, ""), False),
+        (400, "This model's maximum context length is 8 tokens.", AgentOutcome(1.0, ""), True),
+        (400, "Unknown role.", AgentOutcome(1.0, "search raised KeyError"), False),
+        (200, "", AgentOutcome(1.0, is_truncated=True), True),
     ],
 )
 def test_a_conversation_that_a_limit_has_ended_is_truncated(
-    tokenizer: Any, status: int, text: str, problem: str, is_truncated: bool
+    tokenizer: Any, status: int, text: str, outcome: AgentOutcome, is_truncated: bool
 ) -> None:
     server = AgentServer(JSONResponse({"message": text}, status), 1)
 
@@ -108,7 +108,7 @@ def test_a_conversation_that_a_limit_has_ended_is_truncated(
         async def run(self, row: str, base_url: str, seeds: Seeds) -> AgentOutcome:
             async with httpx.AsyncClient(transport=httpx.ASGITransport(server)) as client:
                 await client.post(f"{base_url}/chat/completions", content=json.dumps({"messages": []}))
-            return AgentOutcome(1.0, problem)
+            return outcome
 
     runner: Any = AgentThatIgnoresErrors()
     (rollout,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt("", [], ""), "0:0:0", 1), runner))

@@ -45,7 +45,7 @@ def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
     timeout.waiting_since -= 15
     for _ in range(2):
         callback.after_controller_state_update(None, InitializingState())
-    assert [event["phase"] for event in read_events(tmp_path)] == ["waiting for 1 worker with 2 CPUs and 1 GPU each"]
+    assert [event["label"] for event in read_events(tmp_path)] == ["waiting for 1 worker with 2 CPUs and 1 GPU each"]
     (tmp_path / STOP_FILE).touch()
     with pytest.raises(ClusterError, match="was asked to stop while waiting for 1 worker"):
         callback.after_controller_state_update(None, InitializingState())

@@ -7,7 +7,7 @@ import pytest
 from raylm.config.train import TrainConfig
 from raylm.errors import DataError, LateDataError
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
-from raylm.runs.metrics import read_events
+from raylm.runs.metrics import Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
 from raylm.training.worker import batches
@@ -60,10 +60,10 @@ def test_the_progress_line_shows_a_wait_for_data_until_it_ends(
 
     def on_read(step: int) -> None:
         if step == 1:
-            wait_until(lambda: read_events(tmp_path)[-1]["phase"] == batches.WAITING_PHASE, "the wait is shown")
+            wait_until(lambda: read_events(tmp_path)[-1]["phase"] == Phase.WAITING_FOR_DATA, "the wait is shown")
         monkeypatch.setattr(batches, "_SHORT_WAIT_S", 0.01 if step == 0 else 600)  # for the next step
 
     data = GivenData(ROWS.to_table(), make_plan(config, ROWS), on_read=on_read)
     train_worker(make_job(config), data, CPU, rank=0, world_size=1)
     phases = [(event["phase"], event["step"]) for event in read_events(tmp_path) if "step" in event]
-    assert phases == [("training", 0), (batches.WAITING_PHASE, 1), ("training", 1), ("saving", 3)]
+    assert phases == [("training", 0), (Phase.WAITING_FOR_DATA, 1), ("training", 1), ("saving", 3)]

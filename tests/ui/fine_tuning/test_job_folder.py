@@ -1,11 +1,16 @@
 """How a job has ended, and what its page shows, from its files."""
 
+import json
 import signal
+import subprocess
+import sys
 import time
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
+from raylm.errors import ErrorReport
 from raylm.runs.attempts import Attempt, append_attempt
 from raylm.runs.metrics import EventsWriter
 from raylm.storage.locks import lock_file
@@ -34,7 +39,8 @@ def job(tmp_path: Path) -> JobFolder:
             "failed",
             "the local Ray instance exited",
         ),
-        (True, 2, "error: checkpoints: No space left on device.", "failed", "No space left"),
+        (True, 2, "No space left on device.", "failed", "No space left"),
+        (False, -signal.SIGKILL, "error: printed by a library", "failed", "was killed"),
         (False, -signal.SIGKILL, "", "failed", "was killed"),
     ],
 )
@@ -47,31 +53,34 @@ def test_only_a_clean_stop_is_a_pause(
     job.locate_log(1).write_text(log)
     outcome, message = job.find_outcome(exit_code)
     assert (outcome, bool(message)) == (state, bool(error))
-    assert error in message
+    assert error in str(message)
 
 
 def test_another_run_in_the_directory_is_no_success(job: JobFolder, tmp_path: Path) -> None:
     run = write_run(tmp_path / "mine", [1])
     time.sleep(0.002)  # events have milliseconds
     job.append("running")
-    job.locate_log(1).write_text("error: mine: contains another run.")
-    assert job.find_outcome(2) == ("failed", "mine: contains another run.")
+    error = ErrorReport("RunDirError", "mine", "contains another run.")
+    job.locate_result(1).write_text(f"a library's line\n7\n{json.dumps({'error': asdict(error)})}\n")
+    assert job.find_outcome(2) == ("failed", error)
     EventsWriter(run).write("done")
-    assert job.find_outcome(None) == ("succeeded", "")
+    assert job.find_outcome(None) == ("succeeded", None)
 
 
-def test_a_job_shows_its_log_and_only_the_log_has_command_line_advice(job: JobFolder, tmp_path: Path) -> None:
+def test_a_job_shows_its_log_and_its_error(job: JobFolder, tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     job.append("running")
     log = job.locate_log(1)
-    log.write_text("error: a.csv: is <bad>. Fix it, or set data.template.")
+    log.write_text("reading <a.csv>")
+    error = ErrorReport("DataError", "a.csv", "is <bad>.", "Fix it, or set data.system.")
+    job.locate_result(1).write_text(json.dumps({"error": asdict(error)}))
     with open_api(tmp_path) as api:
         with lock_file(job.lock):
             running = Page(api.http.get("/views/run?name=mine").text).text
         assert log.read_text() in running
         assert "Cancel" not in running
         failed = Page(api.http.get("/views/run?name=mine").text).text
-        assert "a.csv: is <bad>. Fix it." in failed
+        assert "a.csv: is <bad>. Fix it, or set data.system. In the form, data.system is “System prompt”." in failed
         assert log.read_text() in failed
 
 
@@ -93,3 +102,11 @@ def test_the_page_shows_the_job_until_the_command_line_continues_its_run(job: Jo
         append_attempt(run, Attempt(1, 1, 100, {}, {}, time=time.time() + 1))
         EventsWriter(run).write("done")
         assert read_states() == ("done", ["done", "step1"])
+
+
+def test_the_runner_records_the_error_of_the_command(job: JobFolder) -> None:
+    job.yaml.write_text("{model: m, data: d.jsonl, lora: {rnak: 4}}")
+    command = [sys.executable, "-m", "raylm.ui.fine_tuning.runner", str(job.path), "1"]
+    assert subprocess.run(command, check=False).returncode == 2
+    error = job.read_history().end.error
+    assert (error.kind, [fault.where for fault in error.faults]) == ("ConfigError", ["lora.rnak"])

@@ -58,14 +58,17 @@ def test_a_table_shows_the_roles_of_its_columns(api: Api, header: str, roles: li
 
 @pytest.mark.parametrize(
     ("table", "advice"),
-    [("text,label\nI lost my key.,Repair\n", "Choose a role"), ("prompt,response\na\n", "Fix the row.")],
+    [
+        ("text,label\nI lost my key.,Repair\n", "the role you choose"),
+        ("prompt,response\na\n", "Only the command line can set data.on_bad_row"),
+    ],
 )
-def test_advice_names_only_what_a_request_can_set(api: Api, table: str, advice: str) -> None:
+def test_advice_says_what_the_form_can_set(api: Api, table: str, advice: str) -> None:
     request = {"model": api.config.models[0], "training_file": api.upload(table, "a.csv")}
     error = api.http.post("/views/new/preview", json=request).text
     assert "a.csv: row 2" in error
     assert advice in error
-    assert not re.search("on_bad_row|`format:", error)
+    assert str(api.folder) not in error
 
 
 def test_an_invalid_number_is_named_by_its_label(api: Api) -> None:

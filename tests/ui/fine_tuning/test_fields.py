@@ -1,0 +1,26 @@
+"""Messages stay unchanged, and say what the form or a request calls their settings."""
+
+import pytest
+
+from raylm.ui.fine_tuning.fields import add_form_labels, add_request_fields
+
+
+@pytest.mark.parametrize(
+    ("message", "addition"),
+    [
+        (
+            "Raise data.max_seq_len or change data.truncation.",
+            " In the form, data.max_seq_len is “Max sequence length”. Only the command line can set data.truncation.",
+        ),
+        ("Set lora.rank=4, or lora.rank=2.", " In the form, lora.rank is “LoRA rank”."),
+        ("Use {path: a.csv, columns: {prompt: q}}.", " In the form, columns is the role you choose for each column."),
+        ("data.train.csv: has 0.5 columns, like a/data.eval and 'run.seed'.", ""),
+        ("If you trust that code, run `raylm explain a --trust-remote-code`.", ""),
+    ],
+)
+def test_labels_follow_the_message(message: str, addition: str) -> None:
+    assert add_form_labels(message) == message + addition
+
+
+def test_the_api_gets_its_own_names() -> None:
+    assert add_request_fields("Set training.method=qlora.").endswith("qlora. In a request, training.method is recipe.")
