@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Callable, Mapping
+from enum import Flag, auto
 from functools import cache
 from typing import Annotated, Any, ClassVar, TypeVar, get_args, get_origin
 
@@ -25,8 +26,32 @@ from raylm.utils.imports import ObjectName, is_object_name, name_object
 
 ValueT = TypeVar("ValueT")
 """The input of a validator that runs before pydantic's own, and that returns most values unchanged."""
+ConfigT = TypeVar("ConfigT", bound="BaseConfig")
 STORED = "stored"
 """Validation context for settings read back from a run."""
+
+
+class Mark(Flag):
+    """What a training setting refers to, as in `Annotated[Location, Mark.MODEL]`. See `list_marked` in names.py."""
+
+    CODE = auto()
+    """A function, class or command. Use `NamesCode`."""
+    OWN_CHECK = auto()
+    """With CODE: it may be a command or a model and has its own check, so `check_settings` doesn't import it."""
+    ALLOWS_CODE = auto()
+    """Can make code run without naming it directly."""
+    PATH = auto()
+    """A file or folder that workers read."""
+    MODEL = auto()
+    """A model, or a run that has exported one."""
+    DATASET = auto()
+    """A dataset's file, folder, pattern, URL or Hub ID."""
+    CHECKPOINT = auto()
+    """A checkpoint, or `auto`."""
+    YAML = auto()
+    """A YAML file, or the name of something built in."""
+    ENGINE = auto()
+    """vLLM's arguments, some of which are paths."""
 
 
 class PlainScalar(str):
@@ -107,10 +132,8 @@ def _accept_object(value: object, validate_text: ValidatorFunctionWrapHandler) -
     return validate_text(value)
 
 
-ACCEPT_OBJECT = WrapValidator(_accept_object)
-"""Lets a setting that names code, as `file.py:name`, also accept the object itself (utils/imports.py)."""
-CodeLocation = Annotated[LocalPath, ACCEPT_OBJECT]
-"""A LocalPath that can name a function or a class, or be one."""
+NamesCode = Annotated[ValueT, WrapValidator(_accept_object), Mark.CODE]
+"""A setting that names code, as `file.py:name`. It also accepts the object itself (utils/imports.py)."""
 
 
 def map_values(value: Any, change: Callable[[Any], Any]) -> Any:
@@ -235,15 +258,15 @@ def collect_types(annotation: Any) -> set[type]:
     return {outer}.union(*map(collect_types, get_args(annotation)))
 
 
-def flatten(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Returns nested mappings as dotted key -> value. Empty mappings are omitted. In a list of mappings, such as
-    `data.train`, the key of a mapping is its index."""
+def flatten(tree: Mapping[str, Any], prefix: str = "", *, keep_empty: bool = False) -> dict[str, Any]:
+    """Returns nested mappings as dotted key -> value. Empty mappings are omitted unless `keep_empty`. In a list of
+    mappings, such as `data.train`, the key of a mapping is its index."""
     flat: dict[str, Any] = {}
     for name, value in tree.items():
         if isinstance(value, list) and value and isinstance(value[0], Mapping):
             value = dict(enumerate(value))
-        if isinstance(value, Mapping):
-            flat |= flatten(value, f"{prefix}{name}.")
+        if isinstance(value, Mapping) and (value or not keep_empty):
+            flat |= flatten(value, f"{prefix}{name}.", keep_empty=keep_empty)
         else:
             flat[f"{prefix}{name}"] = value
     return flat

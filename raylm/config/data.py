@@ -10,7 +10,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, Location, ValueT, convert_path
+from raylm.config.base import BaseConfig, Location, Mark, ValueT, convert_path
 
 LAZY_TYPES = ("ray.data.Dataset", "datasets.IterableDataset")
 """Dataset classes that compute their rows lazily."""
@@ -42,7 +42,7 @@ def wrap_path_in_section(value: ValueT) -> ValueT | dict[str, ValueT]:
 class SourceConfig(BaseConfig):
     """One dataset: a file, a folder, a glob pattern, a URL, or a dataset on the Hugging Face Hub."""
 
-    path: Location = Field(min_length=1)
+    path: Annotated[Location, Mark.DATASET] = Field(min_length=1)
     """File, folder, pattern with `*`, URL (`s3://`, `gs://`, `abfs://`, `https://`), or `hf://ORG/NAME`."""
     format: str = "auto"
     """Dataset format; `raylm data templates` lists them. `auto` detects it from each row's keys, and fails rather than
@@ -171,7 +171,7 @@ class DataConfig(BaseConfig):
     split_seed: int = Field(default=0, ge=0, lt=2**31)
     """Seed that picks the rows for `data.sample`, `data.train_ratio` and each window. It's separate from `run.seed`, so
     runs with different seeds see the same rows."""
-    template: str = "auto"
+    template: Annotated[str, Mark.YAML] = "auto"
     """Chat template: `auto` (the tokenizer's own, or a plain-text one if it has none), a preset (`raylm data templates`
     lists them), a YAML file, or one line with {input_text}."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, LocalPath, Location
+from raylm.config.base import BaseConfig, LocalPath, Location, Mark
 from raylm.config.data import EvalSourceConfig, EvalSources, wrap_in_list, wrap_path_in_section
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.rollout import RewardSources
@@ -83,9 +83,11 @@ class PeriodicEvaluationConfig(BaseConfig):
     """Multiple-choice tasks to run during training, whenever the loss on `data.eval` is measured. Results are logged as
     `eval/TASK/accuracy`."""
 
-    tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list)] = Field(min_length=1)
+    tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list), Mark.YAML, Mark.ALLOWS_CODE] = Field(
+        min_length=1
+    )
     """Task names, or YAML files that define your own tasks (docs/evaluation.md)."""
-    task_data: LocalPath | None = None
+    task_data: Annotated[LocalPath | None, Mark.PATH] = None
     """Folder containing the tasks' data. Default: download it from the Hugging Face Hub."""
     max_rows: int | None = Field(default=100, ge=1)
     """Maximum number of questions per task."""

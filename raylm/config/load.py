@@ -4,12 +4,12 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
 import yaml
 from pydantic import BaseModel, ValidationError
 
-from raylm.config.base import STORED, BaseConfig, PlainScalar, accepts, collect_types, convert_path, map_values
+from raylm.config.base import STORED, BaseConfig, ConfigT, PlainScalar, accepts, collect_types, convert_path, map_values
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
 from raylm.config.migration import refuse_other_tool
 from raylm.config.names import (
@@ -24,7 +24,6 @@ from raylm.errors import ConfigError
 from raylm.storage.urls import hide_secrets, to_local_path
 from raylm.utils.ray_jobs import make_job_paths_relative
 
-ConfigT = TypeVar("ConfigT", bound=BaseConfig)
 Overrides = Sequence[str] | Mapping[str, Any]
 _DATA_FILE = re.compile(r"\.(jsonl?|csv|tsv|parquet|xlsx|txt)(\.gz)?$")
 

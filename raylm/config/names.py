@@ -1,18 +1,19 @@
 """Finds the setting that a name means, such as `optimizer.learning_rate` for `learning_rate`.
 
 A name needs no section if it's unique or in the configuration's `SHORT_NAMES`, and a plain value for a section sets its
-`MAIN_SETTING`. The command line, Python keywords and files all go through `qualify_name`.
+`MAIN_SETTING`. The command line, Python keywords and files all go through `qualify_name`. Settings can also be
+found by the `Mark` on their fields.
 """
 
 import difflib
 import typing
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
 from pydantic.fields import FieldInfo
 
-from raylm.config.base import BaseConfig, collect_types
+from raylm.config.base import BaseConfig, ConfigT, Mark, ValueT, collect_types
 from raylm.config.data import SourceConfig, find_object_type
 from raylm.config.migration import SETTING, find_advice
 from raylm.errors import ConfigError
@@ -110,6 +111,52 @@ def find_field(config_class: type[BaseConfig], dotted: str) -> FieldInfo | None:
     if config_class.PASSES_ON and parent == config_class.PASSES_ON[0]:
         section_class = config_class.PASSES_ON[1]
     return section_class.model_fields.get(name) if section_class else None
+
+
+def list_marked(config_class: type[BaseConfig], marks: Mark) -> tuple[str, ...]:
+    """Returns the dotted keys of the settings with any of these marks. `*` stands for the items of a list."""
+    keys = []
+    for name, field in config_class.model_fields.items():
+        if _has_mark(field.rebuild_annotation(), marks):
+            keys.append(name)
+        elif section_class := find_section_class(field.annotation):
+            prefix = name if find_section(config_class, name) else f"{name}.*"
+            keys += [f"{prefix}.{key}" for key in list_marked(section_class, marks)]
+    return tuple(keys)
+
+
+def read_marked(config: BaseConfig, marks: Mark) -> dict[str, list[str]]:
+    """Returns the non-empty values of the marked settings by key. The items of a list share the list's key."""
+    values: dict[str, list[str]] = {}
+    for key in list_marked(type(config), marks):
+        _map_setting(config, key, values.setdefault(key.partition(".*")[0], []).append)
+    return {key: items for key, items in values.items() if items}
+
+
+def map_marked(config: ConfigT, marks: Mark, change: Callable[[ValueT], ValueT]) -> ConfigT:
+    """Returns the configuration with `change` applied to each non-empty value of the marked settings."""
+    for key in list_marked(type(config), marks):
+        config = _map_setting(config, key, change)
+    return config
+
+
+def _has_mark(annotation: object, marks: Mark) -> bool:
+    if isinstance(annotation, Mark):
+        return bool(annotation & marks)
+    return any(_has_mark(argument, marks) for argument in typing.get_args(annotation))
+
+
+def _map_setting(value: Any, key: str, change: Callable[[Any], object]) -> Any:
+    if not value:
+        return value
+    if isinstance(value, list | tuple):
+        return tuple(_map_setting(item, key.removeprefix("*."), change) for item in value)
+    if not key:
+        return change(value)
+    name, _, inner_key = key.partition(".")
+    old = getattr(value, name)
+    new = _map_setting(old, inner_key, change)
+    return value if new == old else value.model_copy(update={name: new})  # an update would count as set by the user
 
 
 def _find_key(config_class: type[BaseConfig], name: str) -> str | None:

@@ -9,7 +9,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import BaseConfig, CodeLocation, Location
+from raylm.config.base import BaseConfig, LocalPath, Location, Mark, NamesCode
 
 SUPERVISED = "supervised"
 PAIRS = "pairs"
@@ -213,16 +213,16 @@ class ObjectiveConfig(BaseConfig):
     gradients, with different defaults for the settings below. `raft`: next-token loss on each prompt's best completion.
     `online_dpo`: DPO on the best and worst completions. Finally, `distill` and `online_distill` match a larger model's
     distribution, on the dataset's completions or the model's own (docs/distillation.md)."""
-    function: CodeLocation | None = None
+    function: NamesCode[LocalPath] | None = None
     """`sft`: a custom loss (`file.py:name`) that takes the trained tokens' log-probabilities and returns a loss per
     token (docs/training.md). Evaluation still uses the next-token loss. In Python, you can pass the function
     directly."""
-    teacher: Location | None = None
+    teacher: Annotated[Location | None, Mark.MODEL] = None
     """Teacher for `distill` and `online_distill`: a Hub ID, folder or run directory. It must use the same ID for each
     of the student's tokens. For policy gradients, it replaces the initial weights as the KL reference model."""
     teacher_revision: str | None = None
     """Branch, tag or commit of the teacher on the Hub."""
-    teacher_trust_remote_code: bool = False
+    teacher_trust_remote_code: Annotated[bool, Mark.ALLOWS_CODE] = False
     """Run Python code from the teacher's repository. Enable it only for authors you trust."""
     divergence: KlDirection | None = None
     """`distill` and `online_distill`: direction of the KL divergence. `forward` is mass-covering: the model learns all

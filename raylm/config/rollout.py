@@ -6,7 +6,7 @@ from typing import Annotated, Any, Self
 
 from pydantic import BeforeValidator, Field, field_validator
 
-from raylm.config.base import ACCEPT_OBJECT, CodeLocation, LocalPath, Location
+from raylm.config.base import LocalPath, Location, Mark, NamesCode
 from raylm.config.data import wrap_in_list, wrap_path_in_section
 from raylm.config.engine import check_engine_keys
 from raylm.config.placement import ActorPlacementConfig, NodeSelectionConfig
@@ -27,7 +27,7 @@ _RESERVED_ENGINE_ARGS = {
 class RewardConfig(ActorPlacementConfig):
     """A source of rewards. By default, it runs on the same nodes as the workers or the evaluated model."""
 
-    path: Annotated[Location, ACCEPT_OBJECT] = Field(min_length=1)
+    path: Annotated[NamesCode[Location], Mark.OWN_CHECK, Mark.PATH] = Field(min_length=1)
     """A reward function (`file.py:name` or `package.module:name`) or a reward model (run, model folder or URI). In
     Python, you can pass the function directly."""
     weight: float = 1.0
@@ -36,7 +36,7 @@ class RewardConfig(ActorPlacementConfig):
     """GPUs for a reward model, such as 0.5. Use 0 to run it on CPUs."""
     revision: str | None = None
     """Branch, tag or commit of a reward model on the Hub."""
-    trust_remote_code: bool = False
+    trust_remote_code: Annotated[bool, Mark.ALLOWS_CODE] = False
     """Run Python code from the reward model's repository. Enable it only for authors you trust."""
 
     @property
@@ -80,10 +80,10 @@ class RolloutConfig(ActorPlacementConfig):
     rejected."""
     temperature: float = Field(default=1.0, gt=0)
     """Sampling temperature."""
-    environment: CodeLocation | tuple[CodeLocation, ...] | None = None
+    environment: Annotated[NamesCode[LocalPath] | tuple[NamesCode[LocalPath], ...] | None, Mark.OWN_CHECK] = None
     """Environment that replies to the model in multi-turn rollouts: a class (`file.py:Name`) or a list of functions the
     model can call. In Python, you can pass them directly."""
-    agent: Annotated[str, ACCEPT_OBJECT] | None = None
+    agent: Annotated[NamesCode[str] | None, Mark.OWN_CHECK] = None
     """Your own agent, instead of `environment`: a function (`file.py:name`) or a command. It reaches the model at the
     URL in OPENAI_BASE_URL. In Python, you can pass the function directly."""
     max_turns: int = Field(default=8, ge=1)
@@ -102,7 +102,7 @@ class RolloutConfig(ActorPlacementConfig):
     separate GPUs, but makes rollouts off-policy by that many batches, which only policy gradients correct for."""
     num_engines: int = Field(default=1, ge=1)
     """Number of vLLM engines."""
-    engine: dict[str, Any] = {}
+    engine: Annotated[dict[str, Any], Mark.ENGINE, Mark.ALLOWS_CODE] = {}
     """Extra vLLM engine arguments, such as {tensor_parallel_size: 2}."""
     reward_timeout_s: float = Field(default=60.0, gt=0)
     """Timeout in seconds for a reward function call, which scores one prompt's rollouts."""
@@ -110,7 +110,7 @@ class RolloutConfig(ActorPlacementConfig):
     """Stop the run if more than this fraction of rollouts get no reward (say, because a function failed), averaged over
     8 generation batches or evaluations, or if a whole batch gets none. A single failed call isn't enough. 0 stops at
     the first unscored rollout, and 1 never stops."""
-    replay: LocalPath | None = None
+    replay: Annotated[LocalPath | None, Mark.PATH] = None
     """Train on the rollouts recorded in this run directory instead of generating new ones. No engine starts unless
     `data.eval` needs one."""
 

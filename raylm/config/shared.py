@@ -4,7 +4,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import BaseConfig, Location, Mark
 from raylm.config.placement import WorkerPlacementConfig
 
 Attention = Literal[
@@ -63,11 +63,11 @@ class ModelConfig(BaseConfig):
 
     MAIN_SETTING = "path"
 
-    path: Location = Field(min_length=1)
+    path: Annotated[Location, Mark.MODEL] = Field(min_length=1)
     """Hub ID, folder, URI (`s3://bucket/model`), GGUF file, or an earlier run to train further."""
     revision: str | None = None
     """Branch, tag or commit on the Hub."""
-    trust_remote_code: bool = False
+    trust_remote_code: Annotated[bool, Mark.ALLOWS_CODE] = False
     """Run Python code from the model repository. Enable it only for authors you trust."""
     rope: RopeConfig | None = None
     """Extends the context length with RoPE scaling. Default: the model's own scaling."""

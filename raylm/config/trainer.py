@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, CodeLocation, LocalPath, Location, read_resume
+from raylm.config.base import BaseConfig, LocalPath, Location, Mark, NamesCode, read_resume
 from raylm.config.metrics import infer_metric_mode
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
@@ -108,7 +108,7 @@ class TrainerConfig(BaseConfig):
     check_gradients: bool | Literal["auto"] = "auto"
     """Before the first step, check a short sequence's gradients against eager attention and plain cross-entropy
     (docs/training.md). `auto`: only on GPUs. You can change it when resuming."""
-    resume: Annotated[Location | None, BeforeValidator(read_resume)] = None
+    resume: Annotated[Location | None, BeforeValidator(read_resume), Mark.CHECKPOINT] = None
     """Checkpoint to resume from: a path, or `auto` for the latest complete checkpoint in `output`."""
     eval_interval_steps: Annotated[int, Field(ge=1)] | None = None
     """Steps between evaluations. Needs `data.eval` or `data.eval_ratio`."""
@@ -127,7 +127,7 @@ class TrainerConfig(BaseConfig):
     max_time_s: Annotated[float, Field(gt=0)] | None = None
     """Stop after this many seconds, then checkpoint and export. The clock starts at launch, so it includes data
     loading."""
-    callbacks: tuple[CodeLocation, ...] = ()
+    callbacks: tuple[NamesCode[LocalPath], ...] = ()
     """Custom callback classes: `file.py:Name` or `package.module:Name` (docs/training.md). In Python, you can pass
     classes or instances directly."""
 
@@ -263,7 +263,7 @@ class ScheduleConfig(BaseConfig):
 class LoraConfig(BaseConfig):
     """Low-rank adapters (arXiv:2106.09685), implemented by PEFT. Used if `training.method` is `lora` or `qlora`."""
 
-    adapter: Location | None = None
+    adapter: Annotated[Location | None, Mark.PATH] = None
     """Folder of a raylm or PEFT adapter to continue training. It determines every other LoRA setting except
     `dropout`."""
     rank: int = Field(default=16, ge=1)

@@ -15,6 +15,7 @@ from raylm.config.base import BaseConfig
 from raylm.config.engine import ENGINE_CAPACITY_KEYS
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.data.sources.resolve import SourceFile
+from raylm.runs.changes import list_changes
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
 from raylm.storage.filesystem import format_path
 from raylm.storage.urls import hide_secrets
@@ -86,13 +87,7 @@ def describe_fingerprint_changes(previous: dict[str, Any], current: dict[str, An
     the Hub may have been unreachable."""
     if previous.get("rules") != current.get("rules"):
         return ["they come from another version of raylm, which had different rules for completions and scores"]
-    before = previous["settings"]
-    now = current["settings"]
-    changed = [
-        f"{key} was {_abbreviate(before.get(key))} and is now {_abbreviate(now.get(key))}"
-        for key in sorted({*before, *now})
-        if before.get(key) != now.get(key)
-    ]
+    changed = list_changes(_drop_nulls(previous["settings"]), _drop_nulls(current["settings"]))
     before = previous["input"]
     now = current["input"]
     versions = current.get("versions", {})
@@ -111,9 +106,8 @@ def describe_fingerprint_changes(previous: dict[str, Any], current: dict[str, An
     return changed
 
 
-def _abbreviate(value: JsonValue) -> str:
-    text = json.dumps(value, ensure_ascii=False)
-    return text if len(text) <= 60 else f"{text[:57]}…"
+def _drop_nulls(settings: dict[str, JsonValue]) -> dict[str, JsonValue]:
+    return {key: value for key, value in settings.items() if value is not None}
 
 
 def _digest(value: Any) -> str:

@@ -1,4 +1,4 @@
-"""Compares stored settings with new ones, for resumed runs and sweeps, replays and exports.
+"""Compares stored settings with new ones, for resumed runs, sweeps and inference, replays and exports.
 
 Every setting is compared unless MAY_CHANGE lists it, so a new setting is protected by default.
 """
@@ -9,9 +9,11 @@ from dataclasses import asdict
 from fnmatch import fnmatchcase
 from os.path import basename
 
-from raylm.config.base import flatten, map_texts
+from raylm.config.base import Mark, flatten, map_texts
 from raylm.config.engine import ENGINE_CAPACITY_KEYS
+from raylm.config.names import list_marked
 from raylm.config.objective import ObjectiveConfig
+from raylm.config.train import TrainConfig
 from raylm.config.trainer import LisaConfig, LoraConfig
 from raylm.utils.imports import remove_fingerprint
 
@@ -52,14 +54,13 @@ MAY_CHANGE = (
     "rollout.engine.dtype",
 )
 """Settings that may change when a run resumes (docs/fault-tolerance.md)."""
-_COMPARED_BY_NAME = ("objective.function", "rollout.environment", "rollout.rewards.*.path")
-"""Code and reward models, which may be edited or moved but must keep their names."""
+_MAX_VALUE_CHARS = 200
 
 
 def list_changes(before: Mapping[str, object], now: Mapping[str, object], ignored: Collection[str] = ()) -> list[str]:
     """Returns a clause with both values for each setting that differs. ignored: patterns for `matches`."""
-    old = flatten(before)
-    new = flatten(now)
+    old = flatten(before, keep_empty=True)
+    new = flatten(now, keep_empty=True)
     changed = [key for key in old | new if key not in old or key not in new or old[key] != new[key]]
     # A section that was null or empty is described by its settings.
     changed = [key for key in changed if not any(other.startswith(f"{key}.") for other in changed)]
@@ -89,11 +90,13 @@ def normalize_settings(settings: Mapping[str, object]) -> dict[str, object]:
         settings = {**settings, "rollout": None}
     omitted = {"lora": LoraConfig().model_dump(mode="json"), "lisa": LisaConfig().model_dump(mode="json")}
     flat = flatten({**omitted, **settings}) | flatten(asdict(objective.settings), "objective.")
+    code_keys = list_marked(TrainConfig, Mark.CODE)
     for key, value in flat.items():
-        if matches(key, _COMPARED_BY_NAME):
+        if matches(key, code_keys):  # code may be edited or moved, but must keep its name
             flat[key] = map_texts(value, lambda path: basename(remove_fingerprint(path)))
     return {key: value for key, value in flat.items() if value is not None}
 
 
 def _format_value(settings: Mapping[str, object], key: str) -> str:
-    return json.dumps(settings[key]) if key in settings else "unset"
+    text = json.dumps(settings[key], ensure_ascii=False) if key in settings else "unset"
+    return text if len(text) <= _MAX_VALUE_CHARS else f"{text[:_MAX_VALUE_CHARS]}…"

@@ -7,7 +7,8 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylm.config.base import flatten
+from raylm.config.base import Mark, flatten
+from raylm.config.names import list_marked
 from raylm.config.train import TrainConfig
 from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import RunDirError
@@ -19,14 +20,6 @@ from raylm.utils.imports import is_object_name
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_CODE_SETTINGS = (
-    "*trust_remote_code",
-    "training.callbacks",
-    "objective.function",
-    "evaluation.tasks",
-    "rollout.environment|agent|engine",
-    "rollout.rewards.*.path",
-)
 _CLASS_FILES = ("config.json", "tokenizer_config.json", "processor_config.json", "preprocessor_config.json")
 """Files in which a model can name its own classes."""
 _IN_PYTHON = "(in Python, pass trust_remote_code=True)"
@@ -52,10 +45,12 @@ def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust
 
 def check_names_no_code(config: TrainConfig, run: RunDir) -> None:
     """Raises RunDirError if a run's stored settings allow or name code that training would run."""
+    # Options that are passed on to a library have no field to mark.
+    patterns = (*list_marked(type(config), Mark.CODE | Mark.ALLOWS_CODE), "*trust_remote_code")
     keys = [
         key
         for key, value in flatten(config.model_dump(mode="json")).items()
-        if value and matches(key, _CODE_SETTINGS) and not is_object_name(str(value))
+        if value and matches(key, patterns) and not is_object_name(str(value))
     ]
     if keys:
         remedy = f"If you trust the run, add --trust-remote-code {_IN_PYTHON}."

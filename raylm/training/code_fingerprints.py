@@ -3,6 +3,8 @@
 import shlex
 from pathlib import Path
 
+from raylm.config.base import Mark
+from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.runs.fingerprint import Code, digest_rewards, fingerprint_content
 from raylm.storage.urls import hide_arguments
@@ -25,15 +27,7 @@ def list_code_files(config: TrainConfig) -> list[Path]:
 
 def _collect_code_names(config: TrainConfig) -> dict[str, list[str]]:
     """Returns the functions and classes in each setting that has some, or the words of a command."""
-    names = {
-        "training.callbacks": list(config.training.callbacks),
-        "objective.function": [config.objective.function or ""],
-    }
-    if rollout := config.rollout:
-        environment = rollout.environment or ()
-        names["rollout.rewards"] = [source.path for source in rollout.rewards if source.is_function]
-        names["rollout.environment"] = [environment] if isinstance(environment, str) else list(environment)
-        names["rollout.agent"] = [rollout.agent or ""]
-        if rollout.is_command:
-            names["rollout.agent"] = shlex.split(hide_arguments(shlex.join(rollout.command)))
-    return {setting: values for setting, values in names.items() if any(values)}
+    names = read_marked(config, Mark.CODE)
+    if config.rollout and config.rollout.agent and config.rollout.is_command:
+        names["rollout.agent"] = shlex.split(hide_arguments(shlex.join(config.rollout.command)))
+    return names

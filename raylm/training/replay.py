@@ -179,12 +179,7 @@ def _describe_environment_changes(run: RunDir, original: Attempt, repeated: Atte
     now = describe_host()
     changes = []
     for host in read_hosts(run.path)[:1]:
-        names = [name for name in {**host, **now} if name not in ("name", "memory_gib", "platform")]
-        changes += [
-            f"{name} was {host.get(name)} and is now {now.get(name)}"
-            for name in names
-            if host.get(name) != now.get(name)
-        ]
+        changes += list_changes(host, now, ("name", "memory_gib", "platform"))
     changes += [
         f"{path} has changed"
         for path, version in repeated.files.items()

@@ -8,11 +8,14 @@ import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from raylm.config.data import AUTO_CHUNK_LEN, SourceConfig
+from raylm.config.base import Mark
+from raylm.config.data import AUTO_CHUNK_LEN
 from raylm.config.engine import make_engine_paths_absolute
+from raylm.config.names import map_marked, read_marked
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_first_rows
@@ -80,7 +83,7 @@ def resolve(
     data = config.data.model_copy(update={"train": train_sources, "eval": eval_sources})
     config = config.model_copy(update={"data": data})
     check_optimizer_use(config)
-    for path in filter(None, (config.model.path, config.objective.teacher)):
+    for path in chain(*read_marked(config, Mark.MODEL).values()):
         locate_model(path, needs_weights=needs_weights)
     if not config.objective.is_online:
         for files in (train_files, eval_files):
@@ -127,44 +130,14 @@ def make_paths_absolute(config: TrainConfig) -> TrainConfig:
 def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with absolute paths of the files that a run reads, and the LoRA settings of
     `lora.adapter`. For callers that do not use the run directory."""
-    data = config.data
-    resume = config.training.resume
-    teacher = config.objective.teacher
-    changes: dict[str, dict[str, Any]] = {
-        "data": {
-            "train": tuple(map(_make_source_absolute, data.train)),
-            "eval": tuple(map(_make_source_absolute, data.eval)),
-            "template": _make_yaml_absolute(data.template),
-        },
-        "model": {"path": _make_absolute(find_exported_model(config.model.path))},
-        "training": {
-            "callbacks": tuple(map(_make_absolute, config.training.callbacks)),
-            "resume": resume if resume == "auto" else _make_location_absolute(resume),
-        },
-        "objective": {
-            "function": _make_absolute(config.objective.function),
-            "teacher": teacher and _make_absolute(find_exported_model(teacher)),
-        },
-    }
-    if (rollout := config.rollout) is not None:
-        rewards = tuple(reward.model_copy(update={"path": _make_absolute(reward.path)}) for reward in rollout.rewards)
-        changes["rollout"] = {
-            "rewards": rewards,
-            "replay": _make_absolute(rollout.replay),
-            "agent": _make_absolute(rollout.agent),
-            "engine": make_engine_paths_absolute(rollout.engine),
-        }
-        if isinstance(rollout.environment, tuple):
-            changes["rollout"]["environment"] = tuple(map(_make_absolute, rollout.environment))
-        else:
-            changes["rollout"]["environment"] = _make_absolute(rollout.environment)
-    if (tasks := config.evaluation) is not None:
-        names = tuple(map(_make_yaml_absolute, tasks.tasks))
-        changes["evaluation"] = {"tasks": names, "task_data": _make_absolute(tasks.task_data)}
-    sections = {name: getattr(config, name).model_copy(update=update) for name, update in changes.items()}
+    config = map_marked(config, Mark.MODEL, find_exported_model)
     if config.lora.adapter:
-        sections["lora"] = adopt_adapter_settings(config.lora)
-    return config.model_copy(update=sections)
+        config = config.model_copy(update={"lora": adopt_adapter_settings(config.lora)})
+    config = map_marked(config, Mark.MODEL | Mark.PATH | Mark.CODE, _make_absolute)
+    config = map_marked(config, Mark.YAML, _make_yaml_absolute)
+    config = map_marked(config, Mark.DATASET, _make_dataset_absolute)
+    config = map_marked(config, Mark.CHECKPOINT, _make_checkpoint_absolute)
+    return map_marked(config, Mark.ENGINE, make_engine_paths_absolute)
 
 
 def _read_context(path: str, revision: str | None) -> float:
@@ -172,10 +145,8 @@ def _read_context(path: str, revision: str | None) -> float:
     return get_max_positions(read_config_json(folder, revision)) or math.inf
 
 
-def _make_absolute(path: str | None) -> str | None:
+def _make_absolute(path: str) -> str:
     """Makes the path of an existing file or folder absolute, including in `file.py:Name`."""
-    if not path:
-        return path
     file, separator, name = path.partition(".py:")
     local = Path(f"{file}.py" if separator else file).expanduser()
     if not local.exists():
@@ -190,18 +161,15 @@ def _make_yaml_absolute(setting: str) -> str:
     return str(to_local_path(setting).resolve())
 
 
-def _make_source_absolute(source: SourceConfig) -> SourceConfig:
+def _make_dataset_absolute(path: str) -> str:
     """Makes a local path or pattern absolute. Does not change URLs and paths that do not exist."""
-    path = source.path
-    local = Path(source.path).expanduser()
+    local = Path(path).expanduser()
     is_local = not get_scheme(path) and (local.exists() or any(sign in path for sign in "*?["))
-    if is_local:
-        path = os.path.abspath(local)
-    return source.model_copy(update={"path": path})
+    return os.path.abspath(local) if is_local else path
 
 
-def _make_location_absolute(location: str | None) -> str | None:
+def _make_checkpoint_absolute(location: str) -> str:
     """Makes a path absolute, even if it doesn't exist. Does not change a URI."""
-    if not location or get_scheme(location):
+    if location == "auto" or get_scheme(location):
         return location
     return str(Path(location).expanduser().resolve())

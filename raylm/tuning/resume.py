@@ -5,7 +5,7 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
-from raylm.config.base import list_object_names, map_texts
+from raylm.config.base import flatten, list_object_names, map_texts
 from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.errors import ConfigError
@@ -60,4 +60,4 @@ def _normalize(config: SweepConfig) -> dict[str, object]:
     shared = map_texts(to_jsonable_python(_merge_shared_settings(config)), remove_fingerprint)
     shared = {key: value[0] if isinstance(value, list) and len(value) == 1 else value for key, value in shared.items()}
     settings = config.model_dump(mode="json", exclude={"base", "set"}) | shared
-    return dict(make_job_paths_relative(hide_secrets(settings)))
+    return flatten(make_job_paths_relative(hide_secrets(settings)))

@@ -334,5 +334,5 @@ def test_arguments_of_the_engine_that_affect_no_completion_may_change() -> None:
     free = {"max_num_seqs": 8, "gpu_memory_utilization": 0.5, "tensor_parallel_size": 2, "kv_cache_memory_bytes": 9}
     assert describe_fingerprint_changes(of(), of(**free)) == []
     assert describe_fingerprint_changes(of(quantization="fp8"), of(**free)) == [
-        'engine was {"quantization": "fp8"} and is now {}'
+        'engine.quantization was "fp8" and is now unset'
     ]

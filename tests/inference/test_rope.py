@@ -72,7 +72,7 @@ def test_an_evaluation_scales_both_models_and_reuses_no_other_scaling(
     assert len(ids) > CONTEXT
     nats = raylm.evaluate(config, {**settings, "rope": YARN}).rows_dataframe["nats"]
     assert list(nats) == pytest.approx([-sum(compute_log_probs(model, YARN_PARAMETERS, ids))] * 2, rel=1e-5)
-    with pytest.raises(RunDirError, match="rope was"):
+    with pytest.raises(RunDirError, match=r"rope\.factor was"):
         raylm.evaluate(config, {**settings, "rope": {**YARN, "factor": 2}})
 
 

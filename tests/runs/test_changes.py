@@ -96,3 +96,14 @@ def test_rollouts_that_only_evaluate_may_change() -> None:
 def test_null_is_a_value_unless_it_stands_for_a_section() -> None:
     changes = list_changes({"rope": None}, {"rope": {"factor": 2}, "num_epochs": None})
     assert changes == ["rope.factor was unset and is now 2", "num_epochs was unset and is now null"]
+
+
+def test_an_empty_mapping_is_a_value_as_in_a_json_schema() -> None:
+    changes = list_changes({"properties": {"a": {}}}, {"properties": {"b": {}}})
+    assert changes == ["properties.a was {} and is now unset", "properties.b was unset and is now {}"]
+
+
+def test_long_values_are_compared_in_full_but_shortened_in_the_message() -> None:
+    (change,) = list_changes({"system": "é" * 5000}, {"system": "é" * 5001})
+    assert change.startswith('system was "éé')
+    assert len(change) < 500

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from raylm.config.load import ConfigT
+from raylm.config.base import ConfigT
 from raylm.data.sources.objects import DataObject, LoadedConfig
 from raylm.errors import DataError
 from raylm.storage.filesystem import as_data_error, format_path, get_basename, join_url

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Generic
 
-from raylm.config.base import BaseConfig, map_texts
+from raylm.config.base import BaseConfig, ConfigT, map_texts
 from raylm.config.data import LAZY_TYPES, EvalSourceConfig, SourceConfig, find_object_type, is_data_object
-from raylm.config.load import ConfigT, Overrides, load_config
+from raylm.config.load import Overrides, load_config
 from raylm.config.names import find_field, find_section_class, qualify_name
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig

@@ -4,8 +4,11 @@ import os
 import uuid
 from collections.abc import Mapping, Sequence
 from importlib import metadata
+from itertools import chain
 from pathlib import Path
 
+from raylm.config.base import Mark
+from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import expand_path
 from raylm.data.sources.readers import READERS
@@ -139,11 +142,8 @@ def list_worker_inputs(config: TrainConfig) -> list[str]:
         is_small = all(map(os.path.isfile, paths)) and sum(map(os.path.getsize, paths)) <= config.data.piece_bytes
         if not is_small:
             sources += paths
-    rewards = [source.path for source in config.rollout.rewards] if config.rollout else []
-    recorded_rollouts = config.rollout.replay if config.rollout else None
-    models = [config.model.path, config.lora.adapter, config.objective.teacher, *rewards]
+    inputs = chain(*read_marked(config, Mark.MODEL | Mark.PATH | Mark.CHECKPOINT).values())
     code = map(str, list_code_files(config))
-    template = config.data.template if os.path.isfile(config.data.template) else None  # for the export
-    names = [*models, config.training.resume, recorded_rollouts, *sources, *code, template]
-    paths = [os.path.abspath(os.path.expanduser(name)) for name in names if name]
+    yaml_files = filter(os.path.isfile, chain(*read_marked(config, Mark.YAML).values()))
+    paths = [os.path.abspath(os.path.expanduser(name)) for name in (*inputs, *sources, *code, *yaml_files)]
     return [path for path in paths if os.path.exists(path)]  # others are URLs, Hub IDs or patterns

@@ -1,0 +1,134 @@
+"""A setting says on its own field whether it names code or a path."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated
+
+import pytest
+
+from raylm.config.base import BaseConfig, LocalPath, Mark, NamesCode, collect_types
+from raylm.config.load import load_config
+from raylm.config.names import find_section_class, list_marked
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError, RunDirError
+from raylm.runs import changes
+from raylm.runs.run_dir import RunDir, dump_stored_settings
+from raylm.runs.untrusted import check_names_no_code
+from raylm.training.checks.cluster import list_worker_inputs
+from raylm.training.checks.settings import check_settings
+from raylm.training.code_fingerprints import digest_code
+from raylm.training.resolve import make_inputs_absolute
+
+REQUIRED = {"model.path": "m", "data.train": "d"}
+MARKED = {
+    Mark.CODE: "training.callbacks objective.function rollout.rewards.*.path rollout.environment rollout.agent",
+    Mark.OWN_CHECK: "rollout.rewards.*.path rollout.environment rollout.agent",
+    Mark.ALLOWS_CODE: (
+        "model.trust_remote_code objective.teacher_trust_remote_code rollout.rewards.*.trust_remote_code "
+        "rollout.engine evaluation.tasks"
+    ),
+    Mark.PATH: "rollout.rewards.*.path rollout.replay lora.adapter evaluation.task_data",
+    Mark.MODEL: "model.path objective.teacher",
+    Mark.DATASET: "data.train.*.path data.eval.*.path",
+    Mark.CHECKPOINT: "training.resume",
+    Mark.YAML: "data.template evaluation.tasks",
+    Mark.ENGINE: "rollout.engine",
+}
+UNMARKED = {
+    "outputs": "run.output run.storage_path data.cache metrics.mlflow.tracking_uri",
+    "replaced by its content when loaded": "deepspeed.config",
+    "only the description mentions a file": (
+        "data.train.config data.train.split data.eval.config data.eval.split data.eval.name data.on_bad_row "
+        "metrics.report_to"
+    ),
+}
+
+
+class Plugin(BaseConfig):
+    hook: NamesCode[LocalPath] | None = None
+    table: Annotated[LocalPath | None, Mark.PATH] = None
+
+
+class WithPlugins(TrainConfig):
+    plugins: tuple[Plugin, ...] = ()
+
+
+class Forgetful(BaseConfig):
+    table: LocalPath | None = None
+    vocabulary_file: str = ""
+    judge_trust_remote_code: bool = False
+    hook: Annotated[str, Mark.PATH] = ""
+    """A function (`file.py:name`)."""
+
+
+def find_unmarked(section: type[BaseConfig]) -> Iterator[str]:
+    """Yields the settings whose name, type or description suggests a mark that they lack."""
+    for name, field in section.model_fields.items():
+        words = f"{name.replace('_', ' ')} {field.description}"
+        is_location = "_expand_variables" in str(field.rebuild_annotation())
+        mentions_file = str in collect_types(field.annotation) and re.search(
+            r"(?i)\b(file|folder|dir|directory|path)s?\b", words
+        )
+        if inner := find_section_class(field.annotation):
+            yield from (f"{name}.{key}" for key in find_unmarked(inner))
+        elif re.search(r"\.py:|module:|remote code|Python code", words):
+            if name not in list_marked(section, Mark.CODE | Mark.ALLOWS_CODE):
+                yield name
+        elif (is_location or mentions_file) and name not in list_marked(section, ~Mark(0)):
+            yield name
+
+
+@pytest.mark.parametrize("mark", Mark)
+def test_the_marked_settings(mark: Mark) -> None:
+    assert set(list_marked(TrainConfig, mark)) == set(MARKED[mark].split())
+
+
+def test_a_setting_that_looks_like_code_or_a_path_has_a_mark() -> None:
+    assert list(find_unmarked(Forgetful)) == list(Forgetful.model_fields)
+    assert set(find_unmarked(TrainConfig)) == {key for keys in UNMARKED.values() for key in keys.split()}
+
+
+def test_a_new_setting_needs_only_its_mark(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(changes, "TrainConfig", WithPlugins)
+    code = tmp_path / "plugin.py"
+    code.write_text("def run(): ...")
+    table = tmp_path / "table.csv"
+    table.touch()
+    plugins = [{"hook": "plugin.py:run"}, {"table": "table.csv"}]
+    config = make_inputs_absolute(load_config(WithPlugins, REQUIRED, {"plugins": plugins}))
+    stored = dump_stored_settings(config)
+    assert stored["plugins"] == [{"hook": f"{code}:run", "table": None}, {"hook": None, "table": str(table)}]
+    assert changes.normalize_settings(stored)["plugins.0.hook"] == "plugin.py:run"
+    assert list_worker_inputs(config) == [str(table), str(code)]
+    with pytest.raises(RunDirError, match=r"can run code: plugins\.0\.hook\."):
+        check_names_no_code(config, RunDir(tmp_path))
+    before = digest_code(config)["plugins"]
+    code.write_text("def run(): return 1")
+    assert digest_code(config)["plugins"] != before
+    code.unlink()
+    with pytest.raises(ConfigError, match="plugins: cannot load"):
+        check_settings(config)
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("rollout.agent", "bash agent.sh"),
+        ("rollout.environment", ["os:system"]),
+        ("rollout.engine.worker_cls", "own.Worker"),
+        ("evaluation.tasks", "own.yaml"),
+        ("data.chat_template_kwargs.trust_remote_code", True),
+    ],
+)
+def test_stored_settings_that_can_run_code_stop_a_replay(key: str, value: object, tmp_path: Path) -> None:
+    config = load_config(TrainConfig, REQUIRED, {"objective.name": "grpo", "rollout.rewards": "r", key: value})
+    stored = load_config(TrainConfig, dump_stored_settings(config), is_stored=True)
+    with pytest.raises(RunDirError, match=key):
+        check_names_no_code(stored, RunDir(tmp_path))
+
+
+def test_making_paths_absolute_sets_no_other_setting() -> None:
+    config = load_config(TrainConfig, REQUIRED)
+    assert make_inputs_absolute(config).model_dump(exclude_unset=True) == config.model_dump(exclude_unset=True)
