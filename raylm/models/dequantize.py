@@ -28,6 +28,7 @@ from raylm.errors import ModelError
 from raylm.models.folder import convert_once, copy_model_files, digest_file, list_small_files, read_json
 from raylm.storage.files import get_user_cache
 from raylm.storage.locks import work_folder
+from raylm.storage.safetensors_header import encode_header
 from raylm.utils.formatting import format_gib
 
 if TYPE_CHECKING:
@@ -216,10 +217,8 @@ def _write_tensors(tensors: Mapping[str, _OutputTensor], path: Path) -> Iterator
         end = offset + tensors[key].num_bytes
         header[key] = {"dtype": tensors[key].dtype, "shape": list(tensors[key].shape), "data_offsets": [offset, end]}
         offset = end
-    encoded = json.dumps(header).encode()
-    encoded = encoded.ljust(8 * math.ceil(len(encoded) / 8))
     with path.open("wb") as file:
-        file.write(len(encoded).to_bytes(8, "little") + encoded)
+        file.write(encode_header(header))
         for key in keys:
             for part in tensors[key].compute():
                 yield file.write(part.reshape(-1).view(torch.uint8).numpy().data)

@@ -4,7 +4,6 @@ It uses ranged reads, which the safetensors library can't do in object storage. 
 folder and in a bucket, and isn't downloaded for it.
 """
 
-import json
 import math
 import re
 from concurrent.futures import ThreadPoolExecutor
@@ -12,9 +11,7 @@ from dataclasses import dataclass
 
 from raylm.errors import ModelError
 from raylm.storage.remote_path import AnyPath
-
-_LENGTH_BYTES = 8
-_MAX_HEADER_BYTES = 100 * 2**20
+from raylm.storage.safetensors_header import parse_header
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,15 +37,13 @@ def sample_weights(folder: AnyPath) -> dict[str, bytes]:
 
 
 def _locate_first_rows(file: AnyPath) -> dict[str, _Range]:
-    length = int.from_bytes(_Range(file, 0, _LENGTH_BYTES).read(), "little")
     try:
-        header = json.loads(_Range(file, _LENGTH_BYTES, min(length, _MAX_HEADER_BYTES)).read())
+        with file.open("rb") as stream:
+            entries = parse_header(stream)
     except ValueError:
         raise ModelError(str(file), "is incomplete or damaged.", "Copy the file again.") from None
-    header.pop("__metadata__", None)
-    rows = {}
-    for name, entry in header.items():
-        start, stop = entry["data_offsets"]
-        if entry["shape"] and stop > start:
-            rows[name] = _Range(file, _LENGTH_BYTES + length + start, (stop - start) // math.prod(entry["shape"][:-1]))
-    return rows
+    return {
+        name: _Range(file, entry.start, (entry.end - entry.start) // math.prod(entry.shape[:-1]))
+        for name, entry in entries.items()
+        if entry.shape and entry.end > entry.start
+    }

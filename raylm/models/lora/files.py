@@ -22,6 +22,7 @@ from raylm.models.sizes import has_experts
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path, read_file_size, to_location
+from raylm.storage.safetensors_header import parse_header
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ Shape = tuple[int, ...]
 TRAIN_ON_MERGED = "Merge it (raylm adapter merge ADAPTER --output MODEL) and train a new adapter on the result."
 _MERGE = "Merge it (raylm adapter merge ADAPTER --output MODEL) and serve the result."
 _COPY = "Copy the adapter folder again."
-_MAX_HEADER_BYTES = 100 * 2**20
+_MAX_CONFIG_BYTES = 100 * 2**20
 # Initializations that do not change the weights of the base. Others do, such as PiSSA, OLoRA and LoftQ.
 _PLAIN_INITS = ("gaussian", "eva", "orthogonal", "mica", "lora_ga")
 _FEATURES = {
@@ -72,7 +73,7 @@ def round_up_lora_rank(rank: int) -> int | None:
 def read_adapter_config(stream: BinaryIO, where: str) -> dict[str, Any]:
     """Reads adapter_config.json from a stream. Raises ModelError."""
     try:
-        config = json.loads(stream.read(_MAX_HEADER_BYTES).decode())
+        config = json.loads(stream.read(_MAX_CONFIG_BYTES).decode())
     except ValueError:
         config = None
     if not isinstance(config, dict):
@@ -85,23 +86,13 @@ def read_shapes(stream: BinaryIO, where: str, *, num_bytes: int | None = None) -
 
     num_bytes: size of the file, if it is known, to detect incomplete files. Raises ModelError.
     """
-    broken = ModelError(where, f"{WEIGHTS_FILE} is not a complete safetensors file.", _COPY)
-    start = stream.read(8)
-    length = int.from_bytes(start, "little")
-    if not 2 <= length <= _MAX_HEADER_BYTES:
-        if is_lfs_pointer(start + stream.read(len(LFS_START))):
-            raise ModelError(f"{where}: {WEIGHTS_FILE}", *LFS_POINTER)
-        raise broken
     try:
-        header = json.loads(stream.read(length).decode())
-        header.pop("__metadata__", None)
-        shapes = {name: tuple(int(size) for size in entry["shape"]) for name, entry in header.items()}
-        end = max((int(entry["data_offsets"][1]) for entry in header.values()), default=0)
-    except (ValueError, TypeError, KeyError, AttributeError, IndexError):
-        raise broken from None
-    if num_bytes is not None and num_bytes != 8 + length + end:
-        raise broken
-    return shapes
+        return {name: entry.shape for name, entry in parse_header(stream, file_bytes=num_bytes).items()}
+    except ValueError:
+        stream.seek(0)
+        if is_lfs_pointer(stream.read(len(LFS_START))):
+            raise ModelError(f"{where}: {WEIGHTS_FILE}", *LFS_POINTER) from None
+        raise ModelError(where, f"{WEIGHTS_FILE} is not a complete safetensors file.", _COPY) from None
 
 
 def locate_adapter(adapter: str) -> AnyPath:

@@ -1,7 +1,6 @@
 """Streams one rank's safetensors file to and from a folder or object storage.
 
-The safetensors library needs a local file or a second copy in memory, and a 70B model's shards may fit in neither. The
-format is simple: the header's length in 8 bytes, a JSON header, and the tensors' bytes.
+The safetensors library needs a local file or a second copy in memory, and a 70B model's shards may fit in neither.
 
 Tensors of one kind (`get_kind`) and width form a section, in the model's order. They're loaded in that order too, so
 one request can fetch many of them. The header has a checksum for every MiB of each tensor, which lets a rank verify
@@ -9,8 +8,8 @@ what it reads without downloading the rest of the file.
 """
 
 import hashlib
+import io
 import itertools
-import json
 import math
 import mmap
 import weakref
@@ -24,8 +23,8 @@ from torch import Tensor
 
 from raylm.errors import CheckpointError
 from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, retry
+from raylm.storage.safetensors_header import encode_header, parse_header
 
-_LENGTH_BYTES = 8
 _CHECKED_BYTES = 2**20
 """How much of a tensor one checksum covers."""
 _MAX_UNUSED_BYTES = 2 * 2**20
@@ -65,9 +64,7 @@ def serialize_shard(tensors: Mapping[str, Tensor], *, has_checksums: bool = True
             "crc32": _compute_checksums(_view_bytes(tensor)) if has_checksums else [],
         }
         offset += tensor.nbytes
-    header = json.dumps(entries).encode()
-    header += b" " * (-len(header) % _LENGTH_BYTES)
-    yield memoryview(len(header).to_bytes(_LENGTH_BYTES, "little") + header)
+    yield memoryview(encode_header(entries))
     for key in keys:
         yield from _split(_view_bytes(tensors[key]), CHUNK_BYTES)
 
@@ -108,14 +105,13 @@ class ShardReader:
         self._sections: dict[tuple[int, str], _Section] = {}
         self.lengths: dict[str, int] = {}
         """Each tensor's number of elements."""
-        for key, entry in json.loads(header[_LENGTH_BYTES:]).items():
-            dtype = _DTYPES[entry["dtype"]]
-            start, end = (header_bytes + offset for offset in entry["data_offsets"])
+        for key, entry in parse_header(io.BytesIO(header)).items():
+            dtype = _DTYPES[entry.dtype]
             section_key = _get_section_key(key, dtype)
-            section = self._sections.setdefault(section_key, _Section(section_key[1], [start]))
-            section.bounds.append(end)
-            self._entries[key] = _Entry(dtype, start, end, entry["crc32"], section)
-            self.lengths[key] = entry["shape"][0]
+            section = self._sections.setdefault(section_key, _Section(section_key[1], [entry.start]))
+            section.bounds.append(entry.end)
+            self._entries[key] = _Entry(dtype, entry.start, entry.end, entry.checksums, section)
+            self.lengths[key] = entry.shape[0]
 
     def read(self, key: str, start: int, count: int, *, buffer_bytes: int = CHUNK_BYTES) -> Tensor:
         """Returns `count` elements of a tensor from `start` on, (count,).
