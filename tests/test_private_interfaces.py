@@ -84,3 +84,8 @@ def test_only_engines_uses_private_interfaces_of_vllm() -> None:
 )
 def test_each_way_to_use_a_private_name_is_found(source: str, is_private: bool) -> None:
     assert bool(find_private_ray_names(source) + find_private_vllm_names(source)) == is_private
+
+
+def test_only_one_file_switches_attention() -> None:
+    files = [path for path in FILES if re.search(r"\b_attn_implementation\b", (ROOT / path).read_text())]
+    assert files == [Path("raylm/models/attention/switch.py")]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
+from raylm.models.attention.switch import use_attention
 from raylm.models.structure import unwrap_model
 
 if TYPE_CHECKING:
@@ -122,13 +123,10 @@ def _prepare_for_generation(model: "PreTrainedModel") -> Iterator[None]:
     """Lets a model accept a padded batch, and ignore the sampling parameters of its generation_config.json."""
     from transformers import GenerationConfig
 
-    config = model.config.get_text_config()
-    attention = config._attn_implementation
     defaults = model.generation_config
-    config._attn_implementation = "sdpa" if model._supports_sdpa else "eager"
     model.generation_config = GenerationConfig()
     try:
-        yield
+        with use_attention(model, "sdpa" if model._supports_sdpa else "eager"):
+            yield
     finally:
-        config._attn_implementation = attention
         model.generation_config = defaults

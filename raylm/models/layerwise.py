@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
+from raylm.models.attention.switch import use_attention
 from raylm.models.structure import unwrap_model
 
 if TYPE_CHECKING:
@@ -23,16 +24,12 @@ def pad_token_ids(sequences: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
 @contextmanager
 def run_in_fp32(model: "PreTrainedModel | PeftModel") -> Iterator[None]:
     """Within the block, a model runs with `upcast_weights`, eager attention and no dropout."""
-    text_config = unwrap_model(model).config.get_text_config()
     was_training = model.training
-    attention = text_config._attn_implementation
-    text_config._attn_implementation = "eager"
     model.eval()
     try:
-        with upcast_weights(model):
+        with use_attention(unwrap_model(model), "eager"), upcast_weights(model):
             yield
     finally:
-        text_config._attn_implementation = attention
         model.train(was_training)
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
+from raylm.models.attention.switch import get_attention, set_attention
 from raylm.models.download import fetch_model
 
 if TYPE_CHECKING:
@@ -81,7 +82,7 @@ def _build_gemma_masks(model: "PreTrainedModel", is_image: Tensor, positions: Te
     is_visible = in_same_image | (indices <= queries) & (indices >= queries - positions[:, None])
     in_window = indices > queries - config.sliding_window
     masks = {"full_attention": is_visible, "sliding_attention": is_visible & in_window}
-    if config._attn_implementation == "eager":  # it adds the mask to the scores
+    if get_attention(model) == "eager":  # it adds the mask to the scores
         masks = {name: torch.where(mask, 0.0, -torch.inf) for name, mask in masks.items()}
     return {name: mask[None, None] for name, mask in masks.items()}
 
@@ -93,12 +94,12 @@ def select_image_attention(model: "PreTrainedModel", *, has_images: bool) -> Non
     """
     if model.config.model_type != "gemma3":
         return
-    config = model.config.get_text_config()
-    if has_images and config._attn_implementation not in ("sdpa", "eager"):
-        model.attention_of_texts = config._attn_implementation
-        config._attn_implementation = "sdpa"
+    attention = get_attention(model)
+    if has_images and attention not in ("sdpa", "eager"):
+        model.attention_of_texts = attention
+        set_attention(model, "sdpa")
     elif not has_images:
-        config._attn_implementation = getattr(model, "attention_of_texts", config._attn_implementation)
+        set_attention(model, getattr(model, "attention_of_texts", attention))
 
 
 def make_zero_gradient_term(vision: Iterable[nn.Module]) -> Tensor | int:

@@ -21,6 +21,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from raylm.data.batching.batch import PackedBatch, collate
+from raylm.models.attention.switch import use_attention
 from raylm.models.experts.quantized import Nf4Matrices
 from raylm.models.fast_layers import FastLayer
 from raylm.models.prepare import find_dropout_rates
@@ -143,7 +144,6 @@ def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float
     from transformers.modeling_layers import GradientCheckpointingLayer
 
     model = unwrap_model(module.model)
-    text_config = model.config.get_text_config()
     with ExitStack() as stack:
 
         def override(owner: object, name: str, value: object) -> None:
@@ -155,7 +155,7 @@ def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float
         override(module, "training", False)  # only NEFTune reads it
         for owner, name in find_dropout_rates(model):
             override(owner, name, 0.0)
-        override(text_config, "_attn_implementation", path.attention)
+        stack.enter_context(use_attention(model, path.attention))
         if path.is_plain:
             stack.enter_context(torch.compiler.set_stance("force_eager"))
             for layer in model.modules():

@@ -20,6 +20,7 @@ from raylm.models.attention.packed import SEGMENTS, WITH_PREFIXES, build_packed_
 from raylm.models.attention.prefixes import TreeLayout
 from raylm.models.attention.sparse import build_sparse_arguments, has_sparse_attention
 from raylm.models.attention.state_space import find_mixers, has_kept_sequences_apart, prepare_mixers, set_boundaries
+from raylm.models.attention.switch import get_attention, set_attention, use_attention
 from raylm.models.experts.products import use_grouped_products
 from raylm.models.experts.routers import ExpertChoices, prepare_routers, record_calls
 from raylm.models.flops import count_step_flops, list_matrices
@@ -199,11 +200,6 @@ class LossModule(nn.Module):
         return states
 
 
-def get_attention(model: "PreTrainedModel") -> str:
-    """Returns the attention implementation of the text decoder. A vision tower has its own."""
-    return model.config.get_text_config()._attn_implementation
-
-
 def find_model_obstacle(model: "PreTrainedModel", max_seq_len: int) -> str:
     """Returns what keeps a model from sharing prefixes, or an empty string. It doesn't run the model."""
     layer_types = getattr(model.config.get_text_config(), "layer_types", None) or ()
@@ -278,8 +274,8 @@ def verify_model_outputs(
     with autocast(precision, device), module.reuse_experts(ExpertChoices()):
         states = torch.cat([_compute_probe_states(module, batch, device) for batch in batches])
         unknown = [type(mixer).__name__ for mixer in mixers if not has_kept_sequences_apart(mixer)]
-        text_config._attn_implementation = "eager"
-        with torch.compiler.set_stance("force_eager"):  # otherwise, blocks would be compiled for each implementation
+        # Without force_eager, blocks would be compiled for each implementation.
+        with use_attention(model, "eager"), torch.compiler.set_stance("force_eager"):
             expected = torch.cat([_compute_probe_states(module, [ids], device) for ids in sequences])
             is_wrong = not _is_close(states, expected, tolerance)
             if is_wrong:
@@ -288,10 +284,8 @@ def verify_model_outputs(
                     for fallback in list_attention_fallbacks(model)
                     if fallback != attention and _gives_expected_states(module, fallback, batches, expected, tolerance)
                 ]
-    text_config._attn_implementation = "eager"
-    with autocast(precision, device), torch.compiler.set_stance("force_eager"):
+    with use_attention(model, "eager"), autocast(precision, device), torch.compiler.set_stance("force_eager"):
         is_plain = model.get_output_embeddings() is None or _has_plain_output(model, sequences[0], tolerance / 10)
-    text_config._attn_implementation = attention
     module.train(was_training)
     if packing and unknown:  # the comparison can miss a leak through a recurrent state in bf16
         problem = f"has layers ({unknown[0]}) that can't keep packed sequences apart."
@@ -311,7 +305,7 @@ def verify_model_outputs(
         logger.warning(
             "%s gives wrong outputs with %s attention, so it uses %s attention instead", name, wrong_name, right_name
         )
-        text_config._attn_implementation = working_fallbacks[0]
+        set_attention(model, working_fallbacks[0])
 
 
 def list_attention_fallbacks(model: "PreTrainedModel") -> list[str]:
@@ -326,10 +320,9 @@ def _gives_expected_states(
     module: LossModule, attention: str, batches: Sequence[list[np.ndarray]], expected: Tensor, tolerance: float
 ) -> bool:
     """Returns whether the hidden states of some batches are as expected with an implementation of attention."""
-    model = unwrap_model(module.model)
-    model.config.get_text_config()._attn_implementation = attention
     try:
-        states = torch.cat([_compute_probe_states(module, batch, expected.device) for batch in batches])
+        with use_attention(unwrap_model(module.model), attention):
+            states = torch.cat([_compute_probe_states(module, batch, expected.device) for batch in batches])
     except ModelError:  # `segments` does not support the model's arguments
         return False
     return _is_close(states, expected, tolerance)

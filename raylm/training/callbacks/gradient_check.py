@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from raylm.errors import ModelError
+from raylm.models.attention.switch import get_attention
 from raylm.models.experts.routers import ExpertChoices
 from raylm.models.structure import unwrap_model
 from raylm.objectives.gradients import (
@@ -31,7 +32,7 @@ from raylm.objectives.gradients import (
     follow_path,
     make_probe_batches,
 )
-from raylm.objectives.module import get_attention, list_attention_fallbacks
+from raylm.objectives.module import list_attention_fallbacks
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.strategies.sequence_parallel import split_micro_batches
 from raylm.utils.device import autocast

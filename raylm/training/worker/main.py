@@ -15,12 +15,13 @@ import torch
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import LateDataError, UnscoredError
+from raylm.models.attention.switch import get_attention
 from raylm.models.checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.sizes import list_head_dims
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_checked
-from raylm.objectives.module import LossModule, get_attention
+from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_policy_use
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
