@@ -207,13 +207,15 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: AnyPath) -> 
     return _export_model(config, run, model, meta, {})
 
 
-def _check_disk_space(config: TrainConfig, run: RunDir, base: nn.Module, download_bytes: int) -> None:
-    """Raises ModelError if the export and the downloaded weights don't fit on the local disk."""
+def _check_disk_space(config: TrainConfig, run: RunDir, model: nn.Module, temporary_bytes: int) -> None:
+    """Raises ModelError if the exported model and temporary files of this size don't fit on the local disk."""
     dtype = resolve_export_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores)
-    num_bytes = download_bytes + sum(weight.numel() for weight in base.parameters()) * dtype.itemsize
+    num_bytes = temporary_bytes + sum(weight.numel() for weight in model.parameters()) * dtype.itemsize
     free_bytes = shutil.disk_usage(run.path).free
     if free_bytes < num_bytes:
         problem = f"has {free_bytes / 1e6:,.1f} MB of free space, but the export needs {num_bytes / 1e6:,.1f} MB."
+        if temporary_bytes:
+            problem += f" That includes {temporary_bytes / 1e6:,.1f} MB of temporary files."
         action = "free up disk space or point XDG_CACHE_HOME to a larger disk" if run.uri else "free up disk space"
         remedy = f"The checkpoint is complete: {action}, then run `raylm export {run.store}`."
         raise ModelError(str(run.path), problem, remedy)
@@ -255,7 +257,9 @@ def _export_model(
     tokenizer, end_tokens = prepare_export_tokenizer(config, uses_fallback=uses_fallback)
     base = None
     with warn_if_unreadable("the exported model"):
-        _check_room_for_experts(config, run, model)
+        num_in_experts = sum(weight.numel() for weight in model.parameters() if weight.ndim == 3)
+        if num_in_experts:  # loading the base copies them to the disk, which must still have room for the export
+            _check_disk_space(config, run, model, num_in_experts * read_stored_dtype(config.model).itemsize)
         base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
     trained = _measure_trained_model(config, model, base, state, tokenizer, _Progress(run).advance)
     events = read_events(run.path)
@@ -284,16 +288,6 @@ def _export_model(
     write_model_card(config, run, run.export, meta)
     adapter_dir = store_model(run, run.adapter) if config.method.adapter else None
     return ExportResult(meta.step, store_model(run, run.export), adapter_dir, written.dtype, written.kept_ratio)
-
-
-def _check_room_for_experts(config: TrainConfig, run: RunDir, model: nn.Module) -> None:
-    """Raises ModelError if the temporary files with the experts of the base would leave no room for the export."""
-    num_in_experts = sum(weight.numel() for weight in model.parameters() if weight.ndim == 3)
-    num_weights = sum(weight.numel() for weight in model.parameters())
-    num_bytes = (num_in_experts + num_weights) * read_stored_dtype(config.model).itemsize
-    if num_in_experts and shutil.disk_usage(run.path).free < num_bytes:
-        problem = f"needs {num_bytes / 1e9:,.1f} GB of free space for the export and a copy of the experts."
-        raise ModelError(str(run.path), problem, "Free up disk space, then run raylm export.")
 
 
 def _export_adapter(

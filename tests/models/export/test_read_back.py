@@ -364,7 +364,7 @@ def test_experts_are_exported_without_room_for_their_copies(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     monkeypatch.setattr("os.posix_fallocate", fail)
     assert raylm.export(run).kept_ratio is None
-    assert "Free up disk space, then run raylm export" in caplog.text
+    assert "of temporary files. The checkpoint is complete: free up disk space, then run `raylm export" in caplog.text
     torch.testing.assert_close(load(run / "export").state_dict(), expected)
 
 
