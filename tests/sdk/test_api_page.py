@@ -22,8 +22,9 @@ SECTIONS = ("Functions", "Callbacks", "Results", "Errors", "Configurations")
 
 
 def find_module(name: str) -> str:
-    modules = [module for module, names in raylm._CLASSES.items() if name in names]
-    return modules[0] if modules else getattr(raylm, name).__module__
+    stub = (ROOT / "raylm/__init__.pyi").read_text(encoding="utf-8")
+    (module,) = re.findall(rf"from (\S+) import {name} as", stub)
+    return f"raylm{module}"
 
 
 def find_section(name: str) -> str:

@@ -31,8 +31,10 @@ def list_sections(config_class: type[BaseConfig]) -> set[type[BaseConfig]]:
 
 
 def test_type_checkers_see_the_names_that_exist() -> None:
-    imports = [node for node in ast.walk(ast.parse(inspect.getsource(raylm))) if isinstance(node, ast.ImportFrom)]
-    modules = {alias.name: node.module for node in imports for alias in node.names}
+    stub = ast.parse((ROOT / "raylm/__init__.pyi").read_text())
+    imports = [node for node in stub.body if isinstance(node, ast.ImportFrom)]
+    # A stub only exports what it imports with `as`.
+    modules = {alias.asname: f"raylm.{node.module}" for node in imports for alias in node.names}
     assert {name: modules.get(name) for name in NAMES} == {name: getattr(raylm, name).__module__ for name in NAMES}
     assert dir(raylm) == sorted(raylm.__all__)
 
