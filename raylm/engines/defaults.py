@@ -21,6 +21,7 @@ logger = logging.getLogger(__name__)
 
 AS_MUCH_AS_FITS = -1
 """vLLM's `max_model_len` for the model's own context length, or else the longest that the KV cache can hold."""
+# Needed with vLLM 0.32. Drop a switch once vLLM only picks that kernel where it can be built.
 GPU_ENVIRONMENT = {
     "VLLM_USE_FLASHINFER_SAMPLER": "0",  # vLLM selects it even without nvcc (vllm-project/vllm#49497)
     "VLLM_ALLREDUCE_USE_FLASHINFER": "0",
@@ -46,6 +47,7 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
         for name, value in GPU_ENVIRONMENT.items():
             os.environ.setdefault(name, value)
         if _drafts_faster_on_v1(arguments.get("speculative_config") or {}):
+            # Remove this once raylm requires vLLM 0.36.
             os.environ.setdefault("VLLM_USE_V2_MODEL_RUNNER", "0")
         defaults["gdn_prefill_backend"] = "triton"  # linear attention, as in Qwen 3.5
         if arguments.get("gpu_memory_utilization") is None:

@@ -197,6 +197,7 @@ def _build_question(name: str, number: int, task: "ConfigurableTask", requests: 
 def _is_correct(task: "ConfigurableTask", request: "Instance", text: str) -> bool:
     """Returns whether a completion is correct, after the first filter of the task."""
     request.resps = [text]
+    # Until lm-eval can filter a single request: in 0.4.13, `apply_filters` takes all of a task's.
     task._filters[0].apply([request])
     scores = task.process_results(request.doc, list(request.filtered_resps.values())[:1])
     return bool(scores[_find_accuracy_metric(task)] == 1)

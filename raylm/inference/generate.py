@@ -273,8 +273,8 @@ def _generate_batches(
     if not use_gpu:
         environment["OMP_NUM_THREADS"] = str(config.num_cpus)
     with warnings.catch_warnings():
-        # Ray Data warns that `max_restarts` will move, but has no other place for it yet. Without a limit, a row that
-        # kills its engine would do so forever.
+        # Ray 2.61 warns that `max_restarts` will move. Remove this filter once there's a new place for it. Without a
+        # limit, a row that kills its engine would do so forever.
         warnings.simplefilter("ignore", ray.util.annotations.RayDeprecationWarning)
         dataset = _build_input_dataset(config, files, result_log).map_batches(
             GenerateStage,

@@ -65,6 +65,7 @@ def enable_checkpointing(model: "PreTrainedModel", config: TrainerConfig) -> Non
     model.disable_input_require_grads()
     if config.gradient_checkpointing == "offload":
         for module in model.modules():
+            # Private in Transformers 5.19. Needed until it accepts a custom checkpoint function.
             if hasattr(module, "_gradient_checkpointing_func"):
                 module._gradient_checkpointing_func = _checkpoint_with_offloading
 

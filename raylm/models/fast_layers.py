@@ -2,7 +2,8 @@
 
 They use only PyTorch's operators, and round activations where a bf16 model would. Weights keep their dtypes and names,
 and modules are still called as modules, which ZeRO-3 and QLoRA need. Without autocast, as in exports, every layer runs
-its original code. benchmarks/gpu_estimate.py counts the savings.
+its original code. benchmarks/gpu_estimate.py counts the savings. They replace the layers of Transformers 5.19 and PEFT
+0.21; drop one once it shows no saving there.
 """
 
 import inspect

@@ -475,7 +475,8 @@ def _convert_gguf(file: Path, target: Path) -> None:
             dtype=dtype,
             quantization_config=GgufConfig(dequantize=True),
         )
-        model._weight_conversions = None  # `save_pretrained` would convert the weights back to GGUF
+        # Until `save_pretrained` stops converting the weights back to GGUF, as it does in Transformers 5.19.
+        model._weight_conversions = None
         ends = list_eos_token_ids(model.generation_config.eos_token_id)
         model.generation_config.eos_token_id = list(dict.fromkeys([*ends, *read_end_of_turn_ids(file)])) or None
         model.save_pretrained(scratch)

@@ -281,6 +281,7 @@ def select_attention(
 
 def _find_unsupported_attention(hf_config: "PreTrainedConfig") -> frozenset[str]:
     """Returns the attention implementations that the model's class does not support."""
+    # These attributes are private in Transformers 5.19. Switch once a class can be asked what it supports.
     model_class = _get_auto_class(hf_config)._model_mapping.get(type(hf_config), None)
     flash = ("varlen", "flash_attention_2", "flash_attention_3", "flash_attention_4")
     required_attributes = dict.fromkeys(flash, "_supports_flash_attn") | {"flex_attention": "_supports_flex_attn"}

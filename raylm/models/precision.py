@@ -50,6 +50,7 @@ def look_up_in_fp32(model: "PreTrainedModel") -> None:
     for module in model.modules():
         if _is_scaled(module) and not isinstance(module, _Fp32Embedding):
             module_class = type(module)
+            # Until Transformers can scale in fp32: 5.19 uses the table's dtype.
             module.__class__ = type(module_class.__name__, (module_class, _Fp32Embedding), {})
 
 
@@ -93,4 +94,5 @@ def convert_weights(model: "PreTrainedModel | PeftModel", precision: str) -> Non
     """Decompresses quantized layers, and converts weights to fp32, except `select_weights_kept_as_stored`."""
     decompress_layers(model, torch.bfloat16 if precision == "bf16" else torch.float32)
     stored = select_weights_kept_as_stored(model, precision)
+    # Private in PyTorch 2.13. Needed until `Module.to` can skip tensors.
     model._apply(lambda tensor: tensor if tensor in stored or not tensor.is_floating_point() else tensor.float())

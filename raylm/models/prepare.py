@@ -116,7 +116,8 @@ def compile_blocks(model: "PreTrainedModel | PeftModel") -> None:
     Only the method `forward` is replaced, so names of parameters and hooks do not change. `segments` attention is not
     compiled, because its number of operations depends on the number of sequences (models/attention/packed.py).
     """
-    # Otherwise, DDP would split the graph of a block at its gradient buckets.
+    # Otherwise, DDP would split the graph of a block at its gradient buckets. The switch is private in PyTorch 2.13;
+    # use `torch.compiler.config` once it's there.
     torch._dynamo.config.optimize_ddp = False
     raise_recompile_limit()  # checks, training and evaluation each have their own variants
     for block in get_decoder_blocks(model):

@@ -3,6 +3,7 @@
 Transformers decompresses all layers in the first call of the full model. That needs the memory of the original model,
 and never happens if only the decoder is called, as for losses. Here, each layer decompresses its weight when it is
 called, and quantizes its input activations if the configuration says so. The arithmetic matches compressed-tensors.
+This module can go once Transformers decompresses layer by layer; 5.19 doesn't.
 """
 
 from collections.abc import Iterator

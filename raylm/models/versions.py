@@ -1,7 +1,8 @@
 """What differs between the supported versions of Transformers (5.19 to 5.27) and PEFT (0.21 and 0.22).
 
 Read this file when a bound in pyproject.toml moves. `make test` runs the oldest versions, and `make test-newest` the
-newest. `import raylm` loads this module, so it imports nothing heavy.
+newest. `import raylm` loads this module, so it imports nothing heavy. Code for an older version can go once the lower
+bound passes it.
 """
 
 import importlib.metadata
@@ -25,7 +26,7 @@ def turn_off_hub_kernels() -> None:
 
     Transformers 5.27 does that by default, and would replace the functions that keep packed sequences apart. It also
     installs the package `kernels`, which makes bitsandbytes 0.50 fetch one at import on CPUs with AVX512-BF16. That has
-    no switch, so it's pointed to a local copy that doesn't exist.
+    no switch, so it's pointed to a local copy that doesn't exist. Drop each variable once its download is opt-in.
     """
     os.environ.setdefault("USE_HUB_KERNELS", "0")
     os.environ.setdefault("LOCAL_KERNELS", f"kernels-community/quantization-bitsandbytes={os.devnull}")

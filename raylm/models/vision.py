@@ -73,7 +73,8 @@ def build_image_arguments(
 
 def _build_gemma_masks(model: "PreTrainedModel", is_image: Tensor, positions: Tensor) -> dict[str, Tensor]:
     """Returns each layer type's mask, (1, 1, tokens, tokens): causal within a sequence, and bidirectional within an
-    image. The sliding mask of Transformers 5.27 would put the first sequence's images into all packed sequences."""
+    image. The sliding mask of Transformers 5.27 would put the first sequence's images into all packed sequences.
+    Remove this once its masks keep them apart."""
     config = model.config.get_text_config()
     indices = torch.arange(len(positions), device=positions.device)
     queries = indices[:, None]

@@ -2,7 +2,8 @@
 
 Published models often store a few sensitive tensors in fp32 and all others in bf16: the biases of routers, `A_log` of
 linear attention, norms. Transformers rounds most of them when it loads the model in bf16, which changes, for example,
-the experts of many tokens. So they are read again after loading, and exports keep them in fp32.
+the experts of many tokens. So they are read again after loading, and exports keep them in fp32. This relies on private
+attributes of Transformers 5.19, until it keeps each tensor's stored dtype and exposes its key conversions.
 """
 
 import copy

@@ -1,7 +1,8 @@
 """SOAP with state that can be saved and sharded by name.
 
 pytorch-optimizer keeps each parameter's row and column statistics and eigenbases in lists. We store them as separate
-tensors (`gram_0`, `basis_0`, …) and build the lists only during a step.
+tensors (`gram_0`, `basis_0`, …) and build the lists only during a step. This can go once its state has only tensors,
+unlike in 4.1.0.
 """
 
 from typing import Any

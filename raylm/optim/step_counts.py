@@ -2,7 +2,8 @@
 
 A group's count is wrong when its parameters have taken different numbers of steps (LISA), and is lost when state is
 saved or sharded by parameter. We keep the counters in each parameter's state instead, as 0-d float64 tensors in host
-memory. Each step splits the groups so that a group's parameters share the same values.
+memory. Each step splits the groups so that a group's parameters share the same values. This can go once
+pytorch-optimizer counts per parameter; 4.1.0 doesn't.
 """
 
 from functools import lru_cache

@@ -84,12 +84,13 @@ class TrainedWeights(WeightTransferEngine[SimpleNamespace, SimpleNamespace]):
         """Converts the loaded weights to the formats of the kernels."""
         finalize_layerwise_reload(self.model, self.model_config)
         # On CPUs, the output layer multiplies with a packed copy of its weights. If they are tied to the embedding,
-        # vLLM 0.32 does not renew this copy.
+        # vLLM 0.32 does not renew this copy. Remove this once loading weights does.
         for layer in self.model.modules():
             if isinstance(layer, ParallelLMHead):
                 layer.quant_method.process_weights_after_loading(layer)
             elif isinstance(layer, RoutedExperts) and current_platform.is_cpu():
                 # The kernel reads packed weights, but vLLM 0.32 packs only the first ones that it loads.
+                # Remove this once it packs them on every load.
                 layer.quant_method.moe_kernel.fused_experts.process_weights_after_loading(layer)
 
     def shutdown(self) -> None:
@@ -130,7 +131,8 @@ def check_reloaded(model: nn.Module) -> None:
 
 
 def _split_gpt_oss_experts(weights: Iterable[tuple[str, Tensor]]) -> Iterator[tuple[str, Tensor]]:
-    """Yields each expert under its own key, because vLLM 0.32 copies joined experts without a `weight_loader`."""
+    """Yields each expert under its own key, because vLLM 0.32 copies joined experts without a `weight_loader`.
+    Remove this once it uses one."""
     for key, weight in weights:
         if match := _GPT_OSS_EXPERTS.fullmatch(key):
             yield from ((f"{match[1]}.{index}.{match[2]}", expert) for index, expert in enumerate(weight))

@@ -227,7 +227,8 @@ def make_controller_environment(
     return environment | {
         **{f"RAY_SERVE_{name}_PORT": str(port) for name, port in ports},
         "RAY_SERVE_ENABLE_HA_PROXY": "1",
-        # Ray 2.61's default. With 2.58's, HAProxy crashes unless it may open 50,000 files.
+        # Ray 2.61's default. With 2.58's, HAProxy crashes unless it may open 50,000 files. Remove this once
+        # raylm requires Ray 2.61.
         "RAY_SERVE_HAPROXY_MAXCONN": os.environ.get("RAY_SERVE_HAPROXY_MAXCONN", "4096"),
         "RAY_SERVE_HAPROXY_METRICS_ENABLED": "0",
         **make_haproxy_additions(_HEALTH_RULES + (_AFFINITY_RULES if chat_affinity else "")),

@@ -33,7 +33,7 @@ from raylm.utils.cluster import HEAD, set_default_variables
 from raylm.utils.ray_internals import watch_trial_errors
 
 _TUNE_ENVIRONMENT = {
-    "RAY_AIR_NEW_OUTPUT": "0",  # or it prints despite verbose=0
+    "RAY_AIR_NEW_OUTPUT": "0",  # until the new output respects verbose=0, which it doesn't in Ray 2.61
     "RAY_CHDIR_TO_TRIAL_DIR": "0",
     "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1",
     "TUNE_DISABLE_SIGINT_HANDLER": "1",  # run.py handles signals

@@ -57,6 +57,7 @@ _FALSE_ALARMS = (
     "Task ServeController.graceful_shutdown failed",  # every `serve.shutdown()`
 )
 """Messages that Ray would print on stdout. It reads their filter when it's imported, so that can't wait."""
+# Needed with Ray 2.61. Drop a message once Ray no longer prints it in normal use.
 os.environ.setdefault("RAY_DEDUP_LOGS_SKIP_REGEX", "|".join(_FALSE_ALARMS))
 _TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "Unauthorized", "Forbidden")
 """Texts in Ray's errors if a cluster rejects the token, over Ray's protocol or HTTP."""

@@ -1,5 +1,6 @@
-"""Wraps every private Ray API that raylm uses, each with its reason. Works on all supported Ray versions.
+"""Wraps every private Ray API that raylm uses, each with its reason. Works on Ray 2.58 to 2.61.
 
+Unless it names another condition, a wrapper can go once the oldest supported Ray has a public way to do the same.
 Read this file when Ray is upgraded. tests/test_private_interfaces.py fails if another file uses a private part of Ray.
 Ray is imported in the functions, so importing this module takes no time.
 """
@@ -201,7 +202,8 @@ def skip_placement_group_cleaner(trainer: "TorchTrainer") -> None:
     """Keeps a trainer from starting the actor that asks the dashboard whether its controller is still alive.
 
     Without a dashboard, that actor sends Ray's token to whoever listens on port 8265. If that's another cluster, it
-    doesn't know the controller, and the actor takes the running workers' resources away.
+    doesn't know the controller, and the actor takes the running workers' resources away. Remove this once the actor
+    works without a dashboard, which it doesn't in Ray 2.61.
     """
     from ray.train.v2._internal.callbacks.placement_group_callback import PlacementGroupCleanerCallback
 
@@ -214,7 +216,7 @@ def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int, int], i
     """Makes an elastic trainer pass its proposed and current worker counts to `limit`, and use the result.
 
     Ray Train counts the workers that fit on all nodes, whatever the label selector and the placement strategy are. It
-    would then wait forever for workers that it cannot place.
+    would then wait forever for workers that it cannot place. Remove this once it considers both; Ray 2.61 doesn't.
     """
     from ray.train.v2._internal.execution.scaling_policy import ElasticScalingPolicy
 
@@ -412,7 +414,7 @@ def make_haproxy_additions(backend_rules: str) -> dict[str, str]:
     Ray has no setting for such lines, so they're appended to settings that Ray copies to the right place.
     """
     return {
-        # Ray's template sets `splice-request`. If a request body arrives in a separate packet, HAProxy 2.8 then does
+        # Ray 2.61's template sets `splice-request`. If a request body arrives in a separate packet, HAProxy 2.8 does
         # not notice that a client disconnects before the response begins, despite `abortonclose`. Remove this when
         # Ray's template no longer has the option.
         "RAY_SERVE_HAPROXY_RETRY_ON": "conn-failure\nno option splice-request",

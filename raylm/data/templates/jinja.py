@@ -106,7 +106,8 @@ class JinjaRenderer:
 
 def list_variables(source: str) -> frozenset[str]:
     """Returns a valid template's variables, including special tokens but not chat inputs such as `tools`."""
-    from transformers.utils.chat_template_utils import _get_template_variables  # there is no public function
+    # Private in Transformers 5.19. Switch once there's a public function.
+    from transformers.utils.chat_template_utils import _get_template_variables
 
     return frozenset(_get_template_variables(source)) - {"messages", "tools", "documents", "add_generation_prompt"}
 

@@ -2,7 +2,8 @@
 
 A mixer's convolution and recurrence would carry information from one sequence to the next. Transformers computes both
 in functions at the top of each model's file, and this module replaces those functions. The mixer itself runs once for
-the whole micro-batch: ZeRO-3 gathers weights on every call of a module, so all ranks must make the same calls.
+the whole micro-batch: ZeRO-3 gathers weights on every call of a module, so all ranks must make the same calls. This is
+needed until every mixer respects sequence boundaries on all devices, which isn't so in Transformers 5.19.
 
 The convolution gets zeros between the sequences. On GPUs, the delta rules run in flash-linear-attention's kernels,
 which take the boundaries. Any other recurrence costs one call per sequence and layer.
@@ -249,7 +250,8 @@ def _fits_kernel(query: Tensor) -> bool:
 @functools.cache
 def _import_fla() -> ModuleType | None:
     """Returns flash-linear-attention's operations. Warns once and returns None if they can't be imported."""
-    os.environ.setdefault("FLA_TILELANG", "0")  # on an H100, some kernels would otherwise be compiled with nvcc
+    # On an H100, fla-core 0.6 would compile some kernels with nvcc. Remove this once that's opt-in.
+    os.environ.setdefault("FLA_TILELANG", "0")
     try:
         return importlib.import_module("fla.ops")
     except Exception as error:  # packages with kernels raise OSError, RuntimeError and others

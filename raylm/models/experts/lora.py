@@ -3,7 +3,7 @@
 PEFT's `target_parameters` gives these adapters their names, files and merging. Its forward pass adds the update to the
 matrices of all experts, so it keeps a second copy of them and computes their full gradient. Here, the tokens of each
 expert are multiplied by its two small matrices instead. They are called as modules, because ZeRO-3 gathers a weight in
-the hooks of its module.
+the hooks of its module. This module can go once PEFT does the same; 0.21 doesn't.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,8 @@
 """Runs a layer's experts by sorting tokens by expert and using grouped matmuls.
 
 Transformers stacks each matrix across experts into one parameter and has an equivalent forward pass. We replace it
-because it doesn't support adapters and ignores autocast, which would run trainable experts in fp32.
+because it doesn't support adapters and ignores autocast, which would run trainable experts in fp32. That's so in
+Transformers 5.19; this module can go once it handles both.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,7 +1,8 @@
 """Stores QLoRA's frozen experts as NF4, using bitsandbytes operators.
 
 bitsandbytes has no module for a stack of matrices. Its `replace_parameter_4bit` keeps dequantized stacks for the
-backward pass, and PEFT on top of it adds an adapter once more in each forward pass.
+backward pass, and PEFT on top of it adds an adapter once more in each forward pass. This is needed with bitsandbytes
+0.50, until bitsandbytes-foundation/bitsandbytes#1849 is fixed.
 
 Each expert is quantized alone, so FSDP can shard the experts as it does in 16 bits. The scale of a block is its largest
 magnitude, which is exact in the data type of the files. So scales are not quantized again, and a 16-bit weight needs

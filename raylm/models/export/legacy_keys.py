@@ -1,7 +1,8 @@
 """Keeps config files written by Transformers 5 readable by Transformers 4.
 
 Without the old keys, Transformers 4 silently uses defaults, such as a RoPE base of 10,000 or 128 experts. Renamed keys
-are found by comparing against the base model's file, so no per-family list is needed.
+are found by comparing against the base model's file, so no per-family list is needed. This can go once exports no
+longer need to load in Transformers 4.
 """
 
 import dataclasses

@@ -67,7 +67,8 @@ def add_lora(model: "PreTrainedModel", config: LoraConfig, *, seed: int, vision_
         trainable_token_indices=trainable_tokens,
         task_type="SEQ_CLS" if is_reward_model else "CAUSAL_LM",
     )
-    with warnings.catch_warnings():  # PEFT 0.21 applies patterns to parameters, but warns that it has not
+    # PEFT 0.21 applies patterns to parameters, but warns that it hasn't. Remove this once it counts those matches.
+    with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message=r"The following \w+ keys did not match")
         peft_model = peft.get_peft_model(model, peft_config)
     check_adapted(peft_model, targets)
@@ -106,7 +107,8 @@ def add_trainable_tokens(model: "PreTrainedModel") -> "PeftModel":
     peft_config = TrainableTokensConfig(
         target_modules=_list_trainable_token_layers(model), token_indices=list(new_token_ids), task_type="CAUSAL_LM"
     )
-    with warnings.catch_warnings():  # PEFT warns of tied layers in general, though it ties these tokens
+    # PEFT 0.21 warns of tied layers, though it ties these tokens. Remove this once the warning exempts them.
+    with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="Model has `tie_word_embeddings=True`")
         return get_peft_model(model, peft_config)
 

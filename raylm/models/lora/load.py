@@ -60,7 +60,9 @@ def load_peft_adapter(
     peft_config.inference_mode = not trainable
     name = model.name_or_path or type(model).__name__
     try:
-        with warnings.catch_warnings():  # of tied layers, another path of the base, and copies to the meta device
+        # PEFT 0.21 warns of tied layers, another path of the base, and copies to the meta device. All are intended
+        # here, so this stays until PEFT can be told so.
+        with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             peft_model = get_peft_model(model, peft_config)
             loaded = peft_model.load_adapter(str(folder), "default", is_trainable=trainable, torch_device="cpu")

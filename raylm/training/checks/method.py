@@ -68,6 +68,7 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
 
 def check_compiler() -> None:
     """Raises ConfigError if there is no C++ compiler, which torch.compile needs on CPUs."""
+    # Private in PyTorch 2.13. Needed until `torch.compiler` can report a missing compiler.
     from torch._inductor.cpp_builder import get_cpp_compiler
     from torch._inductor.exc import InvalidCxxCompiler
 

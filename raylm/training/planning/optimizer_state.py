@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import FakeTensorMode
+from torch._subclasses.fake_tensor import FakeTensorMode  # until it's public, which it isn't in PyTorch 2.13
 from torch.overrides import TorchFunctionMode
 
 from raylm.config.train import TrainConfig

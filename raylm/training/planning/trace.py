@@ -2,7 +2,8 @@
 
 The module runs forward and backward on meta tensors, which have shapes but no memory, and each storage is counted from
 allocation to last use. This needs no activation formula, so it works for any architecture, method and gradient
-checkpointing mode. Memory that kernels allocate internally isn't counted.
+checkpointing mode. Memory that kernels allocate internally isn't counted. The dispatch and autograd hooks are private
+in PyTorch 2.13, and are needed until it has a public memory tracker.
 """
 
 import weakref

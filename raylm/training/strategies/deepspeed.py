@@ -2,7 +2,8 @@
 
 DeepSpeed shards and gathers weights and reduces gradients, but raylm updates the weights (sharded_optimizer.py).
 DeepSpeed's optimizers have one step count for many parameters. LISA and the checkpoints need separate optimizer state
-for each parameter.
+for each parameter. This takes private parts of DeepSpeed 0.19.8, which stays pinned until it has a public way to update
+shards from outside.
 
 In stage 3, the model is loaded in the data type of its files and sharded one weight at a time, before DeepSpeed's
 engine starts. In other stages, the engine starts after the weights of a checkpoint are restored, or at the first step.
@@ -294,6 +295,7 @@ class DeepspeedStrategy(Strategy):
         zero = self._get_engine().optimizer
         if self._stage == 3 and not zero.offload_optimizer:
             # DeepSpeed 0.19.8 makes a second fp32 copy, because it compares a device with the name of a device.
+            # Remove this once that comparison is fixed.
             for copy, flat in zip(zero.fp32_partitioned_groups_flat, zero.fp16_partitioned_groups_flat, strict=True):
                 copy.data = flat.data
         for name, parameter in trainable:
@@ -354,7 +356,7 @@ def init_deepspeed(device: torch.device) -> ModuleType:
     os.environ["LOCAL_RANK"] = str(device.index or 0)  # DeepSpeed sets this device as the current one
     if device.type == "cpu":
         os.environ["DS_ACCELERATOR"] = "cpu"  # read on import
-    # DeepSpeed calls functions that PyTorch 2.13 has deprecated. Remove this when a release no longer does.
+    # DeepSpeed 0.19.8 calls functions that PyTorch 2.13 has deprecated. Remove this when a release no longer does.
     warnings.filterwarnings("ignore", message="`torch.distributed", category=FutureWarning, module="torch")
     import deepspeed
 
@@ -367,5 +369,5 @@ def init_deepspeed(device: torch.device) -> ModuleType:
 
 
 def _is_relevant(record: logging.LogRecord) -> bool:
-    """DeepSpeed sees only `_UpdateHook`, so it would call even AdamW an untested optimizer."""
+    """DeepSpeed 0.19.8 would call even AdamW an untested optimizer. Needed as long as it sees only `_UpdateHook`."""
     return "untested optimizer" not in str(record.msg)

@@ -26,7 +26,7 @@ from torch.distributed.fsdp import (
     register_fsdp_forward_method,
 )
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
-from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+from torch.distributed.tensor._utils import compute_local_shape_and_global_offset  # until public (not in 2.13)
 
 from raylm.config.trainer import FsdpConfig
 from raylm.data.batching.batch import PackedBatch

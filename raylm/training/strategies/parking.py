@@ -137,6 +137,7 @@ class Parking:
         """Parameters keep their identity, so the optimizer remains valid. FSDP finds its new shards in `_apply`."""
         parameters = {self._model.get_parameter(name) for name in names}
         if parameters:
+            # Private in PyTorch 2.13. Needed until `Module.to` can skip tensors.
             block._apply(lambda tensor: tensor.to(dtype) if tensor in parameters else tensor)
 
 

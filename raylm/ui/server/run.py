@@ -136,7 +136,7 @@ def _run_uvicorn(config: UiConfig, token: str) -> Iterator[UiEndpoint]:
 
 
 def _is_not_cancellation(record: logging.LogRecord) -> bool:
-    """Hides the tracebacks of the requests that uvicorn cancels when it stops. It also logs their number."""
+    """Hides the tracebacks of requests that uvicorn 0.54 cancels when it stops, until it logs only their number."""
     return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
