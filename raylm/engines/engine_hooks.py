@@ -149,7 +149,7 @@ def export_engine_metrics(engine: "AsyncLLM") -> None:
     """Exports the engine's metrics through Ray, in addition to vLLM's own `/metrics` page.
 
     Must be called before the first request. In vLLM 0.32, creating a logger of either class removes the metrics from
-    the page, so the page's logger is created again, last.
+    the page, so the page's logger is created again, last. Remove that step once the two can coexist.
     """
     from vllm.v1.metrics.loggers import PrometheusStatLogger
     from vllm.v1.metrics.ray_wrappers import RayPrometheusStatLogger

@@ -177,7 +177,7 @@ def _synchronize(device: torch.device) -> None:
 
 def raise_recompile_limit() -> None:
     """Lets PyTorch compile 64 variants of a function. By default, it falls back to eager mode after eight."""
-    torch._dynamo.config.recompile_limit = max(64, torch._dynamo.config.recompile_limit)
+    torch.compiler.config.recompile_limit = max(64, torch.compiler.config.recompile_limit)
 
 
 def autocast(precision: str, device: torch.device, *, keeps_copies: bool = False) -> AbstractContextManager[None]:
