@@ -102,7 +102,7 @@ test-runtime-env: setup
 lint: setup-dev
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/python -m tests.import_cycles
+	$(BIN)/python -m tests.support.import_cycles
 	$(BIN)/mypy
 
 $(DOCS_STAMP): requirements/docs.lock

@@ -27,7 +27,7 @@ from benchmarks.rounds import NUM_ROUNDS, summarize_rounds
 from raylm.config.serving import ServeConfig
 from raylm.serving.proxy import run_proxy
 from raylm.utils.cluster import connect_to_ray
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 NUM_REPLICAS = 4
 NUM_CHATS = 64

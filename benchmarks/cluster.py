@@ -17,9 +17,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.runs.metrics import read_metrics
-from tests.cluster.conftest import Hosts
-from tests.conftest import write_conversations
-from tests.tiny import build_tiny_model
+from tests.cluster.hosts import Hosts
+from tests.support.conversations import write_conversations
+from tests.support.tiny_model import build_tiny_model
 
 TEXT = "the sum of two numbers is found by adding them and checking each step with care "
 SIZES = {"hidden_size": 384, "intermediate_size": 1536, "num_hidden_layers": 6, "max_position_embeddings": 512}

@@ -121,7 +121,7 @@ class StartTime:
 
 def save_model(folder: Path) -> None:
     """Saves the tokenizer with a tiny model, which a run needs to start. No weights are loaded."""
-    from tests.tiny import build_tiny_model
+    from tests.support.tiny_model import build_tiny_model
 
     tokenizer = load_tokenizer(load_chats())
     build_tiny_model(folder, vocab_size=len(tokenizer))

@@ -71,7 +71,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
     from raylm.training.job import WorkerJob
     from raylm.training.worker.main import train_worker
     from raylm.utils.device import keep_freed_memory
-    from tests.given_data import GivenData
+    from tests.support.worker_data import GivenData
 
     seconds = []
 

@@ -45,7 +45,7 @@ SFTTrainer("../model", options, train_dataset=rows, peft_config=lora, callbacks=
 
 def write_inputs(folder: Path) -> None:
     """Writes the model, the data and raylm's configuration."""
-    from tests.tiny import build_tiny_model
+    from tests.support.tiny_model import build_tiny_model
 
     build_tiny_model(folder / "model", hidden_size=128)
     with (folder / "rows.jsonl").open("w") as file:

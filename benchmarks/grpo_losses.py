@@ -105,7 +105,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
     from raylm.runs.run_dir import RunDir
     from raylm.training.job import WorkerJob
     from raylm.training.worker.main import train_worker
-    from tests.given_data import GivenData
+    from tests.support.worker_data import GivenData
 
     run = RunDir(folder / f"raylm-{objective}")
     run.path.mkdir()

@@ -262,7 +262,7 @@ def _model(size: str, folder: Path) -> Path:
     import torch
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    from tests.tiny import build_tokenizer
+    from tests.support.tiny_model import build_tokenizer
 
     torch.manual_seed(0)
     target = folder / size

@@ -37,7 +37,7 @@ def _steps_done(run_dir: Path) -> int:
 
 
 def _settings(folder: Path) -> dict[str, Any]:
-    from tests.tiny import build_tiny_model
+    from tests.support.tiny_model import build_tiny_model
 
     model = folder / "model"
     data = folder / "data.json"

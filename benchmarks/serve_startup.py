@@ -29,7 +29,7 @@ from raylm.config.serving import ServeConfig
 from raylm.models.folder import resolve_model_folder
 from raylm.serving.application import make_replica_environment
 from raylm.utils.cores import count_cores
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 KV_CACHE_BYTES = 2**30

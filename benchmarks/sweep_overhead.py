@@ -70,7 +70,7 @@ assert not results.errors, results.errors
 
 def write_inputs(folder: Path, num_trials: int, num_steps: int) -> None:
     """Writes the model, the data and the sweep's configuration."""
-    from tests.tiny import build_tiny_model
+    from tests.support.tiny_model import build_tiny_model
 
     build_tiny_model(folder / "model", hidden_size=256, intermediate_size=1024)
     for name, numbers in (("train", range(1000, 1400)), ("eval", range(2000, 2016))):

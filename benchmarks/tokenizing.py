@@ -125,7 +125,7 @@ def load_tokenizer(chats: Sequence[Chat], folder: str | None = None) -> "PreTrai
     """Returns a tokenizer with ChatML: the one in a folder, else GPT-2's, else one that is trained on the chats."""
     from transformers import AutoTokenizer
 
-    from tests.tiny import build_tokenizer
+    from tests.support.tiny_model import build_tokenizer
 
     gpt2 = SHARED / "tokenizers/gpt2"
     if folder or gpt2.is_dir():

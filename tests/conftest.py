@@ -3,7 +3,6 @@
 import atexit
 import functools
 import gc
-import json
 import logging
 import os
 import shutil
@@ -12,26 +11,29 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 from unittest import mock
 from urllib.request import Request, urlopen
 
-import psutil
 import pytest
 import torch
 
 from examples.vision.tiny import build_model as build_vision_model
 from raylm.storage.remote_path import AnyPath, RemotePath
 from raylm.utils.cluster import connect_to_ray
-from raylm.utils.sockets import create_short_link
-from tests.fake_hub import FakeHub, serve_hub
-from tests.ranks import Ranks
-from tests.suites import SharedProcesses, suite_of
-from tests.tiny import build_tiny_model, build_tokenizer, set_default_sampling
-from tests.vllm_programs import VllmPrograms
+from tests.support.conversations import WriteDataset, write_conversations
+from tests.support.fake_hub import FakeHub, serve_hub
+from tests.support.processes import (
+    VISIBLE_GPUS,
+    long_temp_dir,
+)
+from tests.support.ranks import Ranks
+from tests.support.suites import SharedProcesses, suite_of
+from tests.support.tiny_model import build_tiny_model, build_tokenizer, set_default_sampling
+from tests.support.vllm_programs import VllmPrograms
 
 if "RAYLM_DATA_CACHE" not in os.environ:  # never the user's own
     os.environ["RAYLM_DATA_CACHE"] = tempfile.mkdtemp(prefix="raylm-test-cache-")
@@ -44,15 +46,13 @@ os.environ |= {"RAY_metrics_report_interval_ms": "4000"}  # a test waits for exp
 os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
 os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
 
-_VISIBLE_GPUS = "RAYLM_TEST_VISIBLE_GPUS"
-
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Sets the variables that do not apply to benchmarks, which import this file."""
+    """Prepares the environment of the test process and its children."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # tiny models are no faster on several cores, and idle threads spin
     if config.option.markexpr == "fast":  # the same results with any number of GPUs
-        os.environ.setdefault(_VISIBLE_GPUS, os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
+        os.environ.setdefault(VISIBLE_GPUS, os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     # A precision of `auto` is then fp32 on every processor, also in workers and engines. Tests of bf16 ask for it.
     os.environ["ONEDNN_MAX_CPU_ISA"] = "AVX512_CORE_VNNI"
@@ -72,16 +72,6 @@ def _protect_root_logger() -> None:
     """
     with suppress(ModuleNotFoundError), mock.patch.object(logging, "root", logging.RootLogger(logging.WARNING)):
         import_module("model_hosting_container_standards.logging_config")
-
-
-def make_environment_with_gpus() -> dict[str, str]:
-    """Returns the environment for a command that must see the GPUs, which `make test` hides."""
-    environment = dict(os.environ)
-    if visible := environment.get(_VISIBLE_GPUS):
-        environment["CUDA_VISIBLE_DEVICES"] = visible
-    if visible == "all":
-        del environment["CUDA_VISIBLE_DEVICES"]
-    return environment
 
 
 def pytest_collection_finish() -> None:
@@ -151,8 +141,8 @@ def vision_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def published(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """Returns the folder of a tiny model of tests/published.py by its name. Tests must not change the files."""
-    from tests.published import build_published
+    """Returns the folder of a tiny model in published_models.py by its name. Tests must not change the files."""
+    from tests.support.published_models import build_published
 
     root = tmp_path_factory.mktemp("published")
     return functools.cache(lambda name: build_published(name, root / name))
@@ -164,53 +154,10 @@ def vllm(shared_processes: SharedProcesses) -> VllmPrograms:
     return shared_processes.get("vllm", lambda: closing(VllmPrograms()))
 
 
-def command_line(process: psutil.Process) -> str:
-    """Returns the command line of a psutil process, or an empty string if the process has ended."""
-    try:
-        return " ".join(process.cmdline())
-    except psutil.NoSuchProcess:
-        return ""
-
-
-def is_running(process: psutil.Process) -> bool:
-    """Returns whether a process runs. False for a zombie, which has ended."""
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
-
-
-def engine_processes() -> set[int]:
-    """Returns the process ids of vLLM's engines on `ray_cluster`, without those of servers that have their own Ray."""
-    raylets = [child for child in psutil.Process().children() if "raylet/raylet" in command_line(child)]
-    assert raylets
-    below = [process for raylet in raylets for process in raylet.children(recursive=True)]
-    return {process.pid for process in below if "EngineCore" in command_line(process)}
-
-
-WriteDataset = Callable[..., Path]
-
-
-def write_conversations(path: Path, rows: list[Any]) -> Path:
-    """Writes a conversation file in LMFlow's format. rows: instances, or (question, answer) pairs."""
-    instances = [
-        row
-        if isinstance(row, dict)
-        else {"messages": [{"role": "user", "content": row[0]}, {"role": "assistant", "content": row[1]}]}
-        for row in rows
-    ]
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps({"type": "conversation", "instances": instances}), encoding="utf-8")
-    return path
-
-
 @pytest.fixture
 def write_dataset(tmp_path: Path) -> WriteDataset:
     """Returns `write_conversations` for the folder of the test."""
     return lambda rows, name="data.json": write_conversations(tmp_path / name, rows)
-
-
-PAIRS = [(f"question {number} " + "why " * (number % 7), "yes " * (1 + number % 5)) for number in range(40)]
 
 
 @pytest.fixture(scope="module")
@@ -221,16 +168,6 @@ def ray_cluster(shared_processes: SharedProcesses) -> Any:
 
     with mock.patch.object(NvidiaGPUAcceleratorManager, "get_current_node_num_accelerators", return_value=1):
         return shared_processes.get("ray_cluster", lambda: connect_to_ray(None, num_cpus=6))
-
-
-@contextmanager
-def long_temp_dir() -> Iterator[Path]:
-    """Yields a temporary folder whose path is too long for any Unix socket, as TMPDIR is on many clusters."""
-    with tempfile.TemporaryDirectory(prefix="raylm-test-".ljust(110, "x")) as folder:
-        try:
-            yield Path(folder)
-        finally:
-            create_short_link(folder).unlink()  # raylm keeps its links
 
 
 @pytest.fixture
@@ -271,7 +208,7 @@ def bucket(s3_server: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 @pytest.fixture(scope="session")
 def gcs_emulator() -> Iterator[str]:
     """Host and port of a local Google Cloud Storage server (gcp-storage-emulator)."""
-    command = [sys.executable, "-P", str(Path(__file__).with_name("gcs_emulator.py"))]
+    command = [sys.executable, "-P", str(Path(__file__).parent / "support/gcs_emulator.py")]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
         assert server.stdout
         yield f"127.0.0.1:{int(server.stdout.readline())}"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import import_cycles
+from tests.support import import_cycles
 
 
 def check(folder: Path, last: str) -> subprocess.CompletedProcess[str]:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
-FILES = sorted(path.relative_to(ROOT) for path in (ROOT / "raylm").rglob("*.py"))
+from tests.support.source_files import FILES, MODULE_IN_STRING, ROOT, read_imports
+
 LAYERS = [
     ("errors", "version"),
     ("utils",),
@@ -30,22 +30,6 @@ LAYERS = [
     ("cli",),
 ]
 LAYER = {package: layer for layer, packages in enumerate(LAYERS) for package in packages}
-MODULE_IN_STRING = re.compile(r"(raylm(?:\.\w+){2,})(?::\w+)?")
-"""Such as raylm.optim.soap:Soap, which a table imports later, or a class that vLLM imports."""
-
-
-@functools.cache
-def read_imports(source: str) -> frozenset[str]:
-    """Returns the dotted names that a file imports or has as a string."""
-    names = set()
-    for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.Import):
-            names |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom):
-            names |= {f"{node.module}.{alias.name}" for alias in node.names}
-        elif isinstance(node, ast.Constant) and (match := MODULE_IN_STRING.fullmatch(str(node.value))):
-            names.add(match[1])
-    return frozenset(names)
 
 
 @functools.cache
@@ -146,3 +130,35 @@ def test_no_folder_has_too_many_files() -> None:
 def test_the_training_step_does_not_import_ray(name: str) -> None:
     imports = read_imports((ROOT / "raylm" / name).read_text())
     assert [module for module in imports if module.split(".")[0] == "ray"] == []
+
+
+def find_imported_tests(source: str) -> set[str]:
+    """Returns the test modules and conftests that a file imports, or names in a string for another process."""
+    statements = re.findall(r"\bfrom [\w.]+ import (?:\([^)]*\)|[\w, ]+)|\bimport [\w.]+|\btests\.[\w.]+", source)
+    return set(re.findall(r"\b(?:test_\w+|conftest)\b", " ".join(statements)))
+
+
+@pytest.mark.parametrize("name", ["test_other", "conftest"])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from tests.data.{} import ROWS",
+        "from tests.data import (\n    support,\n    {},\n)",
+        "import {}",
+        "PROGRAM = 'import sys; from {} import ROWS'",
+        "REWARD = 'tests.data.{}:reward'",
+    ],
+)
+def test_each_way_to_import_a_test_is_found(source: str, name: str) -> None:
+    assert find_imported_tests(source.format(name)) == {name}
+
+
+def test_no_file_imports_a_test_or_a_conftest() -> None:
+    """A test's subprocess may import that test's own file."""
+    for path in [*ROOT.glob("tests/**/*.py"), *ROOT.glob("tests/**/*.sh"), *ROOT.glob("benchmarks/**/*.py")]:
+        imported = find_imported_tests(path.read_text()) - {path.stem}
+        assert not imported, f"{path}: move what it imports to tests/support/ or the folder's support.py"
+
+
+def test_shared_helpers_are_in_the_support_folder() -> None:
+    assert [path.name for path in ROOT.glob("tests/*.py") if not path.name.startswith("test_")] == ["conftest.py"]

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.suites import skip_without_vllm
-from tests.test_layers import FILES, ROOT, read_imports
+from tests.support.source_files import FILES, ROOT, read_imports
+from tests.support.suites import skip_without_vllm
 
 RAY_INTERNALS = Path("raylm/utils/ray_internals.py")
 WEIGHT_SYNC = Path("raylm/rollouts/weight_sync.py")

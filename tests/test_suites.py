@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raylm.utils.cluster import connect_to_ray
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 ROOT = Path(__file__).parents[1]
 CONFTEST = """
@@ -49,7 +49,7 @@ def run_project(
         (folder / name).write_text(code)
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "RAYLM_TEST_"))}
     environment |= {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **variables}
-    command = [sys.executable, "-m", "pytest", *options, "-p", "tests.suites"]
+    command = [sys.executable, "-m", "pytest", *options, "-p", "tests.support.suites"]
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
 
 
@@ -158,7 +158,7 @@ def test_a_fast_test_cannot_start_ray() -> None:
 
 def test_test_processes_get_different_ports_outside_the_range_of_outgoing_connections() -> None:
     ours = {free_port() for _ in range(200)}
-    program = "from tests.ports import free_port; print(*(free_port() for _ in range(200)))"
+    program = "from tests.support.ports import free_port; print(*(free_port() for _ in range(200)))"
     theirs = set(map(int, subprocess.check_output([sys.executable, "-c", program], cwd=ROOT).split()))
     assert not ours & theirs
     assert all(20000 <= port <= 32767 for port in ours | theirs)

@@ -39,7 +39,7 @@ def build_model(folder: Path, size: str) -> int:
     """A Llama of the size with random weights in bf16, saved as a folder; returns its parameters."""
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    from tests.tiny import build_tokenizer
+    from tests.support.tiny_model import build_tokenizer
 
     vocabulary = VOCABULARY if size != "tiny" else 320
     shape: dict[str, Any] = dict(zip(SHAPE, SIZES[size], strict=True))

@@ -23,8 +23,8 @@ from raylm.models.template_defaults import set_default_system
 from raylm.serving.chat.remote import configure_chat_server
 from raylm.serving.chat.session import open_chat
 from raylm.serving.client import connect_to_server
-from tests.http_server import serve_http
-from tests.tiny import CHATML
+from tests.support.http_server import serve_http
+from tests.support.tiny_model import CHATML
 
 ASKED: list[Any] = []
 """Bodies of the requests for an answer."""

@@ -12,9 +12,9 @@ trap 'kill $(jobs -p); wait; rm -rf "$work"' EXIT
 
 "$python" -m venv "$work/venv"
 "$python" -m uv pip install --quiet --no-config --compile-bytecode --python "$work/venv" "ray[serve]==2.60.0"
-"$python" -c "from tests.tiny import *; build_tiny_model(Path('$work/tiny'), hidden_size=128)" # vLLM needs large heads
+"$python" -c "from tests.support.tiny_model import *; build_tiny_model(Path('$work/tiny'), hidden_size=128)" # vLLM needs large heads
 # The ports stay reserved while this process lives.
-coproc PORTS { exec "$python" -u -c "from tests.ports import *; print(*(free_port() for _ in range(5))); input()"; }
+coproc PORTS { exec "$python" -u -c "from tests.support.ports import *; print(*(free_port() for _ in range(5))); input()"; }
 read -r gcs dashboard agent client http <&"${PORTS[0]}"
 
 "$python" -m pip wheel --quiet --no-deps --wheel-dir "$work/raylm" .

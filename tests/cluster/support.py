@@ -3,8 +3,8 @@
 import shutil
 from pathlib import Path
 
-from tests.cluster.conftest import Hosts
-from tests.conftest import PAIRS, write_conversations
+from tests.cluster.hosts import Hosts
+from tests.support.conversations import PAIRS, write_conversations
 
 NO_DASHBOARD = "--include-dashboard=false"
 ASK = """

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from raylm.runs.metrics import read_events, read_metrics
-from tests.cluster.conftest import Hosts
+from tests.cluster.hosts import Hosts
 from tests.cluster.support import share_inputs, train_command
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.slow

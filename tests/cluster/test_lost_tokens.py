@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from raylm.runs.metrics import read_events, read_metrics
-from tests import in_process
-from tests.cluster.conftest import ADDRESS, Hosts
+from tests.cluster.hosts import ADDRESS, Hosts
 from tests.cluster.support import NO_DASHBOARD
 from tests.integration.window_support import read_steps, write_mix
-from tests.settings import PLAIN_FULL
-from tests.waiting import wait_until
+from tests.support import in_process
+from tests.support.settings import PLAIN_FULL
+from tests.support.waiting import wait_until
 
 NUM_STEPS = 12
 SETTINGS = {

@@ -16,7 +16,7 @@ from raylm.config.serving import ServeArgs
 from raylm.config.train import TrainConfig
 from raylm.serving.proxy import make_controller_environment
 from raylm.utils.ray_jobs import STOP_WAIT_VARIABLE
-from tests.real_sizes import GIB, read_lisa_needs
+from tests.support.model_sizes import GIB, read_lisa_needs
 
 ROOT = Path(__file__).parents[2]
 CRDS = Path(os.environ.get("RAYLM_SHARED", "/nonexistent")) / "kuberay-crds"

@@ -12,12 +12,12 @@ from raylm.runs.checkpoints.layout import find_checkpoint, list_checkpoints, rea
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import read_trained_rows
 from raylm.runs.run_dir import RunDir
-from tests.cluster.conftest import Hosts
+from tests.cluster.hosts import Hosts
 from tests.cluster.support import ASK, NO_DASHBOARD, train_command
-from tests.conftest import PAIRS, write_conversations
-from tests.suites import skip_without_vllm
-from tests.tiny import build_tiny_model
-from tests.waiting import wait_until
+from tests.support.conversations import PAIRS, write_conversations
+from tests.support.suites import skip_without_vllm
+from tests.support.tiny_model import build_tiny_model
+from tests.support.waiting import wait_until
 
 STORAGE = "http://10.77.0.1:5000"
 BUCKET = f"import boto3, pathlib; bucket = boto3.resource('s3', endpoint_url='{STORAGE}').Bucket('runs')\n"

@@ -9,10 +9,10 @@ import pytest
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.trials import read_trials
-from tests.cluster.conftest import Hosts
+from tests.cluster.hosts import Hosts
 from tests.cluster.support import NO_DASHBOARD, share_inputs
-from tests.settings import PLAIN_FULL
-from tests.waiting import wait_until
+from tests.support.settings import PLAIN_FULL
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.slow

@@ -7,11 +7,11 @@ import pytest
 
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.metrics import read_metrics
-from tests.cluster.conftest import ADDRESS, Hosts
+from tests.cluster.hosts import ADDRESS, Hosts
 from tests.cluster.support import ASK, NO_DASHBOARD, share_inputs, train_command
-from tests.settings import PLAIN_FULL
-from tests.tiny import build_tiny_model
-from tests.waiting import wait_until
+from tests.support.settings import PLAIN_FULL
+from tests.support.tiny_model import build_tiny_model
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from raylm.runs.fingerprint import fingerprint_engine_files
 from raylm.serving.plan import plan_server
 from raylm.training.resolve import make_inputs_absolute
 from raylm.utils.placement import Node
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 ONLINE = {"model.path": "m", "data.train": "d", "objective.name": "grpo", "rollout.rewards": "r.py:f"}
 

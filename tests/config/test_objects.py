@@ -29,7 +29,7 @@ from raylm.training.resolve import make_paths_absolute
 from raylm.tuning.resume import check_functions, check_same_sweep
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.utils.imports import load_function
-from tests.notebook import run_cells
+from tests.support.notebook import run_cells
 
 CELL = """
 import functools

@@ -14,7 +14,7 @@ import pytest
 from raylm.errors import ClusterError
 from tests.cuda_build.engine_choices import TWO_GPUS, generate, roll_out, serve, write_model
 from tests.cuda_build.pretended_driver import pretend_driver
-from tests.real_sizes import GIB
+from tests.support.model_sizes import GIB
 
 CONTEXT_GIB = 0.5
 

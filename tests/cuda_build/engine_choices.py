@@ -17,8 +17,8 @@ from typing import Any
 from unittest import mock
 
 from tests.cuda_build.pretended_driver import pretend_driver, pretend_toolkit
-from tests.real_sizes import CONFIGS
-from tests.tiny import build_tokenizer
+from tests.support.model_sizes import CONFIGS
+from tests.support.tiny_model import build_tokenizer
 
 MODELS = {
     "llama": ("meta-llama/Llama-3.1-8B-Instruct", "LlamaForCausalLM"),

@@ -16,8 +16,7 @@ from triton.runtime import autotuner, interpreter
 from raylm.data.batching.batch import collate
 from raylm.models.attention import state_space
 from raylm.objectives.module import LossModule
-from tests.models.attention.test_state_space import OTHER_FAMILIES
-from tests.models.test_families import LINEAR, _model
+from tests.support.families import LINEAR, OTHER_FAMILIES, _model
 
 QWEN_HEADS = {
     "linear_num_key_heads": 1,

@@ -9,7 +9,7 @@ from typing import Any
 from raylm.errors import ModelError
 from tests.cuda_build.engine_choices import serve, write_model
 from tests.cuda_build.pretended_driver import pretend_driver
-from tests.real_sizes import CONFIGS
+from tests.support.model_sizes import CONFIGS
 
 QWEN = CONFIGS["Qwen/Qwen3.5-4B"]
 GEMMA = CONFIGS["google/gemma-4-E4B-it"]

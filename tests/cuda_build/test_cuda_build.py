@@ -15,7 +15,7 @@ from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import load_as_stored
 from raylm.utils.cluster import count_usable_gpus
 from tests.cuda_build.pretended_driver import GPUS
-from tests.published import Published
+from tests.support.published_models import Published
 
 pytestmark = pytest.mark.cuda_build
 

@@ -21,7 +21,7 @@ from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset
-from tests.given_data import build_table
+from tests.support.worker_data import build_table
 
 
 def user(text: str) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from raylm.engines.tool_parsers import detect_tool_parser
 from raylm.errors import DataError
 from tests.data.layouts import CALL, HISTORY, LAYOUTS, TAGGED_CALL, TOOLS, glaive, hermes, xlam
 from tests.data.support import bot, chat, rows_of, table_of, user, write_rows
-from tests.data.templates.test_official_templates import SHARED, _tokenizer
+from tests.data.templates.support import SHARED, _tokenizer
 
 PARALLEL = {"hermes, parallel", "xlam, parallel"}
 TEMPLATES: dict[str, set[str]] = {

@@ -19,10 +19,10 @@ from raylm.runs.attempts import read_attempts
 from raylm.training.checks.run import check_planned_run
 from raylm.training.resolve import resolve
 from raylm.tuning.trial_configs import TrialConfigs
-from tests import in_process
 from tests.data.support import bot, user, write_rows
-from tests.data.templates.test_official_templates import SHARED
-from tests.tiny import build_thinking_model
+from tests.data.templates.support import SHARED
+from tests.support import in_process
+from tests.support.tiny_model import build_thinking_model
 from tests.training.support import make_config
 
 OFF = {"enable_thinking": False}

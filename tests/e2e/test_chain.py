@@ -19,12 +19,12 @@ import yaml
 from openai import OpenAI
 
 from raylm.runs.metrics import read_events, read_metrics
-from tests.conftest import command_line, is_running, make_environment_with_gpus
-from tests.ports import free_port
-from tests.settings import PLAIN_FULL
-from tests.suites import skip_without_vllm
-from tests.tiny import build_tiny_model
-from tests.waiting import wait_until
+from tests.support.ports import free_port
+from tests.support.processes import command_line, is_running, make_environment_with_gpus
+from tests.support.settings import PLAIN_FULL
+from tests.support.suites import skip_without_vllm
+from tests.support.tiny_model import build_tiny_model
+from tests.support.waiting import wait_until
 
 RAYLM = str(Path(sys.executable).with_name("raylm"))
 COMPLETIONS = {"who are you?": "the answer is yes.", "hello": "hello world"}

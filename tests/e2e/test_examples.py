@@ -16,7 +16,7 @@ from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from raylm.rollouts.agents.runner import inspect_agent
 from raylm.training.checks.run import check_run
-from tests.tiny import build_tiny_model
+from tests.support.tiny_model import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = sorted(path for path in (ROOT / "examples").rglob("*.yaml") if path.name != "tasks.yaml")

@@ -24,15 +24,15 @@ from raylm.config.train import TrainConfig
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.trials import read_trials
-from tests.conftest import PAIRS, write_conversations
 from tests.e2e.background import run_command
 from tests.integration.sweep_support import write_sweep
-from tests.ports import free_port
-from tests.ray_start import BIN, HeadNode, head_node
 from tests.serving.lora.support import greedy, merged_model
+from tests.support.conversations import PAIRS, write_conversations
+from tests.support.ports import free_port
+from tests.support.processes import find_processes
+from tests.support.ray_head import BIN, HeadNode, head_node
+from tests.support.waiting import wait_until
 from tests.ui.api import make_chats
-from tests.ui.fine_tuning.test_jobs import find_processes
-from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 QUESTIONS = ("why", "the answer")

@@ -15,7 +15,7 @@ from raylm.config.train import TrainConfig
 from raylm.models.load import build_meta_model
 from raylm.runs.run_dir import RunDir
 from raylm.weights.quantization.int4_int8_fp8 import find_linear_layers
-from tests.real_sizes import CONFIGS, GIB, plan_memory, write_config
+from tests.support.model_sizes import CONFIGS, GIB, plan_memory, write_config
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

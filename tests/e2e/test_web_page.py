@@ -13,7 +13,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from tests.e2e.background import run_command
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.ui.browser import click_point, open_page
 from tests.ui.commands.support import find_workers, wait_for_exit
 

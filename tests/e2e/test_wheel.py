@@ -16,11 +16,11 @@ import pytest
 from packaging.utils import canonicalize_name
 
 from tests.e2e.documentation import MODEL, ROOT, read_commands, read_files, read_snippets, use_tiny_model
-from tests.ports import free_port
 from tests.serving.servers import PLAIN
-from tests.suites import skip_without_vllm
-from tests.tiny import build_tiny_model
-from tests.waiting import wait_until
+from tests.support.ports import free_port
+from tests.support.suites import skip_without_vllm
+from tests.support.tiny_model import build_tiny_model
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 

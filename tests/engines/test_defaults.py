@@ -12,8 +12,8 @@ import pytest
 from raylm.engines.defaults import prepare_engine
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.utils.cluster import WORKER_ENVIRONMENT
-from tests.published import Published
-from tests.vllm_programs import VllmPrograms
+from tests.support.published_models import Published
+from tests.support.vllm_programs import VllmPrograms
 
 
 @pytest.fixture(autouse=True)
@@ -88,7 +88,7 @@ def test_a_context_that_does_not_fit_is_shortened(vllm: VllmPrograms, tmp_path: 
     """A token takes 1 KiB of the 1 MiB: keys and values, 2 layers, 2 heads of 32 values in fp32."""
     from raylm.config.serving import ModelArgs
     from raylm.serving.application import make_replica_environment
-    from tests.tiny import build_tiny_model
+    from tests.support.tiny_model import build_tiny_model
 
     model = build_tiny_model(tmp_path / "model", hidden_size=128, max_position_embeddings=131072)
     output = vllm.run(REPLICA, tmp_path, str(model), **make_replica_environment(ModelArgs(model="m"), on_cpu=True))

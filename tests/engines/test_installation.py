@@ -11,8 +11,8 @@ import pytest
 
 import raylm
 from raylm.engines.vllm_engine import check_vllm, load_engine
-from tests.ports import free_port
-from tests.published import Published
+from tests.support.ports import free_port
+from tests.support.published_models import Published
 
 
 def test_the_error_names_the_extras(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from raylm.engines.speculative import (
     make_speculative_config,
 )
 from raylm.errors import ConfigError, ModelError
-from tests.tiny import build_tiny_model
+from tests.support.tiny_model import build_tiny_model
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from fastapi import Depends, FastAPI, Request
 
 from raylm.engines.stream_merging import can_merge, merge_busy_streams, pace_outputs
 from raylm.serving.request_validation import add_request_validation
-from tests.waiting import run_in_virtual_time
+from tests.support.waiting import run_in_virtual_time
 
 NUM_TOKENS = 40
 CHAT = "/v1/chat/completions"

@@ -16,7 +16,7 @@ from raylm.cli import main
 from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ConfigError, DataError, ServingError
 from raylm.evaluation.settings import share_template_variables
-from tests.http_server import serve_http
+from tests.support.http_server import serve_http
 
 Reply = tuple[int, Any]
 """Status and body of a response."""

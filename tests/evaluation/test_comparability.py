@@ -12,7 +12,7 @@ from raylm.data.templates.resolve import load_chat_template
 from raylm.errors import DataError
 from raylm.models.tokenizer import load_tokenizer
 from tests.data.support import bot, chat, user, write_rows
-from tests.tiny import CHATML
+from tests.support.tiny_model import CHATML
 
 CHATS = [chat(f"who is {number}?", "z") for number in range(10)]
 LAST_THINKING = CHATML.replace(

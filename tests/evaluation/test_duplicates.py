@@ -21,11 +21,11 @@ from raylm.evaluation.tasks import read_source_rows
 from raylm.evaluation.training_rows import convert_rows, search_training_rows
 from raylm.runs.row_log import read_trained_rows
 from raylm.runs.run_dir import RunDir
-from tests import in_process
 from tests.data.duplicates.support import Writer
 from tests.data.support import chat, write_rows
 from tests.evaluation.support import store_duplicates
-from tests.settings import PLAIN_FULL
+from tests.support import in_process
+from tests.support.settings import PLAIN_FULL
 
 
 def write_results(folder: Path, nats: Sequence[float]) -> Path:

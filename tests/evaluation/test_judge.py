@@ -12,7 +12,7 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
-from tests.http_server import serve_http
+from tests.support.http_server import serve_http
 
 
 class Endpoint(BaseHTTPRequestHandler):

@@ -18,7 +18,7 @@ from raylm.errors import ModelError
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question
 from raylm.objectives.load import load_checked
-from tests.objectives.test_load import build_family
+from tests.support.families import build_family
 
 TASK = TaskConfig(data="d", prompt="p", choices="c")
 QUESTIONS = [

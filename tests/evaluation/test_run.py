@@ -13,8 +13,8 @@ from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import read_json
-from tests.conftest import WriteDataset
-from tests.tiny import build_tiny_model
+from tests.support.conversations import WriteDataset
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import Rows, make_config, run_in_process
 
 ROWS = [{"q": f"question {number}, who?", "c": ["yes", "no", "the answer"], "a": number % 3} for number in range(150)]

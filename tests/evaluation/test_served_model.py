@@ -14,8 +14,8 @@ from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.errors import ConfigError, DataError, RunDirError, ServingError
 from raylm.evaluation.served_model import generate_with_server
 from raylm.inference.result_log import ResultLog
-from tests.http_server import serve_http
-from tests.tiny import build_tiny_model
+from tests.support.http_server import serve_http
+from tests.support.tiny_model import build_tiny_model
 
 SCORE = "def short(prompts, completions, limit):\n    return [float(len(c) <= n) for c, n in zip(completions, limit)]\n"
 

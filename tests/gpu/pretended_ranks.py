@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.ranks import Ranks
+from tests.support.ranks import Ranks
 
 NEEDS_CPU_BUILD = pytest.mark.skipif(
     torch.version.cuda is not None, reason="a GPU can't be pretended in PyTorch's CUDA build; run `make test-gpu`"
@@ -19,7 +19,7 @@ PROGRAM = """
 import sys
 from multiprocessing.connection import Connection
 import tests.gpu.pretended  # before everything that asks PyTorch for a GPU
-from tests.ranks import _serve
+from tests.support.ranks import _serve
 
 _serve(Connection(int(sys.argv[1])))
 """

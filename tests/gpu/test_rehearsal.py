@@ -13,13 +13,13 @@ import pytest
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
 from raylm.utils.dtypes import DTYPES
-from tests.conftest import PAIRS, WriteDataset
 from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
-from tests.gradient_faults import AGREE, plant_fault, record_messages
-from tests.models.test_families import FAMILIES
-from tests.ranks import Ranks
-from tests.settings import PLAIN_FULL
-from tests.tiny import build_tiny_model
+from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.families import FAMILIES
+from tests.support.gradient_faults import AGREE, plant_fault, record_messages
+from tests.support.ranks import Ranks
+from tests.support.settings import PLAIN_FULL
+from tests.support.tiny_model import build_tiny_model
 
 pytestmark = [pytest.mark.integration, NEEDS_CPU_BUILD]
 
@@ -194,7 +194,7 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
     from raylm.objectives.module import LossModule, verify_model_outputs
     from raylm.utils.device import autocast
     from tests.gpu.pretended import GPU, pretended_gpu
-    from tests.models import test_families as families
+    from tests.support import families
 
     settings = {**FAMILIES[family].settings, "hidden_size": 64, "head_dim": 16}
     more = {
@@ -417,8 +417,8 @@ def train_trials(rank: int, world_size: int, model: Path, data: Path, folder: Pa
     from raylm.runs.metrics import read_metrics
     from raylm.training.job import Resources
     from raylm.utils.device import release_freed_memory
-    from tests import in_process
     from tests.gpu.pretended import pretended_gpu
+    from tests.support import in_process
 
     settings = {**PLAIN_FULL, "model.path": model, "data.train": data, "data.max_seq_len": 64, "training.max_steps": 2}
     losses = []

@@ -16,9 +16,9 @@ from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
 from raylm.utils.device import autocast
 from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
-from tests.gradient_faults import AGREE, record_messages
-from tests.published import Published
-from tests.ranks import Ranks
+from tests.support.gradient_faults import AGREE, record_messages
+from tests.support.published_models import Published
+from tests.support.ranks import Ranks
 from tests.training.support import CPU, ONE_PASS, Rows, load_module, make_config, run_in_process
 
 pytestmark = [pytest.mark.integration, NEEDS_CPU_BUILD]
@@ -114,7 +114,7 @@ def qwen(published: Published, tmp_path_factory: pytest.TempPathFactory) -> Path
     """Qwen 3.5 whose linear attention remembers earlier tokens, as a trained one does."""
     from safetensors.torch import load_file, save_file
 
-    from tests.published import build_published
+    from tests.support.published_models import build_published
 
     folder = build_published("qwen3_5", tmp_path_factory.mktemp("qwen") / "model")
     for file in folder.glob("*.safetensors"):

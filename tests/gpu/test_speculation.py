@@ -10,10 +10,10 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from tests.published import Published
 from tests.serving.servers import MODEL, running_server
-from tests.serving.test_speculation import eagle3_head, prompts
-from tests.tiny import build_tiny_model, build_tokenizer
+from tests.serving.speculation_support import eagle3_head, prompts
+from tests.support.published_models import Published
+from tests.support.tiny_model import build_tiny_model, build_tokenizer
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(900)]
 

@@ -15,8 +15,8 @@ from raylm.errors import ModelError
 from raylm.models.attention.packed import ATTENTIONS, FLASH
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from tests.gpu.prefix_trees import check_random_trees
-from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
-from tests.tiny import build_tiny_model
+from tests.support.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import PairRows, Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.gpu

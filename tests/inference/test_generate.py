@@ -18,8 +18,8 @@ import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, RunDirError
 from raylm.inference.result_log import ResultLog
-from tests.conftest import command_line
-from tests.waiting import wait_until
+from tests.support.processes import command_line
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 ROWS = 120

@@ -20,7 +20,7 @@ from raylm.errors import DataError
 from raylm.inference.batches import split_into_batches
 from raylm.inference.generate_stage import PROMPTS, BatchGenerator
 from raylm.models.tokenizer import load_tokenizer
-from tests.tiny import build_tokenizer
+from tests.support.tiny_model import build_tokenizer
 
 Lines = list[dict[str, Any]]
 INFINITY = float("inf")

@@ -15,7 +15,7 @@ from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ConfigError, RaylmError
 from raylm.inference.batches import split_into_batches
-from tests.vllm_programs import VllmPrograms
+from tests.support.vllm_programs import VllmPrograms
 
 MAX_MODEL_LEN = 128
 

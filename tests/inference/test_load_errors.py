@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raylm.engines.vllm_engine import make_engine_environment
-from tests.vllm_programs import VllmPrograms
+from tests.support.vllm_programs import VllmPrograms
 
 PROGRAM = """
 import shutil

@@ -19,8 +19,8 @@ from raylm.inference.generate import check_generation
 from raylm.serving.plan import plan_server
 from raylm.utils.placement import Node
 from tests.serving.servers import replica_process
-from tests.tiny import build_tiny_model
-from tests.vllm_programs import VllmPrograms
+from tests.support.tiny_model import build_tiny_model
+from tests.support.vllm_programs import VllmPrograms
 
 CONTEXT = 32
 TEXT = "Zebras quickly vex 12 jumpy frogs, box & fix it."

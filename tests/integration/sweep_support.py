@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from tests.settings import PLAIN_FULL
+from tests.support.settings import PLAIN_FULL
 
 ROOT = Path(__file__).parents[2]
 _SWEEP = ("-m", "raylm.cli", "sweep")

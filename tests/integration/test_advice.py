@@ -20,8 +20,8 @@ from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, ConfigError, RaylmError, RunDirError, TrainingError
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks import Callback, Run, StepResult
-from tests.conftest import PAIRS
-from tests.in_process import train
+from tests.support.conversations import PAIRS
+from tests.support.in_process import train
 from tests.training.support import make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")

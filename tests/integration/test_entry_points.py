@@ -26,11 +26,11 @@ from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.storage.urls import hide_folders
 from raylm.training.result import TrainResult
-from tests import in_process
-from tests.notebook import run_cells
-from tests.published import build_published
-from tests.settings import PLAIN_FULL
-from tests.tiny import build_tiny_model
+from tests.support import in_process
+from tests.support.notebook import run_cells
+from tests.support.published_models import build_published
+from tests.support.settings import PLAIN_FULL
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import read_checkpoint
 
 pytestmark = pytest.mark.integration

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 import torch
 
-from tests.gentle import LORA, load, train_and_export
-from tests.published import Published, compare_with_base
-from tests.vllm_programs import VllmPrograms
+from tests.support.published_models import Published, compare_with_base
+from tests.support.small_updates import LORA, load, train_and_export
+from tests.support.vllm_programs import VllmPrograms
 
 pytestmark = pytest.mark.slow
 

@@ -16,9 +16,10 @@ from safetensors.torch import load_file
 import raylm
 from raylm.errors import CheckpointError
 from raylm.runs.metrics import read_events, read_metrics
-from tests import in_process
-from tests.conftest import PAIRS, command_line
-from tests.settings import PLAIN_FULL
+from tests.support import in_process
+from tests.support.conversations import PAIRS
+from tests.support.processes import command_line
+from tests.support.settings import PLAIN_FULL
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_cluster")]
 

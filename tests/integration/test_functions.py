@@ -13,10 +13,10 @@ from raylm.config.rollout import RolloutConfig
 from raylm.errors import CheckpointError, ConfigError
 from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
 from raylm.runs.attempts import read_attempts
-from tests import in_process
-from tests.conftest import PAIRS
-from tests.notebook import find_files_with, run_cells
-from tests.settings import PLAIN_FULL
+from tests.support import in_process
+from tests.support.conversations import PAIRS
+from tests.support.notebook import find_files_with, run_cells
+from tests.support.settings import PLAIN_FULL
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.slow]
 

@@ -14,10 +14,10 @@ import raylm
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, list_names
-from tests import in_process
-from tests.conftest import PAIRS, write_conversations
-from tests.settings import PLAIN_FULL
-from tests.waiting import wait_until
+from tests.support import in_process
+from tests.support.conversations import PAIRS, write_conversations
+from tests.support.settings import PLAIN_FULL
+from tests.support.waiting import wait_until
 
 STALL = """
 import pathlib, time

@@ -17,10 +17,10 @@ from raylm.data.sources.objects import DataObject
 from raylm.errors import CheckpointError, DataError
 from raylm.runs.metrics import read_metrics
 from raylm.storage.remote_path import parse_path
-from tests import in_process
-from tests.conftest import PAIRS
-from tests.settings import PLAIN_FULL
-from tests.tables import TABLE, assert_converted, read_dataset, read_files, save_object
+from tests.support import in_process
+from tests.support.conversations import PAIRS
+from tests.support.settings import PLAIN_FULL
+from tests.support.tables import TABLE, assert_converted, read_dataset, read_files, save_object
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 

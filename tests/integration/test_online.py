@@ -20,9 +20,9 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.rollouts.engine import PolicyWeights, Prompt, RolloutRequest, start_engines
 from raylm.runs.metrics import read_metrics
-from tests import in_process
-from tests.settings import PLAIN_FULL
-from tests.tiny import build_tiny_model
+from tests.support import in_process
+from tests.support.settings import PLAIN_FULL
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.needs_vllm]

@@ -21,9 +21,9 @@ from raylm.training.job import WorkerJob
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.worker.memory import RankMemory, choose_experts_folder
-from tests.gradient_faults import AGREE, record_messages, scale_gradient
-from tests.published import build_published, read_tensors
-from tests.ranks import Ranks, train_rank
+from tests.support.gradient_faults import AGREE, record_messages, scale_gradient
+from tests.support.published_models import build_published, read_tensors
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import CPU, PairRows, Rows, load_module, make_config, read_checkpoint, run_in_process
 
 pytestmark = pytest.mark.integration

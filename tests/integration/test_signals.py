@@ -13,9 +13,9 @@ import yaml
 
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.metrics import read_metrics
-from tests.conftest import PAIRS
 from tests.integration.sweep_support import ROOT, write_sweep
-from tests.waiting import wait_until
+from tests.support.conversations import PAIRS
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

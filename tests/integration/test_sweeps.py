@@ -14,9 +14,10 @@ import yaml
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.trials import Trial, read_trials
-from tests.conftest import PAIRS, command_line, is_running
 from tests.integration.sweep_support import sweep_process, write_sweep
-from tests.waiting import wait_until
+from tests.support.conversations import PAIRS
+from tests.support.processes import command_line, is_running
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -10,9 +10,9 @@ import torch
 from pyarrow import feather
 from transformers import AutoModelForCausalLM
 
-from tests import in_process
-from tests.settings import PLAIN_FULL
-from tests.tiny import build_tiny_model, build_tokenizer
+from tests.support import in_process
+from tests.support.settings import PLAIN_FULL
+from tests.support.tiny_model import build_tiny_model, build_tokenizer
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 

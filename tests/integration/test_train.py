@@ -21,10 +21,11 @@ from raylm.errors import CheckpointError, ClusterError, DataError, ModelError, R
 from raylm.runs.metrics import read_events, read_metrics
 from raylm.runs.run_dir import delete_run
 from raylm.training.callbacks import Callback, Run
-from tests import in_process
-from tests.conftest import PAIRS, command_line, write_conversations
-from tests.settings import PLAIN_FULL
-from tests.tiny import build_tiny_model
+from tests.support import in_process
+from tests.support.conversations import PAIRS, write_conversations
+from tests.support.processes import command_line
+from tests.support.settings import PLAIN_FULL
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import read_checkpoint
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -52,7 +53,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     row."""
     from transformers import GPT2Config, GPT2LMHeadModel
 
-    from tests.tiny import build_tokenizer
+    from tests.support.tiny_model import build_tokenizer
 
     folder = tmp_path_factory.mktemp("watched")
     tokenizer = build_tokenizer()

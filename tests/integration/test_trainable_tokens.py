@@ -7,9 +7,9 @@ import pytest
 import torch
 
 import raylm
-from tests import in_process
-from tests.settings import PLAIN_FULL
-from tests.tiny import build_tiny_model
+from tests.support import in_process
+from tests.support.settings import PLAIN_FULL
+from tests.support.tiny_model import build_tiny_model
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.slow]
 

@@ -22,10 +22,10 @@ from raylm.serving.plan import plan_server
 from raylm.serving.verify import find_probes
 from raylm.storage.remote_path import parse_path
 from raylm.training.resolve import resolve
-from tests import in_process
-from tests.conftest import PAIRS, write_conversations
-from tests.models.test_download import upload
-from tests.settings import PLAIN_FULL
+from tests.support import in_process
+from tests.support.conversations import PAIRS, write_conversations
+from tests.support.settings import PLAIN_FULL
+from tests.support.uploads import upload
 
 BASE = "s3://data/base"
 RUN = "s3://data/runs/one"

@@ -18,11 +18,11 @@ from raylm.errors import DataError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks import Callback, Run
-from tests import in_process
-from tests.conftest import command_line
 from tests.data.support import chat, user, write_rows
 from tests.integration.window_support import format_rows, read_steps, write_mix
-from tests.settings import PLAIN_FULL
+from tests.support import in_process
+from tests.support.processes import command_line
+from tests.support.settings import PLAIN_FULL
 
 NUM_ROWS = 160
 NUM_STEPS = 40

@@ -14,8 +14,8 @@ import torch
 import raylm
 from raylm.runs.metrics import read_events
 from raylm.training.callbacks import Callback, Run, StepResult
-from tests.conftest import PAIRS
-from tests.notebook import run_cells
+from tests.support.conversations import PAIRS
+from tests.support.notebook import run_cells
 from tests.training.support import make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")

@@ -9,8 +9,8 @@ import torch
 from raylm.models.structure import get_decoder_blocks
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.utils.device import autocast
-from tests.ranks import Ranks, train_rank
-from tests.tiny import build_tiny_model
+from tests.support.ranks import Ranks, train_rank
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint
 
 ROWS = Rows()

@@ -23,7 +23,7 @@ from raylm.models.load import load_as_stored, load_model_config, read_stored_dty
 from raylm.models.weight_files import check_conversion, find_weight_files, resolve_engine_folder, resolve_weights_folder
 from raylm.storage.locks import lock_file
 from raylm.weights.source import resolve_source_folder
-from tests.published import FP8_BLOCK, read_tensors
+from tests.support.published_models import FP8_BLOCK, read_tensors
 
 Published = Callable[[str], Path]
 

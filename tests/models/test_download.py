@@ -10,17 +10,11 @@ from raylm.errors import ModelError, RaylmError, StorageError
 from raylm.models import download
 from raylm.models.download import fetch_model, read_model_version
 from raylm.models.folder import fingerprint_model, locate_model, resolve_local_model
-from raylm.storage.remote_path import AnyPath, copy_file, parse_path
+from raylm.storage.remote_path import AnyPath, copy_file
+from tests.support.uploads import upload
 
 URI = "s3://data/base"
 WEIGHTS = "model.safetensors"
-
-
-def upload(folder: Path, uri: str) -> AnyPath:
-    target = parse_path(uri)
-    for file in folder.iterdir():
-        copy_file(file, target / file.name)
-    return target
 
 
 @pytest.fixture

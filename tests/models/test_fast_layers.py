@@ -26,7 +26,7 @@ from raylm.training.datasets import make_reference_caches
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.planning.trace import trace_micro_batch
 from raylm.utils.device import autocast
-from tests.models.test_families import BATCH, FAMILIES, _model
+from tests.support.families import BATCH, FAMILIES, _model
 from tests.training.support import CPU, load_module, make_config
 
 LORA = "training.method=lora"

@@ -17,7 +17,7 @@ from raylm.models.load import load_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.training.checks.run import check_before_start
 from raylm.training.resolve import resolve
-from tests.tiny import build_tiny_model
+from tests.support.tiny_model import build_tiny_model
 
 DEFAULT = {"do_sample": True, "temperature": 0.3, "top_p": 0.9}
 

@@ -11,7 +11,7 @@ from raylm.models.folder import resolve_model_folder
 from raylm.models.gguf_tokenizer import PRE_TOKENIZERS, load_gguf_tokenizer
 from raylm.models.tokenizer import load_tokenizer
 from tests.models.gguf_file import TOKENS, write_gguf
-from tests.tiny import smollm2_gguf
+from tests.support.tiny_model import smollm2_gguf
 
 
 @pytest.fixture(scope="module")

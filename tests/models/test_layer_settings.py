@@ -15,7 +15,7 @@ from raylm.models.attention.packed import SEGMENTS, VARLEN
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.load import load_model, load_model_config, select_attention
 from raylm.objectives.module import LossModule, try_prefix_sharing
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
 Published = Callable[[str], Path]

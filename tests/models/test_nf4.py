@@ -26,8 +26,8 @@ from raylm.models.nf4 import (
 )
 from raylm.models.structure import get_decoder_blocks
 from tests.models.bnb_reference import dequantize
-from tests.tiny import build_tiny_model
-from tests.vision_models import build_vision_model
+from tests.support.tiny_model import build_tiny_model
+from tests.support.vision_models import build_vision_model
 
 CPU = torch.device("cpu")
 # arXiv:2305.14314, appendix E.

@@ -18,9 +18,9 @@ from raylm.models.prepare import compile_blocks, prepare_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
 from raylm.training.checks.method import check_compiler
-from tests.published import build_published
-from tests.ranks import Ranks, train_rank
-from tests.tiny import build_tiny_model
+from tests.support.published_models import build_published
+from tests.support.ranks import Ranks, train_rank
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import Rows, make_config, run_in_process
 
 CPU = torch.device("cpu")

@@ -21,7 +21,7 @@ from raylm.serving.engine_check import describe_template_mismatch
 from raylm.training.export import prepare_export_tokenizer
 from raylm.ui.chat.runs import ChatRun, read_chat_run
 from raylm.weights.gguf_writer import write_gguf
-from tests.tiny import AWKWARD_TEXT, CHATML, THINKING_CHATML, build_tiny_model, build_tokenizer
+from tests.support.tiny_model import AWKWARD_TEXT, CHATML, THINKING_CHATML, build_tiny_model, build_tokenizer
 
 PLAIN = "{% for message in messages %}{{ message.role }}: {{ message.content }};{% endfor %}"
 PARTS = (

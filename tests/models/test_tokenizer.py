@@ -7,7 +7,7 @@ import pytest
 from transformers import PreTrainedTokenizerFast
 
 from raylm.models.tokenizer import load_tokenizer
-from tests.tiny import build_tokenizer
+from tests.support.tiny_model import build_tokenizer
 
 
 @pytest.mark.parametrize(("token", "expected"), [("<|im_end|>", "<|im_end|>"), ("a", None)])

@@ -17,8 +17,8 @@ from raylm.models.load import load_model, load_model_config
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.checks.run import check_before_start
 from raylm.training.resolve import resolve
-from tests.conftest import PAIRS, WriteDataset
-from tests.published import NEWER_FORMS, Published, compare_with_base
+from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.published_models import NEWER_FORMS, Published, compare_with_base
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
 
 ROWS = Rows(6)

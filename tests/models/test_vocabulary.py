@@ -19,8 +19,8 @@ from raylm.errors import ConfigError, DataError, ModelError, RaylmError
 from raylm.models.vision import PROCESSOR_FILES
 from raylm.models.vocabulary import extend_embeddings, get_new_token_ids
 from tests.data.support import chat, write_rows
-from tests.tiny import build_tiny_model, build_tokenizer
-from tests.vllm_programs import VllmPrograms
+from tests.support.tiny_model import build_tiny_model, build_tokenizer
+from tests.support.vllm_programs import VllmPrograms
 
 TEXTS = ["the whales sing to other whales, and the smaller whales listen.", "every whale has a song."]
 EMBEDDING = "model.embed_tokens.weight"

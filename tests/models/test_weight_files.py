@@ -10,9 +10,9 @@ import raylm
 from raylm.config.shared import ModelConfig
 from raylm.models.export.save import export_model
 from raylm.models.load import load_as_stored, load_for_sharding, load_model, read_stored_dtype
-from tests.gentle import build_bf16_model, train_and_export
-from tests.published import build_published, compare_with_base, read_tensors, store_as
-from tests.tiny import build_tokenizer
+from tests.support.published_models import build_published, compare_with_base, read_tensors, store_as
+from tests.support.small_updates import build_bf16_model, train_and_export
+from tests.support.tiny_model import build_tokenizer
 from tests.training.support import CPU
 
 FP32_IN_ROUTERS = {"e_score_correction_bias"}

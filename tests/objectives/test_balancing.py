@@ -14,11 +14,11 @@ from raylm.errors import ConfigError
 from raylm.objectives.module import LossModule
 from raylm.runs.metrics import list_run_metrics
 from raylm.training.checks.models import check_models
-from tests.gradient_faults import AGREE, record_messages
-from tests.models.experts.test_routers import SETTINGS
-from tests.models.test_families import BATCH, IDS, _model
-from tests.ranks import Ranks, train_rank
-from tests.training.callbacks.test_gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED
+from tests.models.experts.support import SETTINGS
+from tests.support.families import BATCH, IDS, _model
+from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED
+from tests.support.gradient_faults import AGREE, record_messages
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import ONE_PASS, Rows, make_config, run_in_process
 
 BALANCE = "loss.router_aux_loss_coef=0.5"

@@ -12,7 +12,7 @@ from raylm.errors import ConfigError
 from raylm.models.structure import OutputLayer
 from raylm.objectives.distillation import compute_kl_divergence
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from tests.tiny import build_tokenizer
+from tests.support.tiny_model import build_tokenizer
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 

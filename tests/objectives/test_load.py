@@ -7,8 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
-import transformers
 
 import raylm
 from raylm.config.load import load_config
@@ -22,8 +20,9 @@ from raylm.objectives.load import freeze_model, load_checked
 from raylm.objectives.roles import make_policy_use
 from raylm.rollouts.rewards import ModelScorer, RolloutGroup
 from raylm.training.checks.run import check_run
-from tests.conftest import PAIRS, write_conversations
-from tests.tiny import build_tiny_model, build_tokenizer
+from tests.support.conversations import PAIRS, write_conversations
+from tests.support.families import build_family
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import CPU, PairRows, Rows, make_config, run_in_process
 
 Check = Callable[..., None]
@@ -32,7 +31,6 @@ ROLES = {
     "teacher": ["objective.name=distill", "objective.teacher={}"],
     "reward": ["objective.name=grpo", "rollout.max_tokens=8", "rollout.rewards={}"],
 }
-SIZES: dict[str, Any] = {"vocab_size": 287, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4}
 PROMPT = json.dumps({"prompt": "hello", "columns": {}})
 UNPACKED = "training.micro_batch_tokens=1"
 CUSTOM_CODE = """
@@ -73,14 +71,6 @@ def build_model(folder: Path, role: str, **entries: Any) -> Path:
         load_model(ModelConfig(path=str(folder)), CPU, scores=True).save_pretrained(folder)
     file = folder / "config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | entries))
-    return folder
-
-
-def build_family(folder: Path, family: str, **settings: Any) -> Path:
-    torch.manual_seed(0)
-    config = transformers.AutoConfig.for_model(family, **SIZES, initializer_range=0.2, **settings)
-    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
-    build_tokenizer().save_pretrained(folder)
     return folder
 
 

@@ -23,7 +23,7 @@ from raylm.objectives.build import make_objective
 from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
-from tests.settings import PLAIN_FULL
+from tests.support.settings import PLAIN_FULL
 
 VOCABULARY = 6
 WIDTH = 5

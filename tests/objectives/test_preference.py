@@ -26,7 +26,7 @@ from raylm.training.callbacks.kto import KtoBaseline
 from raylm.training.callbacks.reference import ReferenceLogProbs
 from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import PairRows, Rows, make_config, read_checkpoint, run_in_process
 
 CPU = torch.device("cpu")

@@ -28,7 +28,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.checks.run import check_before_start
 from raylm.training.export import export_checkpoint
 from raylm.training.resolve import resolve
-from tests.tiny import CHATML
+from tests.support.tiny_model import CHATML
 from tests.training.support import ONE_PASS, PairRows, make_config, run_in_process
 
 CPU = torch.device("cpu")

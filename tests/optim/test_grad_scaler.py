@@ -21,7 +21,7 @@ from raylm.training.strategies.ddp import DdpStrategy
 from raylm.training.strategies.fsdp import FsdpStrategy
 from raylm.training.strategies.single import SingleStrategy
 from raylm.utils.device import resolve_precision
-from tests.ranks import Ranks
+from tests.support.ranks import Ranks
 from tests.training.support import make_config, whole_state
 
 CPU = torch.device("cpu")

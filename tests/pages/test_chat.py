@@ -8,10 +8,10 @@ from fastapi.testclient import TestClient
 from raylm.config.ui import UiConfig
 from raylm.ui.app import create_app
 from tests.serving.servers import KEY, MODEL, replica_process
+from tests.support.vllm_programs import VllmPrograms
+from tests.support.waiting import wait_until
 from tests.ui.browser import open_page
 from tests.ui.chat.support import HELLO, write_run
-from tests.vllm_programs import VllmPrograms
-from tests.waiting import wait_until
 
 SYSTEM = "A secret of the run."
 HTML = "<img src=x onerror=alert(1)><b>bold</b>"

@@ -42,7 +42,7 @@ from raylm.runs.worker_log import WorkerLog, log_actor_to_events
 from raylm.training.job import WorkerJob
 from raylm.training.run_length import plan_order
 from raylm.training.worker.main import train_worker
-from tests.given_data import GivenData
+from tests.support.worker_data import GivenData
 from tests.training.support import CPU, make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")

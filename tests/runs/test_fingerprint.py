@@ -29,8 +29,8 @@ from raylm.runs.fingerprint import File, Model, fingerprint_content
 from raylm.serving.lora.checks import open_adapter_store
 from raylm.serving.plan import plan_server
 from raylm.utils.placement import Node
-from tests.fake_hub import FakeHub
 from tests.serving.lora.support import build_adapter
+from tests.support.fake_hub import FakeHub
 
 COMMIT = "a" * 40
 CODE = """

@@ -12,7 +12,7 @@ from raylm.runs.metrics import MetricsWriter, read_events, read_metrics, read_me
 from raylm.runs.progress import show_phases, show_progress, watch_run
 from raylm.runs.worker_log import WorkerLog, log_to_events
 from raylm.utils.display import details
-from tests.terminal import Terminal, check_log_stands_above
+from tests.support.terminal import Terminal, check_log_stands_above
 
 STEP = {"train/loss": 1.8734, "train/step_s": 2.0}
 

@@ -23,12 +23,12 @@ from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, parse_pa
 from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.callbacks.heartbeat import Heartbeat
 from raylm.training.result import TrainResult
-from tests import in_process
-from tests.conftest import PAIRS, write_conversations
-from tests.downloads import record_checkpoint_downloads
-from tests.settings import PLAIN_FULL
+from tests.support import in_process
+from tests.support.conversations import PAIRS, write_conversations
+from tests.support.s3_requests import record_checkpoint_downloads
+from tests.support.settings import PLAIN_FULL
+from tests.support.waiting import wait_until
 from tests.training.support import Rows, make_config, run_in_process
-from tests.waiting import wait_until
 
 URI = "s3://data/runs/one"
 Train = Callable[..., TrainResult]

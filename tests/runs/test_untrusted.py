@@ -27,7 +27,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.untrusted import check_names_no_code, replace_model_trust
 from raylm.ui.app import create_app
 from raylm.weights.quantization.calibration import read_rollout_rows
-from tests.in_process import train
+from tests.support.in_process import train
 from tests.training.support import make_config
 from tests.ui.folders import write_run
 

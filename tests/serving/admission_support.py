@@ -10,7 +10,7 @@ from typing import Any
 import httpx
 
 from tests.serving.servers import KEY, Running
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 LIMITED_KEY = "s3cret-" + "l" * 24
 PRIVATE_KEY = "s3cret-" + "p" * 24

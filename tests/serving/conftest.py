@@ -9,7 +9,7 @@ import pytest
 
 from tests.serving.admission_support import KEYS
 from tests.serving.servers import ENGINE, Running, running_server
-from tests.suites import SharedProcesses
+from tests.support.suites import SharedProcesses
 
 
 @pytest.fixture

@@ -16,10 +16,10 @@ from openai import OpenAI
 
 from raylm.config.serving import ModelArgs
 from raylm.serving.application import make_replica_environment
-from tests.conftest import long_temp_dir
-from tests.ports import free_port
-from tests.vllm_programs import VllmPrograms
-from tests.waiting import wait_until
+from tests.support.ports import free_port
+from tests.support.processes import long_temp_dir
+from tests.support.vllm_programs import VllmPrograms
+from tests.support.waiting import wait_until
 
 MODEL = "tiny-llama"
 KEY = "s3cret-" + "k" * 24

@@ -11,10 +11,10 @@ import httpx
 import psutil
 import pytest
 
-from tests.conftest import command_line, is_running
 from tests.serving.request_table import completion
 from tests.serving.servers import KEY, Running, running_server
-from tests.waiting import wait_until
+from tests.support.processes import command_line, is_running
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -24,8 +24,8 @@ from raylm.serving.processes import _wait_for_exit, clean_up_processes
 from raylm.serving.proxy import choose_proxy, make_controller_environment, make_private, start_proxy
 from raylm.serving.status import extract_failure_reason
 from raylm.utils.placement import Node
-from tests.conftest import is_running
-from tests.ports import free_port
+from tests.support.ports import free_port
+from tests.support.processes import is_running
 
 TWO_CORES = [Node({"CPU": 2.0})]
 TWO_TEAMS = [

@@ -29,12 +29,12 @@ from raylm.data.formats.images import as_data_url
 from raylm.engines.vllm_engine import cpu_lacks
 from raylm.serving.chat import remote
 from raylm.utils.cluster import connect_to_ray
-from tests import in_process
-from tests.ports import free_port
 from tests.serving.servers import KEY, PLAIN
-from tests.settings import PLAIN_FULL
-from tests.tiny import build_thinking_model
-from tests.vllm_programs import ALL_INSTRUCTIONS
+from tests.support import in_process
+from tests.support.ports import free_port
+from tests.support.settings import PLAIN_FULL
+from tests.support.tiny_model import build_thinking_model
+from tests.support.vllm_programs import ALL_INSTRUCTIONS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 

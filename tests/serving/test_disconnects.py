@@ -10,7 +10,7 @@ import httpx
 
 from tests.serving.request_table import completion
 from tests.serving.servers import KEY, Running
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 LONG = completion(max_tokens=200, allowed_token_ids=list(range(30, 90)), stream=True).body
 SHORT = completion(max_tokens=4).body

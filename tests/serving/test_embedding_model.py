@@ -7,9 +7,9 @@ import pytest
 
 import raylm
 from raylm.errors import ServingError
-from tests.gentle import train_and_export
 from tests.serving.servers import replica_process
-from tests.vllm_programs import VllmPrograms
+from tests.support.small_updates import train_and_export
+from tests.support.vllm_programs import VllmPrograms
 
 
 @pytest.mark.slow

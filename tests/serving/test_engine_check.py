@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from tests.gentle import LORA, build_bf16_model, train_and_export
-from tests.vllm_programs import VllmPrograms
+from tests.support.small_updates import LORA, build_bf16_model, train_and_export
+from tests.support.vllm_programs import VllmPrograms
 
 PROGRAM = """
 import asyncio

@@ -17,7 +17,7 @@ from raylm.evaluation.report import read_results
 from raylm.inference.result_log import ResultLog
 from raylm.models.template_defaults import set_default_system
 from tests.serving.servers import KEY, Running
-from tests.tiny import CHATML
+from tests.support.tiny_model import CHATML
 
 
 def write_rows(file: Path, rows: list[dict[str, Any]]) -> str:

@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 from raylm.config.serving import ServeArgs
 from raylm.models.template_defaults import set_default_system
 from raylm.serving.example_request import make_curl_command
-from tests.tiny import CHATML
+from tests.support.tiny_model import CHATML
 
 URL = "http://127.0.0.1:8000"
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from raylm.config.serving import ModelArgs
 from raylm.serving.application import make_replica_environment
-from tests.vllm_programs import VllmPrograms
+from tests.support.vllm_programs import VllmPrograms
 
 REPLICA = """
 import asyncio, sys

@@ -11,9 +11,9 @@ import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 from schemathesis import GenerationMode
 
-from tests.conftest import command_line
 from tests.serving.request_table import MODEL, completion
 from tests.serving.servers import KEY, Running
+from tests.support.processes import command_line
 
 EXAMPLES = 20  # of each operation, valid ones and as many invalid ones
 BODIES = (b"", b"null", b"[]", b"{}", b'"x"', b'{"new_data_parallel_size": 2, "drain_timeout": 1}')

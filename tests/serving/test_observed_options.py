@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from tests.serving.lora.completions import COMMON, TOKENS, agree, ask
 from tests.serving.lora.support import greedy, merged_model
-from tests.serving.lora.test_server import COMMON, TOKENS, agree, ask
 from tests.serving.request_table import completion
 from tests.serving.servers import MODEL, Running, replica_process
-from tests.vllm_programs import VllmPrograms
-from tests.waiting import wait_until
+from tests.support.vllm_programs import VllmPrograms
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

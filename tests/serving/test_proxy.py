@@ -24,10 +24,10 @@ from raylm.serving.gateway.ingress import EngineRoute, Gateway
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.proxy import run_proxy
 from raylm.utils.ray_internals import set_deployment_options
-from tests.ports import free_port
 from tests.serving.admission_support import access_lines
 from tests.serving.servers import PLAIN
-from tests.waiting import wait_until
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 COUNT = 12
 CHAT = {"messages": [{"role": "user", "content": "hello"}]}

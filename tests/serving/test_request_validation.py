@@ -14,7 +14,7 @@ from raylm.serving.request_validation import (
     check_tools,
     remove_media_ids,
 )
-from tests.serving.middleware.test_usage import Engine
+from tests.serving.middleware.vllm_support import Engine
 
 AUTO = {"type": "allowed_tools", "mode": "auto", "tools": []}
 

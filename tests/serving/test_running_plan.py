@@ -27,8 +27,8 @@ from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import read_running_options, read_running_plans
 from raylm.serving.server import _is_replaced, plan_endpoint
 from raylm.serving.status import submit_application, wait_for_application
-from tests.ports import free_port
-from tests.waiting import wait_until
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

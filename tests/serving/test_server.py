@@ -25,11 +25,11 @@ from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.errors import ServingError
 from raylm.serving.chat.session import open_chat
 from raylm.serving.server import run_server
-from tests.conftest import command_line, is_running
 from tests.data.support import bot, call, chat, result
-from tests.ports import free_port
 from tests.serving.admission_support import LIMITED_KEY, SENTINEL, self_signed
 from tests.serving.servers import KEY, Running
+from tests.support.ports import free_port
+from tests.support.processes import command_line, is_running
 
 MESSAGES: list[Any] = [{"role": "user", "content": "hello, who are you? ✓ 你好"}]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.conftest import is_running
+from tests.support.processes import is_running
 
 
 def terminate_all(processes: Sequence[psutil.Process]) -> None:

@@ -5,7 +5,6 @@ distribution at temperature 1, against engines without speculation and against t
 """
 
 import json
-import random
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -16,10 +15,11 @@ import torch
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import make_speculation_options
 from raylm.serving.lora.checks import CPU_LORA_WORKER_EXTENSION
-from tests.gentle import LORA, train_and_export
-from tests.published import Published
-from tests.tiny import build_tiny_model
-from tests.vllm_programs import VllmPrograms
+from tests.serving.speculation_support import eagle3_head, prompts, write_head
+from tests.support.published_models import Published
+from tests.support.small_updates import LORA, train_and_export
+from tests.support.tiny_model import build_tiny_model
+from tests.support.vllm_programs import VllmPrograms
 
 PROGRAM = Path(__file__).with_name("engines.py")
 GREEDY = {"max_tokens": 24, "temperature": 0, "ignore_eos": True}
@@ -51,13 +51,6 @@ def engine(model: Path, speculation: dict[str, Any] | None = None, **options: An
     arguments: dict[str, Any] = {"model": str(model), "max_num_seqs": RUNNING, **options}
     section = SpeculationConfig.model_validate(speculation) if speculation is not None else None
     return arguments | make_speculation_options(section, str(model), use_gpu=False)
-
-
-def prompts(count: int, vocabulary: int, *, seed: int = 0) -> list[list[int]]:
-    """Returns token ids of different lengths, with repetitions that n-grams find."""
-    draw = random.Random(seed)
-    pieces = [[draw.randrange(3, vocabulary) for _ in range(draw.randint(3, 9))] for _ in range(count)]
-    return [(piece * 8)[: draw.randint(10, 40)] for piece in pieces]
 
 
 def near(model: Path, folder: Path, *, noise: float, seed: int = 0, **settings: Any) -> Path:
@@ -219,17 +212,6 @@ def test_prompt_log_probabilities_of_several_requests_with_adapters_enabled(
         assert found == pytest.approx(reference[:-1].gather(1, torch.tensor(prompt[1:])[:, None])[:, 0], abs=1e-3)
 
 
-def write_head(target: Path, folder: Path, weights: dict[str, torch.Tensor], **config: Any) -> str:
-    """Writes a draft head in its published form: weights with their own names, and a configuration."""
-    from safetensors.torch import save_file
-
-    folder.mkdir()
-    settings = {**json.loads((target / "config.json").read_text()), "num_hidden_layers": 1, **config}
-    (folder / "config.json").write_text(json.dumps(settings))
-    save_file(weights, folder / "model.safetensors", metadata={"format": "pt"})
-    return str(folder)
-
-
 def eagle_head(target: Path, folder: Path) -> str:
     """One random decoder layer on the hidden states of the target."""
     from transformers import AutoConfig, AutoModelForCausalLM
@@ -242,31 +224,6 @@ def eagle_head(target: Path, folder: Path) -> str:
     del kept["layers.0.input_layernorm.weight"]
     kept["fc.weight"] = torch.randn(config.hidden_size, 2 * config.hidden_size) * 0.1
     return write_head(target, folder, kept)
-
-
-def eagle3_head(target: Path, folder: Path) -> str:
-    """A random decoder layer on the hidden states of three layers, with its own output layer."""
-    config = json.loads((target / "config.json").read_text())
-    hidden = config["hidden_size"]
-    inner = config["intermediate_size"]
-    keys = hidden // config["num_attention_heads"] * config["num_key_value_heads"]
-    shapes = {
-        "fc": (hidden, 3 * hidden),
-        "midlayer.self_attn.q_proj": (hidden, 2 * hidden),
-        "midlayer.self_attn.k_proj": (keys, 2 * hidden),
-        "midlayer.self_attn.v_proj": (keys, 2 * hidden),
-        "midlayer.self_attn.o_proj": (hidden, hidden),
-        "midlayer.mlp.gate_proj": (inner, hidden),
-        "midlayer.mlp.up_proj": (inner, hidden),
-        "midlayer.mlp.down_proj": (hidden, inner),
-        "lm_head": (config["vocab_size"], hidden),
-    }
-    torch.manual_seed(4)
-    weights = {f"{name}.weight": torch.randn(shape) * 0.1 for name, shape in shapes.items()}
-    for norm in ("midlayer.hidden_norm", "midlayer.input_layernorm", "midlayer.post_attention_layernorm", "norm"):
-        weights[f"{norm}.weight"] = torch.ones(hidden)
-    own = {"architectures": ["LlamaForCausalLMEagle3"], "draft_vocab_size": config["vocab_size"]}
-    return write_head(target, folder, weights, **own, tie_word_embeddings=False)
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 from raylm.config.serving import ServeConfig
 from raylm.serving.plan import PlannedModel, plan_server
 from raylm.utils.placement import Node
-from tests.gentle import train_and_export
+from tests.support.small_updates import train_and_export
 
 TEMPLATE = "{user: 'Q: {content}', header: ' A:', end: '<|im_start|>'}"
 

@@ -16,8 +16,8 @@ from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.engine_check import describe_template_mismatch
 from raylm.serving.thinking import add_adapter_variables
 from tests.data.support import bot, user
-from tests.data.templates.test_official_templates import CALL, SHARED, TOOL
-from tests.tiny import CHATML, THINKING_CHATML, build_thinking_model, build_tokenizer
+from tests.data.templates.support import CALL, SHARED, TOOL
+from tests.support.tiny_model import CHATML, THINKING_CHATML, build_thinking_model, build_tokenizer
 
 ON = {"enable_thinking": True}
 EXPORTED = add_default_variable(THINKING_CHATML, "enable_thinking", False)

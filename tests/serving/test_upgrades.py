@@ -24,11 +24,11 @@ from raylm.serving.deploy import Deployment, delete_deployment, list_deployments
 from raylm.serving.locks import claim_application, read_owner
 from raylm.serving.proxy import find_proxy
 from raylm.serving.status import list_applications
-from tests.conftest import engine_processes
-from tests.ports import free_port
 from tests.serving.servers import PLAIN, exported_metrics
-from tests.tiny import build_tiny_model
-from tests.waiting import wait_until
+from tests.support.ports import free_port
+from tests.support.processes import engine_processes
+from tests.support.tiny_model import build_tiny_model
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_vllm]
 

@@ -11,9 +11,9 @@ from transformers import AutoTokenizer
 import raylm
 from raylm.cli import main
 from raylm.errors import ServingError
-from tests.gentle import LORA, build_bf16_model, train_and_export
 from tests.serving.servers import KEY, Running, replica_process
-from tests.vllm_programs import VllmPrograms
+from tests.support.small_updates import LORA, build_bf16_model, train_and_export
+from tests.support.vllm_programs import VllmPrograms
 
 SETTINGS = (
     *LORA,

@@ -23,7 +23,7 @@ from raylm.storage.streams import open_random_access, read_version
 from raylm.training.resolve import resolve
 from tests.data.remote_support import FORMATS, LINES, ROWS, paths, read, stopped_by, values_of
 from tests.data.support import make_piece_source
-from tests.fake_hub import FakeHub
+from tests.support.fake_hub import FakeHub
 from tests.training.support import make_config
 
 

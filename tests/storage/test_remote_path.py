@@ -34,7 +34,7 @@ from raylm.storage.remote_path import (
     write_file,
 )
 from tests.data.remote_support import FORMATS, LINES, ROWS, paths, read, values_of
-from tests.test_layers import FILES, ROOT
+from tests.support.source_files import FILES, ROOT
 
 in_buckets = pytest.mark.parametrize("store", ["s3", "gs"], indirect=True)
 

@@ -32,8 +32,8 @@ from raylm.training.job import Report, WorkerJob
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.run_length import plan_order
 from raylm.training.worker.main import train_worker
-from tests.given_data import GivenData, build_table
-from tests.settings import PLAIN_FULL
+from tests.support.settings import PLAIN_FULL
+from tests.support.worker_data import GivenData, build_table
 
 CPU = torch.device("cpu")
 ONE_PASS = "training.micro_batch_tokens=1024"

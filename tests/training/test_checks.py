@@ -6,8 +6,8 @@ import transformers
 
 from raylm.errors import ConfigError, ModelError
 from raylm.training.checks.run import check_run
-from tests.conftest import PAIRS
-from tests.tiny import CHATML, build_tiny_model
+from tests.support.conversations import PAIRS
+from tests.support.tiny_model import CHATML, build_tiny_model
 from tests.training.support import make_config
 
 THINKS = "{% macro thinks() %}{{ '<think>' if enable_thinking }}{% endmacro %}" + CHATML + "{{ thinks() }}"

@@ -9,7 +9,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.training.checks.cluster import list_worker_inputs
 from raylm.training.code_fingerprints import digest_code
-from tests.tiny import build_tiny_model
+from tests.support.tiny_model import build_tiny_model
 
 FILES = {
     "main.py": "import json, numpy\nimport helper\n\ndef run():\n    from shop.prices import PRICE\n",

@@ -14,9 +14,9 @@ from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.resolve import resolve
 from raylm.training.worker.conversion import convert_models
 from raylm.weights.merge import run_merge
-from tests.conftest import PAIRS, WriteDataset
-from tests.published import compare_with_base
-from tests.ranks import Ranks
+from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.published_models import compare_with_base
+from tests.support.ranks import Ranks
 from tests.training.support import CPU, Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.integration

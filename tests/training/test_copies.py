@@ -21,7 +21,7 @@ from raylm.runs.run_dir import MARKER, RunDir, begin_run, delete_run, dump_store
 from raylm.storage.locks import lock_file
 from raylm.training.copies import copy_into_run
 from raylm.training.resolve import make_paths_absolute
-from tests.tables import read_dataset
+from tests.support.tables import read_dataset
 
 RESUME = {"training.resume": "auto"}
 OVERWRITE = {"run.overwrite": True}

@@ -16,9 +16,9 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import PreparedData, make_reference_caches, prepare_data
 from raylm.training.resolve import resolve
 from raylm.training.run_length import plan_order
-from tests.conftest import PAIRS
 from tests.data.support import make_texts, write_rows
-from tests.tiny import build_tiny_model
+from tests.support.conversations import PAIRS
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import make_config
 
 

@@ -20,8 +20,8 @@ from raylm.errors import ConfigError, ModelError
 from raylm.models.load import read_stored_dtype
 from raylm.models.template_defaults import set_default_system
 from raylm.training.checks.run import check_run
-from tests.conftest import PAIRS
-from tests.tiny import CHATML, build_tiny_model, build_tokenizer
+from tests.support.conversations import PAIRS
+from tests.support.tiny_model import CHATML, build_tiny_model, build_tokenizer
 from tests.training.support import ONE_PASS, Rows, make_config, run_in_process
 
 Check = Callable[..., str]

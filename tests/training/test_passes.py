@@ -23,11 +23,11 @@ from raylm.training.resolve import resolve
 from raylm.training.run_length import plan_order
 from raylm.training.worker.data import WorkerData
 from raylm.training.worker.main import train_worker
-from tests.given_data import build_table
-from tests.in_process import train
-from tests.objectives.test_load import build_family
-from tests.ranks import Ranks
-from tests.tiny import build_tiny_model
+from tests.support.families import build_family
+from tests.support.in_process import train
+from tests.support.ranks import Ranks
+from tests.support.tiny_model import build_tiny_model
+from tests.support.worker_data import build_table
 from tests.training.support import CPU, Rows, make_config, run_in_process
 
 TEMPLATE = (

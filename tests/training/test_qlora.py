@@ -25,8 +25,8 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.checks.run import check_before_start
 from raylm.training.resolve import resolve
 from raylm.weights.merge import run_merge
-from tests.conftest import PAIRS
 from tests.models.bnb_reference import dequantize_model
+from tests.support.conversations import PAIRS
 from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process
 
 ROWS = Rows()

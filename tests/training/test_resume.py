@@ -16,7 +16,7 @@ from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints
 from raylm.training.pins import HubPins
 from raylm.training.resume import describe_resume
-from tests.in_process import train
+from tests.support.in_process import train
 from tests.training.support import Rows, make_attempt, make_config, read_checkpoint, run_in_process
 
 OLD = "a" * 40

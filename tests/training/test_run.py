@@ -9,7 +9,7 @@ import pytest
 
 from raylm.runs.metrics import read_metrics
 from raylm.training.launch.in_process import fits_in_process
-from tests.conftest import PAIRS, WriteDataset
+from tests.support.conversations import PAIRS, WriteDataset
 from tests.training.support import make_config
 
 TINY = Path(__file__).parents[2] / "examples/tiny.yaml"

@@ -31,9 +31,9 @@ from raylm.training.job import Resources, WorkerJob
 from raylm.training.resolve import ResolvedRun
 from raylm.training.start import begin_attempt, check_resume
 from raylm.training.worker.data import WorkerData
-from tests.fake_hub import FakeHub
-from tests.settings import PLAIN_FULL
-from tests.tiny import build_tiny_model
+from tests.support.fake_hub import FakeHub
+from tests.support.settings import PLAIN_FULL
+from tests.support.tiny_model import build_tiny_model
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 

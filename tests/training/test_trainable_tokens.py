@@ -20,8 +20,8 @@ from raylm.errors import ModelError
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from tests.in_process import train
-from tests.tiny import build_tiny_model
+from tests.support.in_process import train
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import (
     ONE_PASS,
     Rows,

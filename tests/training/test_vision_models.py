@@ -13,9 +13,9 @@ from raylm.config.shared import ModelConfig
 from raylm.models.attention.packed import SEGMENTS
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule, verify_model_outputs
+from tests.support.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
+from tests.training.picture_rows import PictureRows
 from tests.training.support import CPU, load_module, make_config
-from tests.training.test_images import PictureRows
-from tests.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
 
 
 def _inputs(processor: Any, folder: Path, line: str) -> dict[str, torch.Tensor]:

@@ -3,8 +3,8 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import PAIRS, WriteDataset
-from tests.settings import PLAIN_FULL
+from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.settings import PLAIN_FULL
 
 
 @pytest.fixture

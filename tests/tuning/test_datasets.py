@@ -8,7 +8,7 @@ import pytest
 from raylm.errors import ConfigError
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.run import outline_sweep
-from tests.conftest import PAIRS, WriteDataset
+from tests.support.conversations import PAIRS, WriteDataset
 from tests.tuning.support import load_sweep
 
 HELD_OUT = {"data.eval": [], "data.eval_ratio": 0.3}

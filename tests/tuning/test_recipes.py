@@ -11,7 +11,7 @@ from raylm.training.resolve import resolve
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.run import outline_sweep
 from raylm.tuning.trial_configs import TrialConfigs, inline_base
-from tests.tiny import build_tiny_model
+from tests.support.tiny_model import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
 RECIPES = sorted((ROOT / "tune").glob("*.yaml"))

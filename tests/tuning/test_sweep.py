@@ -18,10 +18,10 @@ from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.metrics import read_events, read_latest_metrics
 from raylm.tuning.trials import locate_trial, read_trials
-from tests.in_process import train
-from tests.tiny import build_tiny_model
+from tests.support.in_process import train
+from tests.support.tiny_model import build_tiny_model
+from tests.support.waiting import wait_until
 from tests.tuning.support import RATE, read_losses
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.timeout(900)]
 

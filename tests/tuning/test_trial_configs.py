@@ -12,8 +12,8 @@ from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.errors import ClusterError, ConfigError, DataError, ModelError, RaylmError
 from raylm.tuning.trial_configs import TrialConfigs
-from tests.conftest import PAIRS
-from tests.settings import PLAIN_FULL
+from tests.support.conversations import PAIRS
+from tests.support.settings import PLAIN_FULL
 
 
 @pytest.fixture

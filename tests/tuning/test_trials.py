@@ -12,7 +12,7 @@ from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder
 from raylm.tuning.trainable import TrialFailedError
 from raylm.tuning.trials import Trial, rank_trials, read_trials, write_trial
-from tests.conftest import PAIRS, WriteDataset
+from tests.support.conversations import PAIRS, WriteDataset
 from tests.tuning.support import RATE, load_sweep, make_recorder, make_reports, make_trial_configs
 
 

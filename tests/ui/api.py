@@ -18,7 +18,7 @@ from raylm.ui.app import create_app
 from raylm.ui.fine_tuning.job_folder import RECORD_FILE, JobFolder, JobRecord
 from raylm.ui.fine_tuning.jobs import cancel_job, find_job, list_jobs
 from raylm.ui.fine_tuning.request import JobRequest
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def make_chats(count: int) -> list[dict[str, Any]]:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raylm.utils.identity import fingerprint_object
-from tests.notebook import run_cells
+from tests.support.notebook import run_cells
 
 IMPORTS = """
 import dataclasses, enum, functools, math, re, threading

@@ -12,7 +12,7 @@ import pytest
 from raylm.engines.vllm_engine import shorten_socket_paths
 from raylm.errors import ConfigError
 from raylm.utils.sockets import create_short_link, shorten_for_socket
-from tests.conftest import long_temp_dir
+from tests.support.processes import long_temp_dir
 
 
 @pytest.fixture

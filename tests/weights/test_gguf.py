@@ -20,8 +20,8 @@ from raylm.errors import ModelError
 from raylm.models.folder import resolve_model_folder
 from raylm.models.template_defaults import set_default_system
 from raylm.weights.gguf_writer import write_gguf
-from tests.published import Published
-from tests.tiny import AWKWARD_TEXT, CHATML, build_tiny_model, build_tokenizer, smollm2_gguf
+from tests.support.published_models import Published
+from tests.support.tiny_model import AWKWARD_TEXT, CHATML, build_tiny_model, build_tokenizer, smollm2_gguf
 
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
 TEXTS = [

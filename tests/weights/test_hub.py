@@ -14,7 +14,7 @@ import raylm
 from raylm.cli import main
 from raylm.config.load import dump_yaml
 from raylm.errors import ModelError
-from tests.http_server import serve_http
+from tests.support.http_server import serve_http
 from tests.training.support import Rows, make_config, run_in_process
 
 

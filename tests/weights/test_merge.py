@@ -19,8 +19,8 @@ from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vocabulary import get_new_token_ids
-from tests.published import Published
-from tests.tiny import build_tiny_model, build_tokenizer
+from tests.support.published_models import Published
+from tests.support.tiny_model import build_tiny_model, build_tokenizer
 
 TOKENS = ["<|act|>", "<|obs|>", "<|end|>"]
 

@@ -14,7 +14,7 @@ from raylm.errors import ConfigError, DataError
 from raylm.evaluation.run import run_evaluation
 from raylm.inference.generate import run_generation
 from raylm.rollouts.rewards import check_rewards, find_prompt_use
-from tests.data.sources.test_advice import (
+from tests.data.advice_support import (
     ANSWER,
     BAD,
     CONTEXT,

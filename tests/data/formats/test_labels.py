@@ -5,7 +5,7 @@ import pytest
 
 from raylm.data.formats.content import NO_REWARDS
 from raylm.errors import DataError
-from tests.data.sources.test_advice import QUESTION, Row, advice_for, name_of, train_on, write
+from tests.data.advice_support import QUESTION, Row, advice_for, name_of, train_on, write
 
 OPTIONS = ["lead", "granite", "cork", "gold"]
 

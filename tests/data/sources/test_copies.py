@@ -15,7 +15,7 @@ from raylm.data.sources.copies import CopyFolder, copy_for_results, count_needed
 from raylm.data.sources.files import fingerprint_file
 from raylm.data.sources.objects import DataObject, load_with_objects
 from raylm.errors import DataError
-from tests.tables import read_dataset
+from tests.support.tables import read_dataset
 
 
 def stream(texts: Iterable[str]) -> Any:

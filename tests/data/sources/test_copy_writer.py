@@ -7,7 +7,7 @@ import pytest
 
 from raylm.data.sources import copy_writer
 from raylm.errors import DataError
-from tests.tables import read_dataset, read_files, save_object
+from tests.support.tables import read_dataset, read_files, save_object
 
 ROWS = [{"text": f"row {number:03}"} for number in range(30)]
 ROW_BYTES = len('{"text": "row 000"}\n')

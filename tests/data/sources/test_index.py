@@ -16,7 +16,7 @@ from raylm.data.sources.readers import read_rows
 from raylm.errors import DataError
 from tests.data.remote_support import FORMATS, put
 from tests.data.support import make_piece_source, make_texts, write_rows
-from tests.fake_hub import FakeHub
+from tests.support.fake_hub import FakeHub
 
 Row = tuple[int, int, int, str | None, str]
 """File, index, line, text and format."""

@@ -19,7 +19,7 @@ from PIL import Image
 from raylm.data.formats.images import load_message_images
 from raylm.data.schema import parse_image_reference
 from raylm.errors import DataError
-from tests.tables import read_dataset, save_object
+from tests.support.tables import read_dataset, save_object
 
 ROWS = [
     {"messages": [{"role": "user", "content": "größer?\n"}], "id": 1},

@@ -23,7 +23,7 @@ from raylm.data.sources.rows import iterate_rows
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.tasks import load_tasks
 from tests.data.remote_support import put, read, values_of
-from tests.http_server import serve_http
+from tests.support.http_server import serve_http
 
 SHARDS = {
     "data/train-00000-of-00002.parquet": "abcd",

@@ -12,7 +12,7 @@ import pytest
 
 import raylm
 from raylm.data.sources.readers import read_record_batches
-from tests.tables import TABLE, assert_converted, read_dataset, save_object
+from tests.support.tables import TABLE, assert_converted, read_dataset, save_object
 
 
 def write_parquet(table: pa.Table, folder: Path) -> Path:

@@ -1,10 +1,9 @@
 """Loss masks with the official chat templates of current models, and the table of docs/data.md that describes them."""
 
 import copy
-import os
 import re
 from datetime import date
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,24 +15,15 @@ from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import list_control_tokens
-from tests.data.support import bot, call, user
-from tests.tiny import AWKWARD_TEXT
+from tests.data.support import bot, user
+from tests.data.templates.support import CALL, SHARED, TOOL, _tokenizer
+from tests.support.tiny_model import AWKWARD_TEXT
 
-SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
 FILES = sorted((SHARED / "chat-templates").glob("*.jinja"))
 DOCS = Path(__file__).parents[3] / "docs" / "data.md"
 pytestmark = pytest.mark.skipif(not FILES, reason="RAYLM_SHARED names no folder of real data")
 
-TOKEN = re.compile(
-    r"<\|[^|<>\s{}'\"]+\|?>|<[a-z_]+\|>|<｜[^｜{}]+｜>|\[/?[A-Z_]{3,}\]|<(?:start|end)_of_turn>|\[e~\[|\]~b\]|\]~!b\["
-)
-CALL = {**call("read_thermometer", town="Oslo"), "id": "abcde1234"}
 RESULT = {"role": "tool", "tool_call_id": "abcde1234", "name": "read_thermometer", "content": '{"celsius": 7}'}
-PARAMETERS = {"type": "object", "properties": {"town": {"type": "string"}}, "required": ["town"]}
-TOOL = {
-    "type": "function",
-    "function": {"name": "read_thermometer", "description": "Temperature of a town.", "parameters": PARAMETERS},
-}
 CHATS: dict[str, dict[str, Any]] = {
     "system prompt": {
         "messages": [{"role": "system", "content": "Be brief."}, user("Which river?"), bot("The Danube.")]
@@ -52,23 +42,6 @@ CHATS: dict[str, dict[str, Any]] = {
         ]
     },
 }
-
-
-@cache
-def _tokenizer(file: Path) -> Any:
-    """Returns a byte-level tokenizer with the control tokens in a template."""
-    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
-    from transformers import PreTrainedTokenizerFast
-
-    text = file.read_text()
-    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
-    backend = Tokenizer(models.BPE(vocab={letter: number for number, letter in enumerate(alphabet)}, merges=[]))
-    backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    backend.decoder = decoders.ByteLevel()
-    tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, bos_token="<bos>", eos_token="<eos>")
-    tokenizer.add_special_tokens({"additional_special_tokens": sorted(set(TOKEN.findall(text)))})
-    tokenizer.chat_template = text
-    return tokenizer
 
 
 def _sequences(file: Path, chat: dict[str, Any]) -> list[list[Segment]] | None:

@@ -14,7 +14,7 @@ from raylm.data.templates.reasoning import (
 )
 from raylm.data.templates.resolve import find_reasoning_markers, load_chat_template
 from tests.data.support import bot, user
-from tests.tiny import build_tokenizer
+from tests.support.tiny_model import build_tokenizer
 
 
 @dataclass(frozen=True)

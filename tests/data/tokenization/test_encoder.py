@@ -21,7 +21,7 @@ from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.models.gguf_tokenizer import load_gguf_tokenizer
 from tests.data.support import chat
-from tests.tiny import smollm2_gguf
+from tests.support.tiny_model import smollm2_gguf
 
 TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="<"), max_size=20)
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 from PIL import Image
 
 from examples.vision.tiny import build_model as build_vision_model
-from tests.conftest import write_conversations
 from tests.e2e.documentation import ROOT, read_files
-from tests.evaluation.test_tasks import ROWS as TASK_ROWS
+from tests.evaluation.task_rows import ROWS as TASK_ROWS
 from tests.serving.lora.support import build_adapter
-from tests.tiny import build_tokenizer, set_default_sampling
+from tests.support.conversations import write_conversations
+from tests.support.tiny_model import build_tokenizer, set_default_sampling
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -1,5 +1,6 @@
 """docs/from-lmflow.md has everything in LMFlow's README, and a test runs each feature."""
 
+import ast
 import re
 import shlex
 from pathlib import Path
@@ -15,7 +16,6 @@ from raylm.data.templates.presets import PRESETS
 from raylm.errors import ConfigError
 from raylm.optim.registry import OPTIMIZERS
 from tests.e2e.documentation import ROOT, read_commands, read_files
-from tests.e2e.lmflow import test_inference, test_training
 from tests.e2e.lmflow.folder import PAGE
 from tests.e2e.lmflow.readme import OPTIONS, SCRIPTS, TEMPLATES, TOPICS, read_optimizers
 from tests.e2e.lmflow.shell import COMMANDS
@@ -42,9 +42,14 @@ TESTED_ELSEWHERE = {
 
 def list_covered() -> set[str]:
     """Returns the names in all `@covers`."""
-    tests = [value for module in (test_training, test_inference) for value in vars(module).values()]
-    marks = [mark for test in tests for mark in getattr(test, "pytestmark", ())]
-    return {name for mark in marks if mark.args[:1] == ("command",) for name in mark.args[1]}
+    names = set()
+    for path in Path(__file__).parent.glob("test_*.py"):
+        module = ast.parse(path.read_text())
+        constants = {ast.unparse(node.targets[0]): node.value for node in module.body if isinstance(node, ast.Assign)}
+        for node in ast.walk(module):
+            if isinstance(node, ast.Call) and ast.unparse(node.func) == "covers":
+                names |= {ast.literal_eval(constants.get(ast.unparse(name), name)) for name in node.args}
+    return names
 
 
 def find_untested(page: Path) -> list[str]:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.vllm_programs import VllmPrograms
+from tests.support.vllm_programs import VllmPrograms
 
 CODE = """
 import torch

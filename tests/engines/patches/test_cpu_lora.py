@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.vllm_programs import VllmPrograms
+from tests.support.vllm_programs import VllmPrograms
 
 MIXED = """
 import torch

@@ -16,21 +16,8 @@ from raylm.models.attention.state_space import CONVOLUTION, RECURRENCES, REFEREN
 from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import load_as_stored
 from raylm.objectives.module import LossModule, PackingError, verify_model_outputs
-from tests.models.test_families import BATCH, EXPERTS, FAMILIES, IDS, _eager_losses, _model
-from tests.published import Published
-
-OTHER_FAMILIES: dict[str, dict[str, Any]] = {
-    "lfm2": {"layer_types": ["conv", "full_attention"]},
-    "jamba": {"attn_layer_period": 2, "attn_layer_offset": 1, "mamba_d_state": 4, **EXPERTS},
-    "kimi_linear": {
-        "layer_types": ["linear_attention", "linear_attention"],
-        "mlp_layer_types": ["dense", "dense"],
-        "linear_num_heads": 2,
-        "linear_head_dim": 8,
-        "num_key_value_heads": 4,
-    },
-}
-"""One for each function that no documented family uses."""
+from tests.support.families import BATCH, FAMILIES, IDS, OTHER_FAMILIES, _eager_losses, _model
+from tests.support.published_models import Published
 
 
 @pytest.mark.parametrize("family", OTHER_FAMILIES)

@@ -27,11 +27,11 @@ from raylm.objectives.module import LossModule
 from raylm.training.checks.method import check_method
 from raylm.utils.device import autocast
 from raylm.weights.merge import run_merge
-from tests.gentle import LORA, load, train_and_export
-from tests.models.experts.test_products import GroupedProducts
-from tests.models.test_families import FAMILIES, _model
-from tests.published import FORMS, Published, build_published
-from tests.tiny import build_tokenizer
+from tests.models.experts.support import GroupedProducts
+from tests.support.families import FAMILIES, _model
+from tests.support.published_models import FORMS, Published, build_published
+from tests.support.small_updates import LORA, load, train_and_export
+from tests.support.tiny_model import build_tokenizer
 from tests.training.support import CPU, make_config
 
 SEQUENCES = [torch.randint(3, 300, (size,), generator=torch.Generator().manual_seed(size)) for size in (21, 6, 30)]

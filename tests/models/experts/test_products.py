@@ -1,32 +1,17 @@
 """Products of experts follow autocast."""
 
 import copy
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 import torch
-from torch.overrides import TorchFunctionMode
 
 from raylm.models.experts.products import multiply_grouped
 from raylm.models.precision import select_autocast_matrices
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
 from raylm.utils.device import autocast
-from tests.models.test_families import BATCH, CPU, FAMILIES, _model
-
-
-class GroupedProducts(TorchFunctionMode):
-    """Records the data types of the factors of grouped products."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.dtypes: set[torch.dtype] = set()
-
-    def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if function is torch._grouped_mm:
-            self.dtypes |= {factor.dtype for factor in args[:2]}
-        return function(*args, **(kwargs or {}))
+from tests.models.experts.support import GroupedProducts
+from tests.support.families import BATCH, CPU, FAMILIES, _model
 
 
 @pytest.mark.parametrize(("precision", "dtype"), [("bf16", torch.bfloat16), ("fp32", torch.float32)])

@@ -23,7 +23,7 @@ from raylm.models.structure import get_decoder_blocks
 from raylm.utils.device import autocast
 from raylm.utils.dtypes import DTYPES
 from tests.models.bnb_reference import dequantize
-from tests.models.test_families import EXPERTS, FAMILIES, _config, _model
+from tests.support.families import EXPERTS, FAMILIES, _config, _model
 from tests.training.support import CPU, load_module, make_config
 
 SEQUENCES = [np.arange(3, 24, dtype=np.int32), np.arange(60, 49, -1, dtype=np.int32)]

@@ -17,19 +17,13 @@ from raylm.models.experts.routers import ExpertChoices, find_routers
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.load import merge_and_verify
 from raylm.objectives.module import LossModule, try_prefix_sharing, verify_model_outputs
-from tests.gradient_faults import AGREE, FAULTS, plant_fault
-from tests.models.test_families import BATCH, CPU, EXPERTS, FAMILIES, IDS, _config, _model
-from tests.ranks import Ranks
-from tests.training.callbacks.test_gradient_check import CHECK, CHECKPOINTING, SHARDED, _check, train_checked
+from tests.models.experts.support import SETTINGS
+from tests.support.families import BATCH, CPU, EXPERTS, IDS, _config, _model
+from tests.support.gradient_check import CHECK, CHECKPOINTING, SHARDED, _check, train_checked
+from tests.support.gradient_faults import AGREE, FAULTS, plant_fault
+from tests.support.ranks import Ranks
 from tests.training.support import make_config
 
-SETTINGS = {name: family.settings for name, family in FAMILIES.items()} | {
-    "gemma4_text": FAMILIES["gemma4_text"].settings | EXPERTS | {"enable_moe_block": True, "top_k_experts": 2},
-    "granitemoe": EXPERTS,
-    "olmoe": EXPERTS,
-    "qwen2_moe": EXPERTS,
-}
-"""Family -> settings of a tiny model, with experts if the family can have them."""
 DEEP = {"num_hidden_layers": 8, "num_local_experts": 8, "num_experts_per_tok": 2, "initializer_range": 0.1}
 BF16 = "training.precision=bf16"
 METHODS = (["training.method=full"], ["training.method=lora"], ["training.method=lora", "lora.expert_rank=2"])

@@ -26,10 +26,10 @@ from raylm.models.load import load_model
 from raylm.models.weight_files import find_weight_files
 from raylm.utils.display import details
 from raylm.weights.gguf_writer import write_gguf
-from tests.gentle import LORA, build_bf16_model, load, train_and_export
-from tests.published import FORMS, Published, build_published, compare_with_base, read_tensors, store_as
-from tests.ranks import Ranks, train_rank
-from tests.tiny import build_tokenizer
+from tests.support.published_models import FORMS, Published, build_published, compare_with_base, read_tensors, store_as
+from tests.support.ranks import Ranks, train_rank
+from tests.support.small_updates import LORA, build_bf16_model, load, train_and_export
+from tests.support.tiny_model import build_tokenizer
 from tests.training.support import CPU, Rows, make_config
 
 DOCS = Path(__file__).parents[3] / "docs" / "models.md"

@@ -10,7 +10,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from raylm.models.export.save import export_model
 from raylm.models.folder import read_json, write_model_folder
-from tests.models.test_families import FAMILIES, SMALL
+from tests.support.families import FAMILIES, SMALL
 
 
 def test_an_export_of_qwen3_moe_has_num_experts(tmp_path: Path, tokenizer: Any) -> None:

@@ -22,17 +22,17 @@ from raylm.models.lora.apply import add_lora
 from raylm.models.lora.files import check_adapter_folder, read_linear_shapes
 from raylm.models.lora.load import load_peft_adapter, read_peft_config
 from raylm.objectives.module import LossModule, verify_model_outputs
-from tests.models.test_families import CPU, FAMILIES, SMALL
-from tests.published import build_published
-from tests.vision_models import TOWER
-from tests.vllm_programs import VllmPrograms
+from tests.support.families import CPU, FAMILIES, SMALL
+from tests.support.published_models import build_published
+from tests.support.vision_models import TOWER
+from tests.support.vllm_programs import VllmPrograms
 
 COMPOSED: dict[str, tuple[str, dict[str, Any]]] = {
     "llama4": ("llama4_text", {**TOWER, "intermediate_size": 128, "projector_output_dim": 32, "vision_output_dim": 32}),
     "gemma3": ("gemma3_text", TOWER),
     "mistral3": ("ministral3", {**TOWER, "model_type": "pixtral", "head_dim": 16}),
 }
-"""Models that tests/published.py lacks: `model_type` -> that of the text decoder, and the settings of the tower."""
+"""Models that published_models.py lacks: `model_type` -> that of the text decoder, and the settings of the tower."""
 NAMES = (*COMPOSED, "qwen3_5", "qwen3_5_moe", "gemma4_e")
 
 PROGRAM = '''

@@ -30,7 +30,7 @@ from raylm.serving.plan import plan_server
 from raylm.serving.verify import find_probes
 from raylm.training import export
 from raylm.utils.placement import Node
-from tests.gentle import GENTLE, LORA, build_bf16_model, load, train_and_export
+from tests.support.small_updates import GENTLE, LORA, build_bf16_model, load, train_and_export
 from tests.training.support import ONE_PASS, read_checkpoint
 
 FULL = ("training.method=full", "optimizer.weight_decay=0", ONE_PASS)

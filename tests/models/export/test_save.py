@@ -20,7 +20,7 @@ from raylm.models.folder import list_model_files, write_model_folder
 from raylm.models.load import check_max_seq_len, load_model, load_model_config
 from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer
-from tests.tiny import build_tiny_model, merge
+from tests.support.tiny_model import build_tiny_model, merge
 
 CPU = torch.device("cpu")
 IDS = torch.tensor([[5, 9, 200, 31, 7]])

@@ -12,7 +12,7 @@ from raylm.config.trainer import LoraConfig
 from raylm.models.export import shards
 from raylm.models.export.shards import iterate_merged_tensors, iterate_unique_tensors, write_model
 from raylm.models.lora.apply import add_lora
-from tests.tiny import merge
+from tests.support.tiny_model import merge
 
 SIZES = {
     "vocab_size": 300,

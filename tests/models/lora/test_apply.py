@@ -20,7 +20,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
 from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
-from tests.tiny import build_tiny_model, merge
+from tests.support.tiny_model import build_tiny_model, merge
 
 
 @pytest.fixture(scope="module")

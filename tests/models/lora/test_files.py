@@ -20,9 +20,9 @@ from raylm.models.lora.files import check_adapter_folder
 from raylm.models.lora.load import load_base_with_adapter
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.weights.merge import run_merge
-from tests.models.test_families import SMALL
 from tests.serving.lora.support import build_adapter, edit_config, only_pickle
-from tests.tiny import build_tiny_model
+from tests.support.families import SMALL
+from tests.support.tiny_model import build_tiny_model
 
 
 def edit_tensors(edit: Callable[[dict[str, Any]], None]) -> Callable[[Path], None]:

@@ -15,7 +15,7 @@ from raylm.config.rollout import RolloutConfig
 from raylm.rollouts.agents.environments import load_environment
 from raylm.utils.imports import load_function
 from tests.rollouts.agents.conversations import Message
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 EXAMPLE = f"{Path(__file__).parents[3]}/examples/alignment/openenv_client.py:OpenEnv"
 

@@ -15,8 +15,8 @@ from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.environments import load_environment
 from raylm.rollouts.agents.runner import AgentOutcome, Seeds
-from tests.notebook import run_cells
 from tests.rollouts.agents.conversations import install, run, scripted_model
+from tests.support.notebook import run_cells
 
 AGENT = """
 import json, os, pathlib, random, sys

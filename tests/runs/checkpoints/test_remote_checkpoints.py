@@ -13,7 +13,7 @@ from raylm.runs.checkpoints.shard import serialize_shard
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.storage.remote_path import RemotePath
-from tests.downloads import record_checkpoint_downloads
+from tests.support.s3_requests import record_checkpoint_downloads
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from raylm.runs.row_log import find_outlier_rows, read_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback
 from raylm.ui.app import create_app
-from tests.in_process import replay, train
+from tests.support.in_process import replay, train
 from tests.training.support import make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")

@@ -18,7 +18,7 @@ from raylm.runs.attempts import Attempt, DatasetRecord
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import RunDir, dump_stored_settings
-from tests.tiny import build_tiny_model
+from tests.support.tiny_model import build_tiny_model
 
 SETTINGS = {
     "model.path": "HuggingFaceTB/SmolLM2-135M-Instruct",

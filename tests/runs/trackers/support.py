@@ -10,7 +10,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.runs.metrics import MetricsWriter
 from raylm.runs.run_dir import begin_run, open_run_dir
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 SECRET = "0123456789abcdef0123planted-secret-4567abc"
 

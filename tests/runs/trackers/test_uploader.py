@@ -16,8 +16,8 @@ import pytest
 from raylm.runs.metrics import MetricsWriter, read_metrics
 from raylm.runs.trackers import uploader
 from raylm.runs.trackers.uploader import send_metrics
-from tests.ports import free_port
 from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.usefixtures("own_trackers")
 

@@ -23,8 +23,8 @@ from raylm.models.template_defaults import set_default_system
 from raylm.serving.chat import session
 from raylm.serving.chat.weights import explain_need_for_vllm
 from tests.serving.lora.support import merged_model
-from tests.suites import skip_without_vllm
-from tests.tiny import CHATML, build_tiny_model
+from tests.support.suites import skip_without_vllm
+from tests.support.tiny_model import CHATML, build_tiny_model
 
 HELLO = {"role": "user", "content": "hello"}
 GREEDY: dict[str, Any] = {"temperature": 0, "max_tokens": 12, "dtype": "float32"}

@@ -7,7 +7,7 @@ import pytest
 
 from raylm.serving.gateway.forward import make_forwarded_request, stream_app_messages
 from raylm.serving.middleware.asgi import Message, Receive, Send
-from tests.waiting import run_in_virtual_time
+from tests.support.waiting import run_in_virtual_time
 
 START = {"type": "http.response.start", "status": 200, "headers": []}
 SCOPE: Message = {

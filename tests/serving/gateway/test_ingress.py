@@ -17,8 +17,8 @@ from raylm.serving.middleware import access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
-from tests.serving.middleware.test_usage import Engine
-from tests.waiting import run_in_virtual_time
+from tests.serving.middleware.vllm_support import Engine
+from tests.support.waiting import run_in_virtual_time
 
 KEY = ApiKey("alice", hash_key("al1ce"), tokens_per_minute=1000)
 

@@ -26,12 +26,12 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.server import run_server
-from tests.conftest import engine_processes
-from tests.ports import free_port
 from tests.serving.admission_support import access_lines, self_signed
 from tests.serving.servers import exported_metrics, read_metrics
-from tests.tiny import build_tiny_model
-from tests.waiting import wait_until
+from tests.support.ports import free_port
+from tests.support.processes import engine_processes
+from tests.support.tiny_model import build_tiny_model
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow  # tests/serving/test_combinations.py has a gateway in each commit
 

@@ -18,7 +18,7 @@ from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer
 from raylm.serving.chat.weights import LocalModel
 from raylm.serving.lora.generation import AdapterSampling
-from tests.tiny import merge
+from tests.support.tiny_model import merge
 
 FILE = "generation_config.json"
 Settings = dict[str, Any]

@@ -24,17 +24,14 @@ from raylm.models.template_defaults import set_default_system
 from raylm.serving.chat.session import open_chat
 from raylm.weights.merge import run_merge
 from tests.serving.admission_support import logged
+from tests.serving.lora.completions import COMMON, TOKENS, Answer, agree, ask
 from tests.serving.lora.support import build_adapter, greedy, is_greedy, merged_model, replace_adapter
 from tests.serving.servers import KEY, PLAIN, Running, replica_process
-from tests.tiny import CHATML, build_tiny_model, set_default_sampling
-from tests.vllm_programs import VllmPrograms
-from tests.waiting import wait_until
+from tests.support.tiny_model import CHATML, build_tiny_model, set_default_sampling
+from tests.support.vllm_programs import VllmPrograms
+from tests.support.waiting import wait_until
 
 BASE = "tiny-llama"
-TOKENS = 12
-COMMON = [3 + (17 * number) % 250 for number in range(150)]
-"""A prompt of four blocks and more, the same for all."""
-Answer = tuple[list[int], list[float]]
 
 
 @pytest.fixture(scope="module")
@@ -95,15 +92,6 @@ def server(vllm: VllmPrograms, base: Path, root: Path, tmp_path_factory: pytest.
         yield found
 
 
-def ask(server: Running, model: str, prompt: list[int] = COMMON, count: int = TOKENS) -> tuple[Answer, Any]:
-    request = {"model": model, "prompt": prompt, "max_tokens": count, "temperature": 0, "logprobs": 1}
-    response = server.get("/v1/completions", "POST", json={**request, "ignore_eos": True, "return_token_ids": True})
-    assert response.status_code == 200, response.text
-    body = response.json()
-    [choice] = body["choices"]
-    return (choice["token_ids"], choice["logprobs"]["token_logprobs"]), body
-
-
 def stream(server: Running, body: dict[str, Any]) -> Iterator[Any]:
     """Yields the events of a streamed completion. The request ends with the loop over them."""
     options: dict[str, Any] = {"headers": {"authorization": f"Bearer {KEY}"}, "timeout": 60, **PLAIN}
@@ -111,10 +99,6 @@ def stream(server: Running, body: dict[str, Any]) -> Iterator[Any]:
         for line in answer.iter_lines():
             if line.startswith("data: {"):
                 yield json.loads(line.removeprefix("data: "))
-
-
-def agree(found: Answer, wanted: Answer) -> bool:
-    return found[0] == wanted[0] and found[1] == pytest.approx(wanted[1], abs=2e-3)
 
 
 def test_the_adapters_change_the_completions(expected: Callable[..., Answer]) -> None:

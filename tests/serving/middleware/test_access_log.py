@@ -11,7 +11,7 @@ import pytest
 
 from raylm.serving.middleware import access_log
 from tests.serving.middleware.support import KEYS, Clock, ask, behind, echo, read_body, respond, settled
-from tests.waiting import run_in_virtual_time
+from tests.support.waiting import run_in_virtual_time
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from raylm.errors import ConfigError
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from tests.serving.middleware.support import KEYS, ask, behind, costing, echo, respond
-from tests.waiting import run_in_virtual_time
+from tests.support.waiting import run_in_virtual_time
 
 
 @pytest.mark.parametrize(

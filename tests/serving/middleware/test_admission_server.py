@@ -14,7 +14,7 @@ from openai import RateLimitError
 
 from tests.serving.admission_support import LIMITED_KEY, PRIVATE_KEY, logged, wait_until_idle
 from tests.serving.servers import KEY, MODEL, Running
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 ALL = list(range(3, 259))
 MESSAGES: list[Any] = [{"role": "user", "content": "hello, who are you? ✓ 你好"}]

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.serving.middleware.support import KEYS, Slow, ask, behind, echo, read_body, settled
-from tests.waiting import run_in_virtual_time
+from tests.support.waiting import run_in_virtual_time
 
 
 def test_more_than_the_queue_holds_is_429_at_once() -> None:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raylm.serving.middleware.rate_limit import RateLimiter, TokenBucket
 from tests.serving.middleware.support import KEYS, Clock, ask, behind, costing, echo
-from tests.waiting import run_in_virtual_time
+from tests.support.waiting import run_in_virtual_time
 
 
 @settings(deadline=None)

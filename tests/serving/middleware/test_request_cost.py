@@ -24,7 +24,7 @@ from raylm.engines.request_parsing import count_pixels, list_tokenizer_arguments
 from raylm.engines.versions import has_vllm_0_36
 from raylm.serving.request_cost import check_text_size
 from raylm.serving.request_validation import add_request_validation
-from tests.serving.middleware.test_vllm_routes import MESSAGES, vllm_app
+from tests.serving.middleware.vllm_support import MESSAGES, vllm_app
 
 Body = dict[str, object]
 CHAT = "/v1/chat/completions"

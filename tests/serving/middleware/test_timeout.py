@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.serving.middleware.support import Slow, ask, behind, read_body
-from tests.waiting import run_in_virtual_time
+from tests.support.waiting import run_in_virtual_time
 
 
 @pytest.mark.parametrize("waiting", [False, True])

@@ -11,27 +11,15 @@ from typing import Any
 import httpx
 import pytest
 
-from raylm.config.serving import LimitsConfig, ServeArgs
+from raylm.config.serving import LimitsConfig
 from raylm.engines.versions import NEWER_UNSAFE_ROUTES, has_vllm_0_36
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from raylm.serving.sharing import SERVER_ROUTES
+from tests.serving.middleware.vllm_support import MESSAGES, vllm_app
 
 KEYS = (ApiKey("main", hash_key("s3cret")),)
-MESSAGES = [{"role": "user", "content": "hello"}]
 WithClient = Callable[[httpx.AsyncClient], Coroutine[Any, Any, None]]
-
-
-def vllm_app(
-    model: Path, *, tasks: tuple[str, ...] = ("render",), model_config: Any = None, **engine: Any
-) -> tuple[Any, Any]:
-    """Returns vLLM's app as a replica builds it, and its arguments."""
-    from vllm.entrypoints.launchers.app import build_app
-
-    from raylm.serving.replica import build_server_args
-
-    namespace = build_server_args(ServeArgs(model=str(model), name="tiny", engine=engine), str(model))
-    return build_app(namespace, tasks, model_config), namespace
 
 
 def ask_renderer(model: Path, test: WithClient, *, limits: LimitsConfig | None = None, **engine: Any) -> None:

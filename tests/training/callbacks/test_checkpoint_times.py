@@ -11,7 +11,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.control import STOP_FILE
 from raylm.training.callbacks import Callback, Run
 from raylm.training.callbacks.heartbeat import Heartbeat
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
 SETTINGS = (

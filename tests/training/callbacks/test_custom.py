@@ -14,7 +14,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.training.callbacks import Callback
 from raylm.training.callbacks.load import add_callbacks, load_callback
 from raylm.training.resolve import make_paths_absolute
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
 ROWS = Rows()

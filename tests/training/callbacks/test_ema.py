@@ -13,7 +13,7 @@ from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import list_checkpoints
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
 
 ROWS = Rows()

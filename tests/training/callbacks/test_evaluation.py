@@ -21,7 +21,7 @@ from raylm.training.callbacks.base import Run, StepResult
 from raylm.training.callbacks.interval import Interval
 from raylm.training.datasets import check_validation_sets
 from tests.data.support import make_length_table
-from tests.given_data import GivenData
+from tests.support.worker_data import GivenData
 from tests.training.support import Rows, make_config, make_plan, run_in_process
 
 ROWS = Rows()

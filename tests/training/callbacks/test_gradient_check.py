@@ -13,34 +13,16 @@ import pytest
 import torch
 from transformers.models.llama.modeling_llama import LlamaDecoderLayer
 
-from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.fast_layers import FastLayer
 from raylm.objectives import gradients
 from raylm.objectives.module import LossModule
 from raylm.training.strategies.single import SingleStrategy
-from tests.gradient_faults import AGREE, plant_fault, record_messages, scale_gradient
-from tests.ranks import Ranks, train_rank
-from tests.training.support import CPU, PairRows, Rows, load_module, make_config, read_checkpoint, run_in_process
-from tests.vision_models import build_vision_model
-
-CHECK = "training.check_gradients=true"
-LISA = ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=1"]
-CHECKPOINTING = "training.gradient_checkpointing=true"
-ZERO3 = ["training.strategy=deepspeed", "deepspeed.stage=3"]
-SHARDED = {
-    "fsdp": ["training.strategy=fsdp"],
-    "zero3": ZERO3,
-    "sequence": ["training.strategy=fsdp", "training.sequence_parallel_size=2", "model.attention=segments"],
-}
-
-
-def _check(model: Path, folder: Path, *settings: str) -> list[str]:
-    """Starts a run, and ends it before its first step. Returns the messages of the check."""
-    rows = PairRows(4) if any("objective" in setting for setting in settings) else Rows()
-    with record_messages() as messages:
-        run_in_process(make_config(model, folder, *settings), rows, stop_after=0)
-    return messages
+from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED, ZERO3, _check, train_checked
+from tests.support.gradient_faults import AGREE, plant_fault, record_messages, scale_gradient
+from tests.support.ranks import Ranks
+from tests.support.vision_models import build_vision_model
+from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
 
 
 def _assert_same_checkpoints(first: Path, second: Path) -> None:
@@ -261,19 +243,6 @@ def test_compiled_blocks_are_checked_and_then_used(
     with pytest.raises(ModelError, match="compile=false"):
         count_graphs("wrong", 2, CHECK)
     torch.compiler.reset()
-
-
-def train_checked(
-    rank: int, world_size: int, config: TrainConfig, fault: str = "", start_from: Path | None = None
-) -> list[str]:
-    """Returns the messages of the check, or its error."""
-    start = 1 if start_from else 0
-    with plant_fault(fault, "segments"), record_messages() as messages:
-        try:
-            train_rank(rank, world_size, config, Rows(), start, start_from)
-        except ModelError as error:
-            return [str(error)]
-    return messages
 
 
 @pytest.mark.parametrize(

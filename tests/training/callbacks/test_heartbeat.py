@@ -12,7 +12,7 @@ import pytest
 
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks.heartbeat import EXIT_CODE, Heartbeat, RankStatus, describe_stuck_ranks, read_statuses
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[3]
 

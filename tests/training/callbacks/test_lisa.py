@@ -19,8 +19,8 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.callbacks.lisa import Lisa, check_lisa
 from raylm.training.step import train_step
 from raylm.training.strategies.build import build_strategy
-from tests.ranks import Ranks
-from tests.tiny import build_tiny_model
+from tests.support.ranks import Ranks
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process, whole_state
 
 ROWS = Rows(60)

@@ -22,9 +22,9 @@ from raylm.training.callbacks import StepResult
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.job import WorkerJob
 from raylm.training.worker.main import train_worker
-from tests.given_data import GivenData
-from tests.ranks import Ranks
-from tests.tiny import build_tiny_model
+from tests.support.ranks import Ranks
+from tests.support.tiny_model import build_tiny_model
+from tests.support.worker_data import GivenData
 from tests.training.support import make_config, read_checkpoint
 
 STEPS = 4

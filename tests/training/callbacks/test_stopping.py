@@ -33,7 +33,7 @@ from raylm.runs.control import (
 from raylm.runs.metrics import read_events
 from raylm.training.callbacks import stopping
 from raylm.training.callbacks.stopping import EarlyStopping
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
 ROWS = Rows(60)

@@ -9,7 +9,7 @@ import raylm
 from raylm.errors import ConfigError
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.training.resolve import make_paths_absolute, resolve
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
 TRAINING = ("data.eval=unused.json", "training.eval_on_start=true", "training.eval_interval_steps=2")

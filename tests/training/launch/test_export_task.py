@@ -23,10 +23,11 @@ from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch import export_task
 from raylm.training.launch.export_task import choose_export_node, export_trained_model, run_export
 from raylm.utils.placement import Node, Placement
-from tests.conftest import PAIRS, command_line
-from tests.tiny import build_tiny_model
+from tests.support.conversations import PAIRS
+from tests.support.processes import command_line
+from tests.support.tiny_model import build_tiny_model
+from tests.support.waiting import wait_until
 from tests.training.support import ONE_PASS, Rows, make_attempt, make_config, read_checkpoint, run_in_process
-from tests.waiting import wait_until
 
 ROWS = Rows()
 BEST_OF_TWO = (

@@ -15,8 +15,8 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.job import Resources
 from raylm.training.launch.ray_train import _StartTimeout, supervise
 from raylm.utils.ray_internals import make_controller_callback
-from tests.conftest import PAIRS, WriteDataset
-from tests.ray_start import BIN, head_node
+from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.ray_head import BIN, head_node
 
 
 @pytest.mark.parametrize("on_cluster", [True, False])

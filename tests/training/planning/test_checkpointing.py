@@ -4,27 +4,13 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import save_file
 from transformers import LlamaConfig
 from transformers.models.llama.modeling_llama import LlamaMLP
 
 from raylm.models.checkpointing import resolve_checkpointing
-from tests.real_sizes import plan_memory
+from tests.support.model_sizes import plan_memory
+from tests.training.planning.support import LLAMA_3_8B, save_without_weights
 from tests.training.support import make_config
-
-LLAMA_3_8B = {
-    "hidden_size": 4096,
-    "intermediate_size": 14336,
-    "num_attention_heads": 32,
-    "num_key_value_heads": 8,
-    "vocab_size": 128256,
-}
-
-
-def save_without_weights(config: LlamaConfig, folder: Path) -> Path:
-    config.save_pretrained(folder)
-    save_file({"only": torch.zeros(1, dtype=torch.bfloat16)}, folder / "model.safetensors")
-    return folder
 
 
 def test_blocks_are_compiled_after_a_trace(tiny_model_dir: Path, tmp_path: Path) -> None:

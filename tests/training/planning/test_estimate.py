@@ -9,7 +9,7 @@ import torch
 import raylm
 from raylm.training.planning.plan import Plan
 from tests.data.support import write_rows
-from tests.tiny import build_tiny_model
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import make_config
 
 MakePlan = Callable[..., Plan]

@@ -8,8 +8,8 @@ from transformers import LlamaConfig
 import raylm
 from raylm.config.trainer import CheckpointConfig
 from raylm.training.planning.plan import Plan
-from tests.real_sizes import read_lisa_needs
-from tests.tiny import build_tokenizer
+from tests.support.model_sizes import read_lisa_needs
+from tests.support.tiny_model import build_tokenizer
 
 ROOT = Path(__file__).parents[3]
 GIB = 2**30

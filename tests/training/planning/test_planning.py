@@ -29,11 +29,11 @@ from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.planning.plan import _format_parts, _format_totals, format_plan
 from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
-from tests import in_process
-from tests.conftest import PAIRS
-from tests.gentle import build_bf16_model
-from tests.settings import PLAIN_FULL
-from tests.tiny import build_tiny_model, build_tokenizer
+from tests.support import in_process
+from tests.support.conversations import PAIRS
+from tests.support.settings import PLAIN_FULL
+from tests.support.small_updates import build_bf16_model
+from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.training.support import load_module, make_config
 
 CPU = torch.device("cpu")

@@ -12,7 +12,7 @@ from transformers.models.qwen3_5 import modeling_qwen3_5
 
 from raylm.training.planning.memory import Memory
 from raylm.training.planning.meta_module import build_meta_module
-from tests.real_sizes import GIB, plan_memory, write_config
+from tests.support.model_sizes import GIB, plan_memory, write_config
 from tests.training.support import make_config
 
 

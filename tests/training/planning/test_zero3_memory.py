@@ -10,10 +10,10 @@ from transformers import LlamaConfig
 
 from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks import Callback, Run, StepResult
-from tests.ranks import Ranks, train_rank
-from tests.real_sizes import plan_memory
-from tests.tiny import build_tiny_model
-from tests.training.planning.test_checkpointing import LLAMA_3_8B, save_without_weights
+from tests.support.model_sizes import plan_memory
+from tests.support.ranks import Ranks, train_rank
+from tests.support.tiny_model import build_tiny_model
+from tests.training.planning.support import LLAMA_3_8B, save_without_weights
 from tests.training.support import ONE_PASS, Rows, make_config
 
 ZERO_3 = (

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raylm.training.callbacks import Callback, Run, StepResult
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
 SGD = ("optimizer.name=sgd", "optimizer.max_grad_norm=1000", "schedule.name=constant")

@@ -6,7 +6,7 @@ import numpy as np
 import psutil
 import pytest
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM
+from transformers import AutoModelForCausalLM
 
 from raylm.config.train import TrainConfig
 from raylm.models.load import _JoinedExperts, load_model
@@ -18,9 +18,9 @@ from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
 from raylm.training.export import export_checkpoint
-from tests.published import build_published
-from tests.ranks import Ranks, train_rank
-from tests.tiny import build_tokenizer
+from tests.support.published_models import build_published
+from tests.support.ranks import Ranks, train_rank
+from tests.training.strategies.support import _save_model
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 
@@ -63,15 +63,6 @@ def test_ranks_train_the_adapters_of_experts_as_one_process(
     error = torch.cat([(state[name] - expected[name]).flatten() for name in names])
     update = torch.cat([expected[name].flatten() for name in names])
     assert error.norm() / update.norm() < (1e-5 if precision == "fp32" else 3e-3)
-
-
-def _save_model(folder: Path, dtype: torch.dtype = torch.float32) -> None:
-    torch.manual_seed(0)
-    sizes = {"hidden_size": 32, "moe_intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 4}
-    experts = {"num_key_value_heads": 2, "head_dim": 8, "num_experts": 5, "num_experts_per_tok": 2}
-    config = AutoConfig.for_model("qwen3_moe", vocab_size=320, initializer_range=0.1, **sizes, **experts)
-    AutoModelForCausalLM.from_config(config).to(dtype).save_pretrained(folder)
-    build_tokenizer().save_pretrained(folder)
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ from torch.distributed.tensor import DTensor
 
 from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks import Callback, Run, StepResult
-from tests.ranks import Ranks, train_rank
-from tests.tiny import build_tiny_model
-from tests.training.strategies.test_mixed_precision import BLOCK
+from tests.support.ranks import Ranks, train_rank
+from tests.support.tiny_model import build_tiny_model
+from tests.training.strategies.support import BLOCK
 from tests.training.support import ONE_PASS, Rows, make_config
 
 ZERO_3 = [

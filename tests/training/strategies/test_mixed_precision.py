@@ -12,12 +12,11 @@ from transformers import AutoModelForCausalLM
 
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.callbacks import Callback, Run, StepResult
-from tests.ranks import Ranks, train_rank
-from tests.tiny import build_tiny_model
+from tests.support.ranks import Ranks, train_rank
+from tests.support.tiny_model import build_tiny_model
+from tests.training.strategies.support import BLOCK
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
-BLOCK = 2 * 32 * 32 + 2 * 16 * 32 + 3 * 64 * 32
-"""Elements of the matrices in a block of the tiny model."""
 FAST_TOLERANCE = 2**-7
 """One bf16 rounding step. Fast layers sum some gradients in bf16, and we've seen 1.2e-3 with other CPU kernels."""
 

@@ -13,7 +13,7 @@ import pytest
 from raylm.errors import ConfigError
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
-from tests.ranks import Ranks
+from tests.support.ranks import Ranks
 from tests.training.strategies.cells import CELLS, LISA, config_of, losses
 
 TOLERANCE = 1e-4

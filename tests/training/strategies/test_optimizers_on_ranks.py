@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from safetensors.torch import load_file
 
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.strategies.cells import LISA, STRATEGIES, losses
 from tests.training.support import Rows, make_config, run_in_process
 

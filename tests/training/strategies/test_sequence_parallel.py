@@ -10,7 +10,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from raylm.errors import ConfigError, ModelError
 from raylm.models.attention.ulysses import check_heads
 from raylm.training.callbacks import Callback, Run, StepResult
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.support import ONE_PASS, Rows, make_config, run_in_process
 
 SETTINGS = (

@@ -10,7 +10,7 @@ import torch
 
 from raylm.config.trainer import OptimizerConfig
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from tests.ranks import Ranks, train_rank
+from tests.support.ranks import Ranks, train_rank
 from tests.training.strategies.cells import LISA, STRATEGIES, config_of, losses, strategy_of
 from tests.training.support import Rows, make_config, num_elements, read_checkpoint, run_in_process
 

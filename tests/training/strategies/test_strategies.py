@@ -15,8 +15,8 @@ from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.checkpoints.reader import SavedState
-from tests.ranks import Ranks, train_rank
-from tests.tiny import build_tiny_model
+from tests.support.ranks import Ranks, train_rank
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import Rows, make_config, num_elements, read_checkpoint, run_in_process
 
 ROWS = Rows(60)

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from raylm.data.batching.batch import PackedBatch
-from tests.models.test_families import FAMILIES, _model
-from tests.ranks import Ranks, train_rank
+from tests.support.families import FAMILIES, _model
+from tests.support.ranks import Ranks, train_rank
+from tests.support.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
+from tests.training.picture_rows import PictureRows
 from tests.training.support import Rows, make_config, make_plan
-from tests.training.test_images import PictureRows
-from tests.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
 
 COMMON = ("cluster.num_workers=2", "training.global_batch_size=7", "training.max_steps=3")
 COMMON += ("optimizer.learning_rate=1e-3", "training.gradient_checkpointing=true", "checkpoint.interval_steps=100")

@@ -12,10 +12,10 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
 from raylm.training.worker import batches
 from raylm.training.worker.main import train_worker
-from tests.given_data import GivenData
-from tests.ranks import Ranks
+from tests.support.ranks import Ranks
+from tests.support.waiting import wait_until
+from tests.support.worker_data import GivenData
 from tests.training.support import CPU, Rows, make_config, make_plan
-from tests.waiting import wait_until
 
 ROWS = Rows()
 

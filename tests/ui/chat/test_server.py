@@ -15,9 +15,9 @@ from raylm.config.load import load_config
 from raylm.config.ui import UiConfig
 from raylm.errors import RaylmError
 from raylm.ui.app import create_app
-from tests.ports import free_port
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 from tests.ui.chat.support import HELLO, ScriptedServer, run_in_thread
-from tests.waiting import wait_until
 
 CHAT = "/v1/chat/completions"
 REQUEST = {"model": "small", "messages": HELLO}

@@ -14,10 +14,10 @@ from fastapi.testclient import TestClient
 
 from raylm.config.ui import UiConfig
 from raylm.ui.app import create_app
+from tests.support.waiting import wait_until
 from tests.ui.browser import open_page
 from tests.ui.chat.support import ScriptedServer, make_cards, run_in_thread, write_run
 from tests.ui.commands.support import write_exported_run
-from tests.waiting import wait_until
 
 SYSTEM = "\"><script>alert('Be polite.')</script>"
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.waiting import wait_until
 from tests.ui.folders import write_run
-from tests.waiting import wait_until
 
 
 def write_exported_run(path: Path, settings: Mapping[str, object] = {}) -> Path:

@@ -12,10 +12,10 @@ from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.app import create_app
 from raylm.ui.commands.worker import claim_gpus
 from raylm.ui.fine_tuning.state_folder import lock_state
+from tests.support.waiting import wait_until
 from tests.ui.api import make_chats, open_api
 from tests.ui.commands.support import find_workers, write_exported_run
 from tests.ui.folders import write_job, write_run
-from tests.waiting import wait_until
 
 
 def test_a_read_only_web_ui_starts_nothing(tmp_path: Path) -> None:

@@ -13,14 +13,9 @@ import raylm
 from raylm.pages.render import _create_environment
 from raylm.runs.metrics import read_metrics
 from raylm.ui.fine_tuning.jobs import find_job, find_job_of_run
+from tests.support.processes import find_processes
+from tests.support.waiting import wait_until
 from tests.ui.api import connect, make_chats, make_pairs, occupy_machine, open_api
-from tests.waiting import wait_until
-
-
-def find_processes(job_id: str) -> list[psutil.Process]:
-    """Returns the runner of a job, and its `raylm train`."""
-    processes = psutil.process_iter(["cmdline"])
-    return [process for process in processes if job_id in " ".join(process.info["cmdline"] or ())]
 
 
 @pytest.mark.integration

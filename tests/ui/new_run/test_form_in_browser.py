@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 import raylm
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.ui.api import open_api
 from tests.ui.browser import open_page
 from tests.ui.folders import write_job

@@ -26,8 +26,8 @@ from raylm.errors import ConfigError, ServingError
 from raylm.ui.app import create_app
 from raylm.ui.server import run
 from raylm.ui.server.tokens import load_token
-from tests.ports import free_port
-from tests.waiting import wait_until
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ import raylm
 from raylm.pages.charts import MAX_POINTS
 from raylm.runs.metrics import MetricsWriter
 from raylm.runs.reports.run_report import write_run_report
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.ui.browser import click_point, locate_point, open_page
 from tests.ui.folders import write_run
 

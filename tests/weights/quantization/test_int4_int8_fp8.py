@@ -27,8 +27,8 @@ from raylm.weights.quantization import int4_int8_fp8
 from raylm.weights.quantization.gptq import quantize_gptq
 from raylm.weights.quantization.int4_int8_fp8 import pack_int4, plan_layout, round_to_nearest, unpack_int4
 from raylm.weights.quantization.quantize import calibrate
-from tests.tiny import build_tiny_model
-from tests.vllm_programs import ALL_INSTRUCTIONS, VllmPrograms
+from tests.support.tiny_model import build_tiny_model
+from tests.support.vllm_programs import ALL_INSTRUCTIONS, VllmPrograms
 
 
 def test_numbers_are_packed_as_compressed_tensors_does() -> None:

@@ -22,10 +22,10 @@ from raylm.evaluation import folder_loss
 from raylm.models.export.probe import read_probe
 from raylm.models.folder import list_model_files
 from raylm.weights.quantization import quantize
-from tests.published import compare_with_base, read_tensors
-from tests.tiny import build_tiny_model, build_tokenizer
+from tests.support.published_models import compare_with_base, read_tensors
+from tests.support.tiny_model import build_tiny_model, build_tokenizer
+from tests.support.vision_models import TEXT, build_vision_model
 from tests.training.support import Rows, make_config, run_in_process
-from tests.vision_models import TEXT, build_vision_model
 
 IDS = torch.arange(20, 50)[None]
 

@@ -17,7 +17,7 @@ from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.errors import DataError, ModelError
 from raylm.models.tokenizer import load_tokenizer
 from raylm.weights.vocabulary.tokenizer import VocabularyExtension, _train_merges
-from tests.tiny import build_tokenizer
+from tests.support.tiny_model import build_tokenizer
 
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
 CORPUS = ["the whales sing to other whales, the smaller whales listen.", "猫と猫が猫を見る。", "42 whales, 4242 猫"] * 5

@@ -125,7 +125,7 @@ class Needs(NamedTuple):
 
 def read_lisa_needs() -> Needs:
     """Returns what the comment of lisa_7b.yaml asks for. Planning it takes too long for the fast tests."""
-    text = (Path(__file__).parents[1] / "examples/methods/lisa_7b.yaml").read_text()
+    text = (Path(__file__).parents[2] / "examples/methods/lisa_7b.yaml").read_text()
     match = re.search(r"(\d+) GiB of host memory.* (\d+) GiB of disk space", text, re.DOTALL)
     assert match
     return Needs(*map(int, match.groups()))

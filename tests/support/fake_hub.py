@@ -14,7 +14,7 @@ from urllib.parse import unquote
 
 import pytest
 
-from tests.http_server import serve_http
+from tests.support.http_server import serve_http
 
 TOKEN = "hf_secret_token"
 

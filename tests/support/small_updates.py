@@ -7,7 +7,7 @@ import torch
 import yaml
 from transformers import AutoModelForCausalLM
 
-from tests.tiny import build_tiny_model
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import Rows, make_config, run_in_process
 
 LORA = ("training.method=lora", "lora.rank=4", "lora.dropout=0")

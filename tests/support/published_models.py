@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 
-from tests.tiny import build_tokenizer
+from tests.support.tiny_model import build_tokenizer
 
 Tensors = dict[str, torch.Tensor]
 Settings = dict[str, Any]

@@ -13,9 +13,9 @@ import httpx
 import psutil
 
 from raylm.utils.sockets import create_short_link
-from tests.conftest import is_running, long_temp_dir
-from tests.ports import free_port
-from tests.waiting import wait_until
+from tests.support.ports import free_port
+from tests.support.processes import is_running, long_temp_dir
+from tests.support.waiting import wait_until
 
 BIN = Path(sys.executable).parent
 _AGENT_PORTS = ("dashboard-agent-listen-port", "dashboard-agent-grpc-port", "runtime-env-agent-port")

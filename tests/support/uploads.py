@@ -1,0 +1,12 @@
+"""Copies a model's folder to a bucket."""
+
+from pathlib import Path
+
+from raylm.storage.remote_path import AnyPath, copy_file, parse_path
+
+
+def upload(folder: Path, uri: str) -> AnyPath:
+    target = parse_path(uri)
+    for file in folder.iterdir():
+        copy_file(file, target / file.name)
+    return target
