@@ -3,6 +3,7 @@
 import importlib.metadata
 import logging
 import os
+import shlex
 import shutil
 import signal
 import socket
@@ -25,7 +26,7 @@ from raylm.utils.ray_internals import (
     keep_sigterm_handler,
     list_local_clusters,
 )
-from raylm.utils.sockets import shorten_for_socket
+from raylm.utils.sockets import create_short_link, shorten_for_socket
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -377,6 +378,7 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
     """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
     user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
     temp_dir = shorten_for_socket(user_folder, _LONGEST_SOCKET)
+    python = make_shell_safe_python()
     num_gpus = find_local_gpus()
     for attempt in (1, 2):
         try:
@@ -384,6 +386,7 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
                 keep_sigterm_handler(),
                 ignore_uv_run(),
                 _keep_token_private(),
+                _set_executable(python),
                 _set_variables({"RAY_TMPDIR": temp_dir}),
             ):
                 ray.init(
@@ -401,6 +404,29 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
                 problem = f"failed to start: {first_line(error)}"
                 raise ClusterError("local Ray", problem, "Free up memory, disk or CPU.") from error
             logger.warning("The local Ray instance did not start in time, retrying: %s", error)
+
+
+def make_shell_safe_python() -> str:
+    """Returns a path to this Python that needs no quoting, through a link to its environment if necessary.
+
+    As of 2.61, Ray passes the path to bash unquoted, so no worker starts if it has a space. Setting `py_executable`
+    would miss Ray's own actors, and the libraries that vLLM puts in LD_PRELOAD, which has no quoting.
+    """
+    if shlex.quote(sys.executable) == sys.executable:
+        return sys.executable
+    python = Path(sys.executable)
+    environment = python.parent.parent
+    return str(create_short_link(str(environment)) / python.relative_to(environment))
+
+
+@contextmanager
+def _set_executable(python: str) -> Iterator[None]:
+    previous = sys.executable
+    sys.executable = python
+    try:
+        yield
+    finally:
+        sys.executable = previous
 
 
 @contextmanager

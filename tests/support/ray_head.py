@@ -12,6 +12,7 @@ from pathlib import Path
 import httpx
 import psutil
 
+from raylm.utils.cluster import make_shell_safe_python
 from raylm.utils.sockets import create_short_link
 from tests.support.ports import free_port
 from tests.support.processes import is_running, long_temp_dir
@@ -55,7 +56,7 @@ def head_node(*, num_cpus: int, num_gpus: int = 0) -> Iterator[HeadNode]:
 
 @contextmanager
 def _run_node(options: list[str], environment: Mapping[str, str], *, log: Path) -> Iterator[None]:
-    command = [str(BIN / "ray"), "start", "--block", "--disable-usage-stats", *options]
+    command = [make_shell_safe_python(), str(BIN / "ray"), "start", "--block", "--disable-usage-stats", *options]
     command += [f"--{name}={free_port()}" for name in (*_AGENT_PORTS, "metrics-export-port")]
     command += ["--min-worker-port=0", "--max-worker-port=0"]  # nodes on one machine would race for the default range
     with log.open("w") as output:

@@ -3,7 +3,9 @@
 import os
 import socket
 import stat
+import subprocess
 import uuid
+import venv
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,6 +13,7 @@ import pytest
 
 from raylm.engines.vllm_engine import shorten_socket_paths
 from raylm.errors import ConfigError
+from raylm.utils.cluster import make_shell_safe_python
 from raylm.utils.sockets import create_short_link, shorten_for_socket
 from tests.support.processes import long_temp_dir
 
@@ -84,3 +87,15 @@ def test_the_sockets_of_vllm_are_in_the_long_folder(is_set_by_user: bool, monkey
         name = str(uuid.uuid4())
         listener.bind(f"{os.environ['VLLM_RPC_BASE_PATH']}/{name}")
         assert (folder / name).is_socket()
+
+
+@pytest.mark.usefixtures("parents")
+@pytest.mark.parametrize("name", ["plain", "my projects", "ann's(1)"])
+def test_a_shell_finds_python_without_quotes(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That's how Ray starts its workers."""
+    venv.create(tmp_path / name, symlinks=True)
+    monkeypatch.setattr("sys.executable", str(tmp_path / name / "bin/python"))
+    command = f"exec {make_shell_safe_python()} -c 'import sys; print(sys.prefix)'"
+    prefix = Path(subprocess.check_output(["bash", "-c", command], text=True).strip())
+    assert prefix.samefile(tmp_path / name)
+    assert prefix.is_symlink() == (name != "plain")
