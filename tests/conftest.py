@@ -26,10 +26,7 @@ from raylm.storage.remote_path import AnyPath, RemotePath
 from raylm.utils.cluster import connect_to_ray
 from tests.support.conversations import WriteDataset, write_conversations
 from tests.support.fake_hub import FakeHub, serve_hub
-from tests.support.processes import (
-    VISIBLE_GPUS,
-    long_temp_dir,
-)
+from tests.support.processes import VISIBLE_GPUS, long_temp_dir
 from tests.support.ranks import Ranks
 from tests.support.suites import SharedProcesses, suite_of
 from tests.support.tiny_model import build_tiny_model, build_tokenizer, set_default_sampling
