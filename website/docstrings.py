@@ -7,8 +7,6 @@ import griffe
 
 from website.pages import link_named_pages
 
-_ARGUMENT = re.compile(r"(?<=\.)\n+([a-z_]+): ")
-"""A line `name: description`. Markdown would join it with the previous line, and Griffe would make a box of it."""
 _EXAMPLE = re.compile(r"^Example:\n((?: {4}.*\n?|\n)+)", re.MULTILINE)
 
 
@@ -19,7 +17,6 @@ class Docstrings(griffe.Extension):
         """Changes the docstring of a module, class, function or attribute."""
         if obj.docstring:
             text = link_named_pages(obj.docstring.value)
-            text = _ARGUMENT.sub(r"\n\n`\1`: ", text)
             obj.docstring.value = _EXAMPLE.sub(_format_example, text)
 
     def on_class_members(self, *, cls: griffe.Class, **_: object) -> None:
