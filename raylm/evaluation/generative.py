@@ -92,7 +92,7 @@ def check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) ->
     row: arguments of the reward functions for one question, as in `Question.row`.
     has_server: whether a server generates the completions.
     """
-    from raylm.rollouts.rewards import check_reward_arguments, check_rewards, find_prompt_use
+    from raylm.rollouts.checks import check_reward_arguments, check_rewards, find_prompt_use
 
     rollout_config = RolloutConfig(rewards=rewards)
     unavailable = {"trainer_state": "it exists only during training"}

@@ -26,13 +26,12 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 from raylm.errors import ModelError
 from raylm.models.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri
 from raylm.models.export.legacy_keys import add_config_keys, add_tokenizer_keys
-from raylm.models.generation_config import GENERATION_FILE, list_eos_token_ids
+from raylm.models.generation_config import list_eos_token_ids
 from raylm.storage.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.locks import is_locked, lock_file, work_folder
 from raylm.storage.remote_path import AnyPath, PathT, parse_path, to_location
 from raylm.storage.urls import to_local_path
-from raylm.storage.weight_sample import sample_weights
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -48,7 +47,7 @@ _CONVERSION = "v3"
 old folders are not reused."""
 _COMMIT = "_commit_hash"
 """Attribute of a Transformers configuration. Transformers does not set it, and never writes it to config.json."""
-_INDEX = "model.safetensors.index.json"
+INDEX_FILE = "model.safetensors.index.json"
 _LARGE_BYTES = 32 * 2**20
 _SIGNATURE = "\n<!-- written by raylm: "
 SMALL_FILES = (
@@ -204,31 +203,6 @@ def resolve_commit(path: str, revision: str | None = None) -> str | None:
     return find_downloaded_commit(path, revision)
 
 
-def fingerprint_model(path: str, revision: str | None = None, *, with_weights: bool = True) -> str:
-    """Returns a fingerprint that changes with the content of a model, but not with its folder or its sharding.
-
-    Reads configuration and tokenizer and, with_weights, one row of each weight and one expert of each layer. Names the
-    downloaded commit of a Hub model.
-    """
-    location = locate_model(path)
-    if location.kind == "hub":
-        return f"{path} model.revision={find_downloaded_commit(path, revision)}" if with_weights else path
-    if location.kind == "gguf":
-        return digest_file(Path(location.path))[:12]
-    folder = Path(fetch_model(location.path, weights=False))
-    config = read_json(folder / "config.json")
-    config = {key: value for key, value in config.items() if key not in ("_name_or_path", "transformers_version")}
-    digest = hashlib.sha256(json.dumps(config, sort_keys=True).encode())
-    skipped = ("config.json", _INDEX, GENERATION_FILE, "verify.json")
-    for file in sorted(list_model_files(folder)):
-        if file.suffix in (".json", ".jinja", ".model") and file.name not in skipped:
-            digest.update(file.name.encode() + file.read_bytes())
-    if with_weights:
-        for name, row in sample_weights(parse_path(location.path)).items():
-            digest.update(name.encode() + row)
-    return digest.hexdigest()[:16]
-
-
 def has_score_head(architectures: Sequence[str] | None) -> bool:
     """Returns whether `architectures` of a model's config.json names a reward model or another classifier."""
     return any(name.endswith("ForSequenceClassification") for name in architectures or ())
@@ -361,7 +335,7 @@ def check_weight_files(folder: AnyPath) -> None:
     from safetensors import SafetensorError, safe_open
 
     files: list[AnyPath] = list(folder.glob("*.safetensors"))
-    listed = read_json(folder / _INDEX).get("weight_map", {})
+    listed = read_json(folder / INDEX_FILE).get("weight_map", {})
     missing = sorted({*listed.values()} - {file.name for file in files})
     if missing:
         raise ModelError(str(folder), f"has no {missing[0]}, which its index lists.", "Copy the complete model folder.")

@@ -25,18 +25,15 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig, RolloutConfig
-from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.data.tokenization.source import build_row_tokenizer
-from raylm.errors import ConfigError, RaylmError, first_line
-from raylm.models.folder import locate_model
-from raylm.rollouts.agents.runner import AgentInfo, AgentOutcome, inspect_agent
+from raylm.errors import RaylmError, first_line
+from raylm.rollouts.agents.runner import AgentOutcome
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
-from raylm.runs.run_dir import check_run_format
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.imports import describe_error, load_function
 
@@ -50,13 +47,6 @@ _MAX_PROCESSES = 16
 """Maximum number of processes of a function."""
 _PATIENCE_S = 1.0
 """Time after which another process starts if calls are waiting."""
-
-_NOT_PASSED = {
-    "environments": "each environment runs in its conversation's process. Return the reward from its get_reward",
-    "log_extra": "reward functions cannot add columns to the recorded rollouts",
-    "log_metric": "reward functions cannot add metrics",
-}
-"""Arguments that TRL passes to reward functions and raylm does not -> the reason."""
 
 Completions = Sequence[str | list[dict[str, Any]]]
 """The completions of a prompt: their texts, or the messages of several turns."""
@@ -93,73 +83,6 @@ class CombinedScore:
 
     score: Score
     by_source: list[float]
-
-
-def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> AgentInfo:
-    """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head.
-
-    needs_rewards: see `ObjectiveConfig.needs_rewards`.
-    Returns what the import of the agent or environment has shown. It takes seconds, so callers do not repeat it.
-    """
-    from raylm.objectives.load import check_model_use
-    from raylm.objectives.roles import make_reward_model_use
-
-    if config.replay:
-        check_run_format(Path(config.replay))
-    if config.replay and not any(Path(config.replay).glob("rollouts/batch-*")):
-        raise ConfigError("rollout.replay", f"{config.replay} has no recorded rollouts.", "Use an online run.")
-    for source in config.rewards:
-        if source.is_function:
-            load_function(source.path)
-        else:
-            use = make_reward_model_use(source)
-            locate_model(use.config.path)  # check_model_use accepts a folder without weights
-            check_model_use(use)
-    agent_info = inspect_agent(config) if config.is_multi_turn else AgentInfo()
-    if needs_rewards and agent_info.lacks_reward and not config.rewards:
-        problem = "has no get_reward method and rollout.rewards is not set, so rollouts have no reward."
-        raise ConfigError("rollout.environment", f"{config.environment} {problem}")
-    return agent_info
-
-
-def check_reward_arguments(config: RolloutConfig, row: str, unavailable: Mapping[str, str] | None = None) -> None:
-    """Raises ConfigError if a reward function requires an argument it won't get. Warns if a TRL argument will keep its
-    default value.
-
-    row: the first prompt as JSON (data/tokenization/prompts.py).
-    unavailable: arguments that training provides but this caller can't -> the reason.
-    """
-    columns = json.loads(row)["columns"]
-    reasons = {**_NOT_PASSED, **(unavailable or {})}
-    passed = [
-        name
-        for name in ("prompts", "completions", "final_answers", "completion_ids", "trainer_state")
-        if name not in reasons
-    ]
-    available = [*passed, *columns]
-    for source in filter(lambda source: source.is_function, config.rewards):
-        for name, parameter in inspect.signature(load_function(source.path)).parameters.items():
-            if name in available or parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL):
-                continue
-            if parameter.default is parameter.empty:
-                reason = f"it is not passed: {reasons[name]}" if name in reasons else "the dataset has no such column"
-                problem = f"{source.path} requires the argument {name}, but {reason}."
-                raise ConfigError("rollout.rewards", problem, f"Available: {', '.join(available)}.")
-            if name in reasons:
-                logger.warning("The argument %s of %s keeps its default value: %s.", name, source.path, reasons[name])
-
-
-def find_prompt_use(config: RolloutConfig, *, agent_ignores_columns: bool = False) -> PromptUse:
-    """Returns which columns of the dataset the reward functions, the environment or the agent get.
-
-    agent_ignores_columns: see `AgentInfo.ignores_columns`.
-    """
-    if config.is_multi_turn and not agent_ignores_columns:
-        return PromptUse(None)
-    functions = [load_function(source.path) for source in config.rewards if source.is_function]
-    parameters = [parameter for function in functions for parameter in inspect.signature(function).parameters.values()]
-    names = frozenset(parameter.name for parameter in parameters if parameter.kind != parameter.VAR_KEYWORD)
-    return PromptUse(names, has_kwargs=any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters))
 
 
 class FunctionScorer:

@@ -5,6 +5,7 @@ Content can change while its name stays the same, so runs, stored results, repli
 """
 
 import hashlib
+import json
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -16,17 +17,22 @@ from typing import Any, Literal
 from raylm.config.base import flatten
 from raylm.config.rollout import RewardConfig
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
-from raylm.models.download import read_model_version
+from raylm.models.download import fetch_model, read_model_version
 from raylm.models.folder import (
+    INDEX_FILE,
     digest_file,
+    find_downloaded_commit,
     find_exported_model,
-    fingerprint_model,
     list_code_files,
     list_model_files,
     locate_model,
+    read_json,
     resolve_commit,
 )
+from raylm.models.generation_config import GENERATION_FILE
+from raylm.storage.remote_path import parse_path
 from raylm.storage.urls import hide_secrets
+from raylm.storage.weight_sample import sample_weights
 from raylm.utils.code_files import find_code_files
 from raylm.utils.imports import is_object_name
 
@@ -107,6 +113,31 @@ def fingerprint_engine_files(engine: Mapping[str, Any]) -> dict[str, str]:
             elif os.path.isdir(text):
                 fingerprints[f"{key}.{position}"] = _digest_model_files(Path(text))
     return fingerprints
+
+
+def fingerprint_model(path: str, revision: str | None = None, *, with_weights: bool = True) -> str:
+    """Returns a fingerprint that changes with the content of a model, but not with its folder or its sharding.
+
+    Reads configuration and tokenizer and, with_weights, one row of each weight and one expert of each layer. Names the
+    downloaded commit of a Hub model.
+    """
+    location = locate_model(path)
+    if location.kind == "hub":
+        return f"{path} model.revision={find_downloaded_commit(path, revision)}" if with_weights else path
+    if location.kind == "gguf":
+        return digest_file(Path(location.path))[:12]
+    folder = Path(fetch_model(location.path, weights=False))
+    config = read_json(folder / "config.json")
+    config = {key: value for key, value in config.items() if key not in ("_name_or_path", "transformers_version")}
+    digest = hashlib.sha256(json.dumps(config, sort_keys=True).encode())
+    skipped = ("config.json", INDEX_FILE, GENERATION_FILE, "verify.json")
+    for file in sorted(list_model_files(folder)):
+        if file.suffix in (".json", ".jinja", ".model") and file.name not in skipped:
+            digest.update(file.name.encode() + file.read_bytes())
+    if with_weights:
+        for name, row in sample_weights(parse_path(location.path)).items():
+            digest.update(name.encode() + row)
+    return digest.hexdigest()[:16]
 
 
 def _fingerprint_model_source(model: Model) -> str:

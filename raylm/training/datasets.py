@@ -290,7 +290,7 @@ def _compute_counts_key(data: PreparedData) -> str:
 
 
 def _get_prompt_options(resolved: ResolvedRun) -> PromptOptions:
-    from raylm.rollouts.rewards import find_prompt_use
+    from raylm.rollouts.checks import find_prompt_use
 
     config = resolved.config
     assert config.rollout is not None
@@ -301,7 +301,7 @@ def _get_prompt_options(resolved: ResolvedRun) -> PromptOptions:
 def _check_prompts(config: TrainConfig, table: TokenTable) -> None:
     """Raises ConfigError if a table has prompts, and they lack an argument of a reward function."""
     if config.rollout and len(table.lengths) and "row" in table.stored.column_names:
-        from raylm.rollouts.rewards import check_reward_arguments
+        from raylm.rollouts.checks import check_reward_arguments
 
         check_reward_arguments(config.rollout, table.stored["row"][0].as_py())
 

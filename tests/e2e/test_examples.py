@@ -67,7 +67,7 @@ def test_the_tools_example_would_start_only_with_a_template_that_shows_tools(
     config = load_config(TrainConfig, TOOLS, overrides)
     assert config.rollout
     calculator = inspect_agent(config.rollout)  # the trial import takes seconds, so both checks share it
-    monkeypatch.setattr("raylm.rollouts.rewards.inspect_agent", lambda _: calculator)
+    monkeypatch.setattr("raylm.rollouts.checks.inspect_agent", lambda _: calculator)
     check_run(config)
     with pytest.raises(ConfigError, match=r"has tools, but .* such as qwen3"):
         check_run(load_config(TrainConfig, TOOLS, overrides | {"data.template": "auto"}))

@@ -9,7 +9,8 @@ import pytest
 from raylm.errors import ModelError, RaylmError, StorageError
 from raylm.models import download
 from raylm.models.download import fetch_model, read_model_version
-from raylm.models.folder import fingerprint_model, locate_model, resolve_local_model
+from raylm.models.folder import locate_model, resolve_local_model
+from raylm.runs.fingerprint import fingerprint_model
 from raylm.storage.remote_path import AnyPath, copy_file, parse_path
 
 URI = "s3://data/base"

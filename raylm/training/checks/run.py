@@ -51,7 +51,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
         check_compiler()
     has_tools = False
     if config.rollout:
-        from raylm.rollouts.rewards import check_rewards
+        from raylm.rollouts.checks import check_rewards
 
         environment = check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards)
         has_tools = bool(environment.tools)

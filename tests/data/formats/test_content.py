@@ -13,7 +13,7 @@ from raylm.data.formats.parse import parse_row
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.run import run_evaluation
 from raylm.inference.generate import run_generation
-from raylm.rollouts.rewards import check_rewards, find_prompt_use
+from raylm.rollouts.checks import check_rewards, find_prompt_use
 from tests.data.sources.test_advice import (
     ANSWER,
     BAD,

@@ -383,7 +383,7 @@ def test_no_columns_are_shown_if_none_fit(rows: list[Row], tokenizer: Any, tmp_p
 
 
 def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> None:
-    from raylm.rollouts.rewards import find_prompt_use
+    from raylm.rollouts.checks import find_prompt_use
 
     code = "def named(completions, rubric): ...\ndef every(completions, **columns): ...\ndef plain(completions): ...\n"
     (tmp_path / "column_rewards.py").write_text(code)

@@ -20,7 +20,7 @@ import pytest
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import AgentOutcome, AgentRunner, Seeds, inspect_agent
-from raylm.rollouts.rewards import check_rewards
+from raylm.rollouts.checks import check_rewards
 from tests.conftest import is_running
 from tests.rollouts.agents.conversations import Message, Request, ScriptedModel, call_tool, install, run, scripted_model
 from tests.waiting import wait_until
