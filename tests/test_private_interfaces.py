@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.suites import skip_without_vllm
-from tests.test_layers import FILES, ROOT, read_imports
+from tests.support.source_files import FILES, ROOT, read_imports
+from tests.support.suites import skip_without_vllm
 
 RAY_INTERNALS = Path("raylm/utils/ray_internals.py")
 WEIGHT_SYNC = Path("raylm/rollouts/weight_sync.py")
@@ -84,3 +84,8 @@ def test_only_engines_uses_private_interfaces_of_vllm() -> None:
 )
 def test_each_way_to_use_a_private_name_is_found(source: str, is_private: bool) -> None:
     assert bool(find_private_ray_names(source) + find_private_vllm_names(source)) == is_private
+
+
+def test_only_one_file_switches_attention() -> None:
+    files = [path for path in FILES if re.search(r"\b_attn_implementation\b", (ROOT / path).read_text())]
+    assert files == [Path("raylm/models/attention/switch.py")]

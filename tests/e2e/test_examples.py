@@ -16,7 +16,7 @@ from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from raylm.rollouts.agents.runner import inspect_agent
 from raylm.training.checks.run import check_run
-from tests.tiny import build_tiny_model
+from tests.support.tiny_model import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = sorted(path for path in (ROOT / "examples").rglob("*.yaml") if path.name != "tasks.yaml")
@@ -67,7 +67,7 @@ def test_the_tools_example_would_start_only_with_a_template_that_shows_tools(
     config = load_config(TrainConfig, TOOLS, overrides)
     assert config.rollout
     calculator = inspect_agent(config.rollout)  # the trial import takes seconds, so both checks share it
-    monkeypatch.setattr("raylm.rollouts.rewards.inspect_agent", lambda _: calculator)
+    monkeypatch.setattr("raylm.rollouts.checks.inspect_agent", lambda _: calculator)
     check_run(config)
     with pytest.raises(ConfigError, match=r"has tools, but .* such as qwen3"):
         check_run(load_config(TrainConfig, TOOLS, overrides | {"data.template": "auto"}))

@@ -19,8 +19,8 @@ from raylm.inference.generate import check_generation
 from raylm.serving.plan import plan_server
 from raylm.utils.placement import Node
 from tests.serving.servers import replica_process
-from tests.tiny import build_tiny_model
-from tests.vllm_programs import VllmPrograms
+from tests.support.tiny_model import build_tiny_model
+from tests.support.vllm_programs import VllmPrograms
 
 CONTEXT = 32
 TEXT = "Zebras quickly vex 12 jumpy frogs, box & fix it."
@@ -72,7 +72,7 @@ def test_an_evaluation_scales_both_models_and_reuses_no_other_scaling(
     assert len(ids) > CONTEXT
     nats = raylm.evaluate(config, {**settings, "rope": YARN}).rows_dataframe["nats"]
     assert list(nats) == pytest.approx([-sum(compute_log_probs(model, YARN_PARAMETERS, ids))] * 2, rel=1e-5)
-    with pytest.raises(RunDirError, match="rope was"):
+    with pytest.raises(RunDirError, match=r"rope\.factor was"):
         raylm.evaluate(config, {**settings, "rope": {**YARN, "factor": 2}})
 
 

@@ -117,7 +117,7 @@ class Run:
     """The file to which `log` writes. None except on rank 0."""
     events_file: EventsWriter | None = None
     """The file to which `show` writes. None except on rank 0."""
-    shown: tuple[Phase, str | float | None] | None = None
+    shown: tuple[str, str | float | None] | None = None
     """The phase and label last passed to `show`."""
 
     @property
@@ -151,11 +151,11 @@ class Run:
         """
         self.requested_stop = self.requested_stop or reason
 
-    def show(self, phase: Phase, **details: str | float) -> None:
-        """Sets the phase in the progress line, such as `evaluating`."""
+    def show(self, phase: Phase | str, **details: str | float) -> None:
+        """Sets the phase in the progress line, such as `evaluating`, or a name of your own."""
         shown = (phase, details.get("label"))
         if self.events_file and shown != self.shown:
-            self.events_file.write(phase, step=self.step, num_steps=self.job.num_steps, **details)
+            self.events_file.write_message(phase=phase, step=self.step, num_steps=self.job.num_steps, **details)
         self.shown = shown
 
 

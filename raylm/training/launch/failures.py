@@ -49,7 +49,8 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
     where: the process that raised it, such as `rank 1 on node-2`.
     """
     events = read_events(job.run.path)
-    phase = Phase(events[-1]["phase"]) if events else Phase.STARTING
+    phases = [Phase(event["phase"]) for event in events if event["phase"] in list(Phase)]  # callbacks can add their own
+    phase = phases[-1] if phases else Phase.STARTING
     config = job.config
     choices = [event["checkpointing"] for event in events if "checkpointing" in event]
     if choices and config.training.gradient_checkpointing == "auto":

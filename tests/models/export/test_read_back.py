@@ -30,7 +30,7 @@ from raylm.serving.plan import plan_server
 from raylm.serving.verify import find_probes
 from raylm.training import export
 from raylm.utils.placement import Node
-from tests.gentle import GENTLE, LORA, build_bf16_model, load, train_and_export
+from tests.support.small_updates import GENTLE, LORA, build_bf16_model, load, train_and_export
 from tests.training.support import ONE_PASS, read_checkpoint
 
 FULL = ("training.method=full", "optimizer.weight_decay=0", ONE_PASS)
@@ -364,7 +364,7 @@ def test_experts_are_exported_without_room_for_their_copies(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     monkeypatch.setattr("os.posix_fallocate", fail)
     assert raylm.export(run).kept_ratio is None
-    assert "Free up disk space, then run raylm export" in caplog.text
+    assert "of temporary files. The checkpoint is complete: free up disk space, then run `raylm export" in caplog.text
     torch.testing.assert_close(load(run / "export").state_dict(), expected)
 
 

@@ -64,6 +64,7 @@ def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
         explain_error(without_raylm, job, where="a worker")
     )
     EventsWriter(job.run.path).write("evaluating")
+    EventsWriter(job.run.path).write_message(phase="a phase of a callback")
     memory = explain_error(torch.OutOfMemoryError("CUDA out of memory."), job, where="rank 1 on b")
     assert "rank 1 on b: out of GPU memory while evaluating" in str(memory)
     unknown = ValueError("a shape")
