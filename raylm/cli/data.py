@@ -66,14 +66,14 @@ def _preview(options: Namespace) -> None:
 
     config = _load_config(options)
     rows = list(preview_rows(config.data, _locate_tokenizer(config), count=options.rows))
-    if options.json:
-        print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
-    else:
+    if not options.json:
         _print_rows(rows)
     if not config.objective.is_online:  # else reward functions may use the other columns
         first_files = {file.source: file for file in reversed(list_files(config.data.train))}
         for file in reversed(first_files.values()):
             read_first_rows(file, config.data.role_map)  # raises the error with which training would stop
+    if options.json:
+        print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
 
 
 def _print_rows(rows: "list[PreviewRow]") -> None:
