@@ -16,7 +16,7 @@ from triton.runtime import autotuner, interpreter
 from raylm.data.batching.batch import collate
 from raylm.models.attention import state_space
 from raylm.objectives.module import LossModule
-from tests.support.families import LINEAR, OTHER_FAMILIES, _model
+from tests.support.families import LINEAR, OTHER_FAMILIES, build_random_model
 
 QWEN_HEADS = {
     "linear_num_key_heads": 1,
@@ -64,7 +64,7 @@ def patch_interpreter() -> None:
 
 def build_model(kernel: str, attention: str) -> torch.nn.Module:
     family, settings = MODELS[kernel]
-    model = _model(family, settings | {"initializer_range": 0.1, "use_cache": False}, attention)
+    model = build_random_model(family, settings | {"initializer_range": 0.1, "use_cache": False}, attention)
     for name, parameter in model.named_parameters():
         if name.endswith("A_log"):  # the state decays slowly, so it would show if it leaked into the next sequence
             parameter.data.fill_(-3)

@@ -20,7 +20,7 @@ from raylm.engines.tool_parsers import detect_tool_parser
 from raylm.errors import DataError
 from tests.data.layouts import CALL, HISTORY, LAYOUTS, TAGGED_CALL, TOOLS, glaive, hermes, xlam
 from tests.data.support import bot, chat, rows_of, table_of, user, write_rows
-from tests.data.templates.support import SHARED, _tokenizer
+from tests.data.templates.support import SHARED, build_template_tokenizer
 
 PARALLEL = {"hermes, parallel", "xlam, parallel"}
 TEMPLATES: dict[str, set[str]] = {
@@ -64,7 +64,7 @@ def test_every_layout_is_trained_as_it_is_served(tokenizer: Any, template: str) 
         tokenizer = copy.deepcopy(tokenizer)
         tokenizer.chat_template = PRESETS["qwen2_5"].to_jinja()
     elif SHARED.is_dir():
-        tokenizer = _tokenizer(SHARED / "chat-templates" / f"{template}.jinja")
+        tokenizer = build_template_tokenizer(SHARED / "chat-templates" / f"{template}.jinja")
     else:
         pytest.skip("RAYLM_SHARED names no folder of real data")
     rows = rows_of(tokenizer, max_seq_len=8192, chat_template_kwargs={"enable_thinking": False})

@@ -204,8 +204,8 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
     }
     settings |= more.get(family, {})
     with pretended_gpu(has_flash=has_flash):
-        chosen = select_attention(ModelConfig(path="x"), families._config(family, settings), GPU, precision="bf16")
-        module = LossModule(families._model(family, settings, chosen).to(GPU))
+        chosen = select_attention(ModelConfig(path="x"), families.build_config(family, settings), GPU, precision="bf16")
+        module = LossModule(families.build_random_model(family, settings, chosen).to(GPU))
         verify_model_outputs(module, family, packing=True, precision="bf16", may_change=True)
         with autocast("bf16", GPU):
             loss = module.train()(families.BATCH.to(GPU))[0]

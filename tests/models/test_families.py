@@ -22,7 +22,7 @@ from raylm.optim.build import build_optimizer
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
-from tests.support.families import BATCH, CPU, EXPERTS, FAMILIES, _config, _eager_losses, _model
+from tests.support.families import BATCH, CPU, EXPERTS, FAMILIES, build_config, build_random_model, compute_eager_losses
 
 DOCS = Path(__file__).parents[2] / "docs" / "models.md"
 END = "<!-- end families -->\n"
@@ -30,8 +30,10 @@ END = "<!-- end families -->\n"
 
 def _without(family: str, settings: dict[str, Any], off: dict[str, Any]) -> Any:
     """Returns the eager model without a feature, which is a setting or a part of the names of parameters."""
-    config = _config(family, settings)
-    model = _model(family, {**settings, **{key: value for key, value in off.items() if hasattr(config, key)}}, "eager")
+    config = build_config(family, settings)
+    model = build_random_model(
+        family, {**settings, **{key: value for key, value in off.items() if hasattr(config, key)}}, "eager"
+    )
     for key in off:
         if not hasattr(config, key):
             found = [parameter for name, parameter in model.named_parameters() if key in name]
@@ -44,15 +46,17 @@ def _without(family: str, settings: dict[str, Any], off: dict[str, Any]) -> Any:
 @pytest.mark.parametrize("family", FAMILIES)
 def test_packed_rows_equal_eager_attention_one_sequence_at_a_time(family: str) -> None:
     row = FAMILIES[family]
-    module = LossModule(_model(family, row.settings)).eval()
-    plain = _model(family, row.settings, "eager")
+    module = LossModule(build_random_model(family, row.settings)).eval()
+    plain = build_random_model(family, row.settings, "eager")
     verify_model_outputs(module, family, packing=True)
     loss = module(BATCH)[0]
-    expected = _eager_losses(plain)
+    expected = compute_eager_losses(plain)
     torch.testing.assert_close(loss, expected.sum(), rtol=1e-5, atol=0)
     with torch.no_grad():
         for feature, off in row.features.items():
-            change = (_eager_losses(_without(family, row.settings, off)) - expected).abs().mean() / expected.mean()
+            change = (
+                compute_eager_losses(_without(family, row.settings, off)) - expected
+            ).abs().mean() / expected.mean()
             assert change > 0.01, f"the losses hardly depend on {feature}: {change:.1%}"
     loss.backward()
     expected.sum().backward()
@@ -67,7 +71,7 @@ def test_packed_rows_equal_eager_attention_one_sequence_at_a_time(family: str) -
 def test_each_method_trains(family: str, request: pytest.FixtureRequest) -> None:
     row = FAMILIES[family]
     for method in ("full", "lora", "lisa"):
-        model = _model(family, row.settings)
+        model = build_random_model(family, row.settings)
         module = LossModule(add_lora(model, LoraConfig(), seed=0) if method == "lora" else model).train()
         strategy = SingleStrategy(
             module, lambda named: build_optimizer(named, OptimizerConfig(learning_rate=0.01)), CPU
@@ -109,7 +113,7 @@ REFUSED = {
 @pytest.mark.parametrize("family", REFUSED)
 def test_other_families_need_eager_attention_or_cannot_pack(family: str) -> None:
     settings, message = REFUSED[family]
-    module = LossModule(_model(family, settings)).eval()
+    module = LossModule(build_random_model(family, settings)).eval()
     with pytest.raises(ModelError, match=message) as refusal:
         verify_model_outputs(module, family, packing=True)
     if not isinstance(refusal.value, PackingError):
@@ -120,7 +124,7 @@ def test_other_families_need_eager_attention_or_cannot_pack(family: str) -> None
 @pytest.mark.parametrize(("family", "chosen"), [("gpt_neox_japanese", "eager"), ("llama", SEGMENTS)])
 def test_auto_chooses_an_implementation_that_the_model_runs_with(family: str, chosen: str, tmp_path: Path) -> None:
     """The first does not support other attention functions."""
-    AutoModelForCausalLM.from_config(_config(family, {})).save_pretrained(tmp_path)
+    AutoModelForCausalLM.from_config(build_config(family, {})).save_pretrained(tmp_path)
     model = load_model(ModelConfig(path=str(tmp_path)), CPU)
     assert model.config._attn_implementation == chosen
     verify_model_outputs(LossModule(model), family, packing=True)
@@ -129,7 +133,7 @@ def test_auto_chooses_an_implementation_that_the_model_runs_with(family: str, ch
 @pytest.mark.parametrize("family", ["stablelm", "nemotron"])
 def test_auto_trains_with_eager_attention_where_segments_is_wrong(family: str) -> None:
     """The layers of these models do not pass the boundaries of sequences to the attention function."""
-    module = LossModule(_model(family, {})).eval()
+    module = LossModule(build_random_model(family, {})).eval()
     verify_model_outputs(module, family, packing=True, may_change=True)
     assert module.model.config._attn_implementation == "eager"
     verify_model_outputs(module, family, packing=True)

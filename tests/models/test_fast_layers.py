@@ -26,7 +26,7 @@ from raylm.training.datasets import make_reference_caches
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.planning.trace import trace_micro_batch
 from raylm.utils.device import autocast
-from tests.support.families import BATCH, FAMILIES, _model
+from tests.support.families import BATCH, FAMILIES, build_random_model
 from tests.training.support import CPU, load_module, make_config
 
 LORA = "training.method=lora"
@@ -65,7 +65,7 @@ def _list_fast_layers(model: nn.Module) -> list[str]:
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_gradients_stay_close_to_fp32(family: str) -> None:
-    model = _model(family, FAMILIES[family].settings | {"initializer_range": 0.1})
+    model = build_random_model(family, FAMILIES[family].settings | {"initializer_range": 0.1})
     module = LossModule(add_lora(model, LoraConfig(), seed=0)).eval().requires_grad_()
     _randomize_adapters(module)
     with module.reuse_experts(ExpertChoices()):
@@ -118,7 +118,7 @@ def test_checkpointing_skips_each_blocks_last_matmul(tiny_model_dir: Path) -> No
 
 @pytest.mark.parametrize(("family", "dtype"), [("llama", torch.bfloat16), ("olmo2", torch.float32)])
 def test_rotary_tables_are_rounded_as_in_a_bf16_model(family: str, dtype: torch.dtype) -> None:
-    model = _model(family, {})
+    model = build_random_model(family, {})
     arguments = (torch.ones(1, 2, 32), torch.tensor([[3, 100_001]]))
     expected = [table.to(dtype) for table in model.model.rotary_emb(*arguments)]
     use_fast_layers(model)
@@ -145,7 +145,7 @@ class CustomRMSNorm(LlamaRMSNorm):
     ids=["grouped", "no weight", "weights per head", "custom code"],
 )
 def test_other_norms_keep_their_code(norm: nn.Module) -> None:
-    model = _model("llama", {"num_hidden_layers": 1})
+    model = build_random_model("llama", {"num_hidden_layers": 1})
     model.model.layers[0].input_layernorm = norm
     use_fast_layers(model)
     assert _list_fast_layers(model) == ["model.layers.0.post_attention_layernorm", "model.rotary_emb"]
@@ -162,7 +162,7 @@ def test_other_norms_keep_their_code(norm: nn.Module) -> None:
     ids=["bias", "disabled", "merged", "inactive"],
 )
 def test_other_adapters_keep_their_code(options: dict[str, bool], change: Callable[[Any], None]) -> None:
-    plain = _model("qwen2", {})
+    plain = build_random_model("qwen2", {})
     peft.get_peft_model(plain, peft.LoraConfig(target_modules=["q_proj"], lora_alpha=20, **options))
     _randomize_adapters(plain)
     fast = copy.deepcopy(plain)

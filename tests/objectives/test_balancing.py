@@ -15,7 +15,7 @@ from raylm.objectives.module import LossModule
 from raylm.runs.metrics import list_run_metrics
 from raylm.training.checks.models import check_models
 from tests.models.experts.support import SETTINGS
-from tests.support.families import BATCH, IDS, _model
+from tests.support.families import BATCH, IDS, build_random_model
 from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED
 from tests.support.gradient_faults import AGREE, record_messages
 from tests.support.ranks import Ranks, train_rank
@@ -50,12 +50,12 @@ def _compute_with_transformers(model: Any, family: str) -> torch.Tensor:
 )
 def test_loss_and_gradient_equal_those_of_transformers_for_each_sequence_and_layer(family: str) -> None:
     settings = SETTINGS[family] | {"initializer_range": 0.2}
-    plain = _model(family, settings, "eager")
+    plain = build_random_model(family, settings, "eager")
     expected = _compute_with_transformers(plain, family)
     expected.backward()
     batch = collate(IDS, MASKS)
-    next_token_loss = LossModule(_model(family, settings)).train()(batch)[0]
-    module = LossModule(_model(family, settings), router_aux_loss_coef=0.5).train()
+    next_token_loss = LossModule(build_random_model(family, settings)).train()(batch)[0]
+    module = LossModule(build_random_model(family, settings), router_aux_loss_coef=0.5).train()
     loss, metric = module(batch)
     torch.testing.assert_close(metric, expected, rtol=1e-5, atol=0)
     torch.testing.assert_close(loss, next_token_loss + 0.5 * expected, rtol=1e-5, atol=0)
@@ -69,7 +69,7 @@ def test_loss_and_gradient_equal_those_of_transformers_for_each_sequence_and_lay
 
 
 def test_only_training_steps_with_labels_have_the_loss() -> None:
-    module = LossModule(_model("mixtral", SETTINGS["mixtral"]), router_aux_loss_coef=0.5).train()
+    module = LossModule(build_random_model("mixtral", SETTINGS["mixtral"]), router_aux_loss_coef=0.5).train()
     assert module(make_empty_batch()).tolist() == [0, 0]
     with module.override_objective(lambda *_: torch.zeros(1)):
         assert module(BATCH).tolist() == [0]
@@ -80,7 +80,7 @@ def test_only_training_steps_with_labels_have_the_loss() -> None:
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("experts")
     settings = SETTINGS["qwen3_moe"] | {"vocab_size": 200, "initializer_range": 0.2}
-    _model("qwen3_moe", settings).save_pretrained(folder)
+    build_random_model("qwen3_moe", settings).save_pretrained(folder)
     return folder
 
 
@@ -163,7 +163,7 @@ def test_models_without_softmax_routers_are_refused(model: Path, tiny_model_dir:
     check_models(make_config(model, tmp_path, BALANCE))
     with pytest.raises(ConfigError, match="has no experts"):
         check_models(make_config(tiny_model_dir, tmp_path, BALANCE))
-    _model("glm4_moe", SETTINGS["glm4_moe"]).save_pretrained(tmp_path / "glm")
+    build_random_model("glm4_moe", SETTINGS["glm4_moe"]).save_pretrained(tmp_path / "glm")
     with pytest.raises(ConfigError, match=r"\(Glm4MoeTopkRouter\) are not supported"):
         check_models(make_config(tmp_path / "glm", tmp_path, BALANCE))
 

@@ -217,22 +217,22 @@ OTHER_FAMILIES: dict[str, dict[str, Any]] = {
 SIZES: dict[str, Any] = {"vocab_size": 287, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4}
 
 
-def _config(family: str, settings: dict[str, Any]) -> Any:
+def build_config(family: str, settings: dict[str, Any]) -> Any:
     return AutoConfig.for_model(family, **copy.deepcopy({**SMALL, **settings}))
 
 
-def _model(family: str, settings: dict[str, Any], attention: str = SEGMENTS) -> Any:
+def build_random_model(family: str, settings: dict[str, Any], attention: str = SEGMENTS) -> Any:
     """Returns a model with random weights, including vectors, because biases and attention sinks are zeros at first."""
     resolve_attention("segments", CPU)
     torch.manual_seed(0)
-    model = AutoModelForCausalLM.from_config(_config(family, settings), attn_implementation=attention)
+    model = AutoModelForCausalLM.from_config(build_config(family, settings), attn_implementation=attention)
     for parameter in model.parameters():
         if parameter.ndim == 1:
             parameter.data += 0.3 * torch.randn_like(parameter)
     return model.eval()
 
 
-def _eager_losses(model: Any) -> torch.Tensor:
+def compute_eager_losses(model: Any) -> torch.Tensor:
     """Returns the loss of each label with transformers' own forward pass, one sequence at a time."""
     losses = []
     for ids in IDS:

@@ -19,7 +19,7 @@ SHARDED = {
 }
 
 
-def _check(model: Path, folder: Path, *settings: str) -> list[str]:
+def run_check(model: Path, folder: Path, *settings: str) -> list[str]:
     """Starts a run, and ends it before its first step. Returns the messages of the check."""
     rows = PairRows(4) if any("objective" in setting for setting in settings) else Rows()
     with record_messages() as messages:

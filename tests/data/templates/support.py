@@ -21,7 +21,7 @@ TOOL = {
 
 
 @cache
-def _tokenizer(file: Path) -> Any:
+def build_template_tokenizer(file: Path) -> Any:
     """Returns a byte-level tokenizer with the control tokens in a template."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast

@@ -16,7 +16,7 @@ from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import list_control_tokens
 from tests.data.support import bot, user
-from tests.data.templates.support import CALL, SHARED, TOOL, _tokenizer
+from tests.data.templates.support import CALL, SHARED, TOOL, build_template_tokenizer
 from tests.support.tiny_model import AWKWARD_TEXT
 
 FILES = sorted((SHARED / "chat-templates").glob("*.jinja"))
@@ -47,7 +47,9 @@ CHATS: dict[str, dict[str, Any]] = {
 def _sequences(file: Path, chat: dict[str, Any]) -> list[list[Segment]] | None:
     """Returns None if the template does not support the conversation."""
     try:
-        rendering = load_chat_template("auto", _tokenizer(file), file.stem).render(parse_conversation(chat, {}))
+        rendering = load_chat_template("auto", build_template_tokenizer(file), file.stem).render(
+            parse_conversation(chat, {})
+        )
     except RowProblem:
         return None
     return rendering.sequences
@@ -63,7 +65,7 @@ def _can_express(file: Path, chat: dict[str, Any]) -> bool:
         last = {**message, "reasoning_content": thinking, "thinking": thinking} if thinking else message
         try:
             prompt = _prompt(file, chat, place)
-            text = _tokenizer(file).apply_chat_template(
+            text = build_template_tokenizer(file).apply_chat_template(
                 [*messages[:place], last], tools=chat.get("tools"), tokenize=False
             )
         except Exception:  # whatever a template stumbles over
@@ -82,7 +84,7 @@ def _prompt(file: Path, chat: dict[str, Any], place: int) -> str:
         {**message, "reasoning_content": message["reasoning"]} if "reasoning" in message else message
         for message in chat["messages"][:place]
     ]
-    text: str = _tokenizer(file).apply_chat_template(
+    text: str = build_template_tokenizer(file).apply_chat_template(
         shown, tools=chat.get("tools"), tokenize=False, add_generation_prompt=True
     )
     return text
@@ -105,7 +107,7 @@ def test_an_assistant_turn_is_trained_after_the_prompt_of_a_server(file: Path, k
                 assert all(
                     part in segment.text for part in (message["content"], message.get("reasoning", ""), arguments)
                 )
-                assert segment.text.endswith(list_control_tokens(_tokenizer(file)))
+                assert segment.text.endswith(list_control_tokens(build_template_tokenizer(file)))
                 trained.append(segment.turn)
             before += segment.text
     assert sequences is None or trained == [
@@ -151,7 +153,7 @@ WRITTEN_BY_HAND = {
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_thinking_is_split_from_the_answer(file: Path) -> None:
     """The completions are the labels of a training, and the engine's text has no control tokens."""
-    tokenizer = _tokenizer(file)
+    tokenizer = build_template_tokenizer(file)
     template = load_chat_template("auto", tokenizer, file.stem)
     reader = CompletionReader(tokenizer, template.reasoning_markers)
 
@@ -193,8 +195,8 @@ def test_the_table_in_the_docs_is_of_these_templates() -> None:
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_an_export_renders_the_system_prompt_as_training_did(file: Path) -> None:
     day = date(2026, 12, 24)
-    template = load_chat_template("auto", _tokenizer(file), file.stem, {"strftime_now": day.isoformat()})
-    exported = copy.copy(_tokenizer(file))
+    template = load_chat_template("auto", build_template_tokenizer(file), file.stem, {"strftime_now": day.isoformat()})
+    exported = copy.copy(build_template_tokenizer(file))
     exported.chat_template = template.export(AWKWARD_TEXT)
     assert load_chat_template("auto", exported, file.stem).get_end_tokens() == template.get_end_tokens()
     render = partial(

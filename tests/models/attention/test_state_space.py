@@ -16,21 +16,21 @@ from raylm.models.attention.state_space import CONVOLUTION, RECURRENCES, REFEREN
 from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import load_as_stored
 from raylm.objectives.module import LossModule, PackingError, verify_model_outputs
-from tests.support.families import BATCH, FAMILIES, IDS, OTHER_FAMILIES, _eager_losses, _model
+from tests.support.families import BATCH, FAMILIES, IDS, OTHER_FAMILIES, build_random_model, compute_eager_losses
 from tests.support.published_models import Published
 
 
 @pytest.mark.parametrize("family", OTHER_FAMILIES)
 def test_packed_sequences_equal_single_ones(family: str) -> None:
-    module = LossModule(_model(family, OTHER_FAMILIES[family])).eval()
-    plain = _model(family, OTHER_FAMILIES[family], "eager")
-    torch.testing.assert_close(module(BATCH)[0], _eager_losses(plain).sum(), rtol=1e-5, atol=0)
+    module = LossModule(build_random_model(family, OTHER_FAMILIES[family])).eval()
+    plain = build_random_model(family, OTHER_FAMILIES[family], "eager")
+    torch.testing.assert_close(module(BATCH)[0], compute_eager_losses(plain).sum(), rtol=1e-5, atol=0)
 
 
 @pytest.mark.parametrize("family", ["qwen3_5_text", "kimi_linear"])
 def test_the_reference_of_a_delta_rule_runs_in_bf16(family: str) -> None:
     """Without autocast inside, it must accept what the layer's 16-bit products pass in."""
-    module = LossModule(_model(family, OTHER_FAMILIES.get(family) or FAMILIES[family].settings)).eval()
+    module = LossModule(build_random_model(family, OTHER_FAMILIES.get(family) or FAMILIES[family].settings)).eval()
     with torch.autocast("cpu", torch.bfloat16):
         loss = module(BATCH)[0]
     torch.testing.assert_close(loss, module(BATCH)[0], rtol=3e-2, atol=0)
@@ -45,17 +45,17 @@ def test_every_function_for_which_transformers_has_a_kernel_is_known() -> None:
 
 
 def test_a_mixer_with_its_own_convolution_is_refused_for_packing() -> None:
-    module = LossModule(_model("recurrent_gemma", {"lru_width": 32, "num_hidden_layers": 3}, "eager"))
+    module = LossModule(build_random_model("recurrent_gemma", {"lru_width": 32, "num_hidden_layers": 3}, "eager"))
     with pytest.raises(PackingError, match=r"RecurrentGemmaRecurrentBlock.* apart\."):
         verify_model_outputs(module, "m", packing=True)
 
 
 def test_a_prompt_as_long_as_the_last_micro_batch_is_one_sequence() -> None:
     settings = FAMILIES["qwen3_5_text"].settings
-    module = LossModule(_model("qwen3_5_text", settings, "eager")).eval()
+    module = LossModule(build_random_model("qwen3_5_text", settings, "eager")).eval()
     module(BATCH)
     prompt = torch.randint(3, 64, (1, sum(map(len, IDS))))
-    expected = _model("qwen3_5_text", settings, "eager")(prompt, use_cache=True).logits
+    expected = build_random_model("qwen3_5_text", settings, "eager")(prompt, use_cache=True).logits
     torch.testing.assert_close(module.model(prompt, use_cache=True).logits, expected)
 
 

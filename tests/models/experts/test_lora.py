@@ -28,7 +28,7 @@ from raylm.training.checks.method import check_method
 from raylm.utils.device import autocast
 from raylm.weights.merge import run_merge
 from tests.models.experts.support import GroupedProducts
-from tests.support.families import FAMILIES, _model
+from tests.support.families import FAMILIES, build_random_model
 from tests.support.published_models import FORMS, Published, build_published
 from tests.support.small_updates import LORA, load, train_and_export
 from tests.support.tiny_model import build_tokenizer
@@ -228,9 +228,11 @@ def test_an_adapter_on_the_experts_of_llama_4_is_not_continued(tmp_path: Path) -
     """They lack the interface that raylm's forward pass needs."""
     settings = FAMILIES["llama4_text"].settings
     peft_config = peft.LoraConfig(target_modules=[], target_parameters=["experts.down_proj"])
-    peft.get_peft_model(_model("llama4_text", settings), peft_config).save_pretrained(tmp_path)
+    peft.get_peft_model(build_random_model("llama4_text", settings), peft_config).save_pretrained(tmp_path)
     with pytest.raises(ModelError, match=r"a parameter of model\.layers\.0\.feed_forward\.experts, which raylm does"):
-        continue_adapter(_model("llama4_text", settings), adopt_adapter_settings(LoraConfig(adapter=str(tmp_path))))
+        continue_adapter(
+            build_random_model("llama4_text", settings), adopt_adapter_settings(LoraConfig(adapter=str(tmp_path)))
+        )
 
 
 def test_on_cpus_a_model_with_experts_is_served_without_adapters(published: Published) -> None:

@@ -11,12 +11,12 @@ from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
 from raylm.utils.device import autocast
 from tests.models.experts.support import GroupedProducts
-from tests.support.families import BATCH, CPU, FAMILIES, _model
+from tests.support.families import BATCH, CPU, FAMILIES, build_random_model
 
 
 @pytest.mark.parametrize(("precision", "dtype"), [("bf16", torch.bfloat16), ("fp32", torch.float32)])
 def test_trained_experts_are_multiplied_in_the_type_of_the_step(precision: str, dtype: torch.dtype) -> None:
-    module = LossModule(_model("qwen3_moe", FAMILIES["qwen3_moe"].settings))
+    module = LossModule(build_random_model("qwen3_moe", FAMILIES["qwen3_moe"].settings))
     with autocast(precision, CPU), GroupedProducts() as products:
         loss = module(BATCH)[0]
     loss.backward()
@@ -29,7 +29,7 @@ def test_trained_experts_are_multiplied_in_the_type_of_the_step(precision: str, 
 )
 def test_matrices_in_16_bits_give_the_bits_of_fp32_ones(family: str, dtype: torch.dtype) -> None:
     """Matrices in bf16 are rounded copies. Those in fp16 are as in the files of a model: they have the same values."""
-    full = _model(family, FAMILIES[family].settings)
+    full = build_random_model(family, FAMILIES[family].settings)
     if dtype == torch.float16:
         full.half().float()
     stored = copy.deepcopy(full)

@@ -23,7 +23,7 @@ from raylm.models.structure import get_decoder_blocks
 from raylm.utils.device import autocast
 from raylm.utils.dtypes import DTYPES
 from tests.models.bnb_reference import dequantize
-from tests.support.families import EXPERTS, FAMILIES, _config, _model
+from tests.support.families import EXPERTS, FAMILIES, build_config, build_random_model
 from tests.training.support import CPU, load_module, make_config
 
 SEQUENCES = [np.arange(3, 24, dtype=np.int32), np.arange(60, 49, -1, dtype=np.int32)]
@@ -103,7 +103,7 @@ def find_model(published: Callable[[str], Path], tmp_path: Path) -> Callable[[st
         if family not in ("gpt_oss", "llama4_text"):
             return published(family)
         sizes = {"hidden_size": 24, "intermediate_size": 20, "initializer_range": 0.1}
-        model = _model(family, FAMILIES[family].settings | sizes, "eager")
+        model = build_random_model(family, FAMILIES[family].settings | sizes, "eager")
         for name, parameter in model.named_parameters():
             if name.endswith("proj_bias"):
                 parameter.data.normal_(std=0.1)
@@ -197,7 +197,7 @@ def test_weights_that_stay_unquantized_are_reported(
     published: Callable[[str], Path], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with torch.device("meta"):
-        unknown_experts = AutoModelForCausalLM.from_config(_config("jetmoe", EXPERTS))
+        unknown_experts = AutoModelForCausalLM.from_config(build_config("jetmoe", EXPERTS))
     with caplog.at_level(logging.INFO, "raylm"):
         report_unquantized_weights(build_meta_model(make_config(published("qwen3_moe"), tmp_path).model))
         report_unquantized_weights(unknown_experts)

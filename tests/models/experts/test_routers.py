@@ -18,8 +18,8 @@ from raylm.models.lora.apply import add_lora
 from raylm.models.lora.load import merge_and_verify
 from raylm.objectives.module import LossModule, try_prefix_sharing, verify_model_outputs
 from tests.models.experts.support import SETTINGS
-from tests.support.families import BATCH, CPU, EXPERTS, IDS, _config, _model
-from tests.support.gradient_check import CHECK, CHECKPOINTING, SHARDED, _check, train_checked
+from tests.support.families import BATCH, CPU, EXPERTS, IDS, build_config, build_random_model
+from tests.support.gradient_check import CHECK, CHECKPOINTING, SHARDED, run_check, train_checked
 from tests.support.gradient_faults import AGREE, FAULTS, plant_fault
 from tests.support.ranks import Ranks
 from tests.training.support import make_config
@@ -34,7 +34,7 @@ def _build_deep_model(seed: int, **changes: Any) -> Any:
     """Returns a Mixtral with 8 layers."""
     attention = packed.resolve_attention("segments", CPU)
     torch.manual_seed(seed)
-    config = _config("mixtral", DEEP | {"hidden_size": 64, "head_dim": 16, "vocab_size": 320} | changes)
+    config = build_config("mixtral", DEEP | {"hidden_size": 64, "head_dim": 16, "vocab_size": 320} | changes)
     return AutoModelForCausalLM.from_config(config, attn_implementation=attention).eval()
 
 
@@ -58,7 +58,7 @@ def _make_scores_close(model: Any, spread: float) -> Any:
 )
 def test_tokens_keep_their_experts_in_another_batch_and_in_the_recomputation(family: str) -> None:
     """The scores are almost 0. Their negation gives each token other experts, and hardly changes their weights."""
-    model = _model(family, SETTINGS[family])
+    model = build_random_model(family, SETTINGS[family])
     enable_checkpointing(model, TrainerConfig(gradient_checkpointing=True))
     module = LossModule(model).train()
     assert len(set(map(type, find_routers(model)))) == 1, "each block would be compiled separately"
@@ -112,7 +112,7 @@ def test_the_check_of_outputs_finds_an_ignored_window(seed: int) -> None:
 
 def test_prompts_are_shared_although_rounding_chooses_the_experts() -> None:
     """The CPU rounds both ways alike, so noise stands for the other kernels of a GPU."""
-    model = _make_scores_close(_model("mixtral", EXPERTS | {"initializer_range": 0.2}), 1e-7)
+    model = _make_scores_close(build_random_model("mixtral", EXPERTS | {"initializer_range": 0.2}), 1e-7)
     model.get_input_embeddings().register_forward_hook(lambda *call: call[-1] * (1 + 1e-6 * torch.randn_like(call[-1])))
     module = LossModule(model)
     try_prefix_sharing(module)
@@ -120,7 +120,7 @@ def test_prompts_are_shared_although_rounding_chooses_the_experts() -> None:
 
 
 def test_an_adapter_is_merged_although_rounding_chooses_the_experts() -> None:
-    model = add_lora(_make_scores_close(_model("mixtral", EXPERTS), 1e-7), LoraConfig(), seed=0)
+    model = add_lora(_make_scores_close(build_random_model("mixtral", EXPERTS), 1e-7), LoraConfig(), seed=0)
     for name, parameter in model.named_parameters():
         if "lora_B" in name:
             parameter.data.normal_(std=0.1)
@@ -132,7 +132,7 @@ def test_an_adapter_is_merged_although_rounding_chooses_the_experts() -> None:
 def test_the_check_of_gradients_raises_no_alarm_in_bf16(seed: int, tmp_path: Path) -> None:
     _build_deep_model(seed).bfloat16().save_pretrained(tmp_path / "model")
     settings = [CHECK, BF16, "model.attention=segments", "data.max_seq_len=256", *METHODS[seed]]
-    [message] = _check(tmp_path / "model", tmp_path / "run", *settings)
+    [message] = run_check(tmp_path / "model", tmp_path / "run", *settings)
     assert message.startswith(AGREE)
 
 
@@ -147,7 +147,7 @@ def undecided_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_the_check_of_gradients_has_a_result_although_rounding_chooses_the_experts(
     undecided_model: Path, tmp_path: Path
 ) -> None:
-    [message] = _check(undecided_model, tmp_path, CHECK, BF16, CHECKPOINTING, "model.attention=segments")
+    [message] = run_check(undecided_model, tmp_path, CHECK, BF16, CHECKPOINTING, "model.attention=segments")
     assert message.startswith(AGREE)
 
 
@@ -155,17 +155,17 @@ def test_the_check_of_gradients_has_a_result_although_rounding_chooses_the_exper
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_check_of_gradients_finds_faults(fault: str, undecided_model: Path, tmp_path: Path) -> None:
     with plant_fault(fault, "segments"), pytest.raises(ModelError, match="differs by"):
-        _check(undecided_model, tmp_path, CHECK, BF16)
+        run_check(undecided_model, tmp_path, CHECK, BF16)
 
 
 @pytest.mark.integration
 def test_the_check_of_gradients_finds_an_ignored_window(tmp_path: Path) -> None:
     model = _build_deep_model(0, num_hidden_layers=3, sliding_window=16)
     _make_scores_close(model, 0.01).save_pretrained(tmp_path / "model")
-    [message] = _check(tmp_path / "model", tmp_path / "right", CHECK, BF16)
+    [message] = run_check(tmp_path / "model", tmp_path / "right", CHECK, BF16)
     assert message.startswith(AGREE)
     with plant_fault("window", "segments"), pytest.raises(ModelError, match="differs by"):
-        _check(tmp_path / "model", tmp_path / "wrong", CHECK, BF16)
+        run_check(tmp_path / "model", tmp_path / "wrong", CHECK, BF16)
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from raylm.models.fast_layers import FastLayer
 from raylm.objectives import gradients
 from raylm.objectives.module import LossModule
 from raylm.training.strategies.single import SingleStrategy
-from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED, ZERO3, _check, train_checked
+from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED, ZERO3, run_check, train_checked
 from tests.support.gradient_faults import AGREE, plant_fault, record_messages, scale_gradient
 from tests.support.ranks import Ranks
 from tests.support.vision_models import build_vision_model
@@ -31,7 +31,7 @@ def _assert_same_checkpoints(first: Path, second: Path) -> None:
 
 
 def test_cpus_are_not_checked_by_default(tiny_model_dir: Path, tmp_path: Path) -> None:
-    assert _check(tiny_model_dir, tmp_path) == []
+    assert run_check(tiny_model_dir, tmp_path) == []
 
 
 @pytest.mark.parametrize(
@@ -61,20 +61,20 @@ def test_the_check_passes_and_changes_no_step(settings: list[str], tiny_model_di
 @pytest.mark.parametrize("setting", ["training.vision_tower=true", "training.method=lora"])
 def test_a_vision_model_raises_no_alarm(setting: str, tmp_path: Path) -> None:
     model = build_vision_model("gemma3", tmp_path / "model")
-    [message] = _check(model, tmp_path / "run", CHECK, setting, CHECKPOINTING, "training.precision=bf16")
+    [message] = run_check(model, tmp_path / "run", CHECK, setting, CHECKPOINTING, "training.precision=bf16")
     assert message.startswith(AGREE)
 
 
 def test_a_small_difference_only_warns(tiny_model_dir: Path, tmp_path: Path) -> None:
     with plant_fault("small", "segments"):
-        [message] = _check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
+        [message] = run_check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
     assert "training continues" in message
 
 
 def test_a_new_score_head_hides_no_fault(tiny_model_dir: Path, tmp_path: Path) -> None:
     """Its weights are 0, so the objective gives the decoder no gradient."""
     with plant_fault("missing", "segments"), pytest.raises(ModelError, match="differs by"):
-        _check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward")
+        run_check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward")
 
 
 @pytest.mark.parametrize(("fault", "settings"), [("scale", []), ("shared", []), ("shared", ["objective.name=simpo"])])
@@ -83,13 +83,13 @@ def test_faulty_attention_stops_the_run_and_the_advice_works(
 ) -> None:
     with plant_fault(fault, "segments"):
         with pytest.raises(ModelError, match=r"Set model\.attention=eager\."):
-            _check(tiny_model_dir, tmp_path, CHECK, *settings)
-        [message] = _check(tiny_model_dir, tmp_path, CHECK, *settings, "model.attention=eager")
+            run_check(tiny_model_dir, tmp_path, CHECK, *settings)
+        [message] = run_check(tiny_model_dir, tmp_path, CHECK, *settings, "model.attention=eager")
     assert message.startswith(AGREE)
 
 
 def test_a_score_head_alone_is_not_checked(tiny_model_dir: Path, tmp_path: Path) -> None:
-    [message] = _check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward", "training.freeze=[model]")
+    [message] = run_check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward", "training.freeze=[model]")
     assert message.startswith("the gradients were not checked: only the score head")
 
 
@@ -100,7 +100,7 @@ def test_strong_rounding_does_not_turn_a_fault_into_success(
     perturb = gradients._perturb
     monkeypatch.setattr(gradients, "_perturb", lambda epsilon, *call: perturb(5.0, *call))
     with plant_fault(fault, "segments"):
-        [message] = _check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
+        [message] = run_check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
     assert message.startswith(start)
 
 
@@ -111,7 +111,7 @@ def test_a_gradient_that_is_not_finite_in_one_row_stops_the_run(
     factors = iter([math.nan])
     monkeypatch.setattr(gradients, "next_token_loss", lambda *call, **more: right(*call, **more) * next(factors, 1))
     with pytest.raises(ModelError, match="is not finite"):
-        _check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
+        run_check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
 
 
 @pytest.mark.parametrize(("global_batch_size", "accumulates"), [(1, False), (2, False), (8, True)])
@@ -164,10 +164,10 @@ def test_the_settings_in_the_error_avoid_the_fault(
 
     monkeypatch.setattr(function, wrong)
     with pytest.raises(ModelError, match="differs by") as error:
-        _check(tiny_model_dir, tmp_path, CHECK, setting)
+        run_check(tiny_model_dir, tmp_path, CHECK, setting)
     *advised, skip = re.findall(r"\w+\.\w+=\w+", error.value.remedy)
     assert skip == "training.check_gradients=false"
-    [message] = _check(tiny_model_dir, tmp_path, CHECK, setting, *advised)
+    [message] = run_check(tiny_model_dir, tmp_path, CHECK, setting, *advised)
     assert message.startswith(AGREE)
 
 
@@ -186,8 +186,8 @@ def test_a_faulty_fast_layer_stops_the_run_and_the_advice_works(
     monkeypatch.setattr(mixin, "forward", wrong)
     settings = [CHECK, "training.method=lora", "training.precision=bf16"]
     with pytest.raises(ModelError, match=r"training\.fast_layers=false"):
-        _check(tiny_model_dir, tmp_path, *settings)
-    [message] = _check(tiny_model_dir, tmp_path, *settings, "training.fast_layers=false")
+        run_check(tiny_model_dir, tmp_path, *settings)
+    [message] = run_check(tiny_model_dir, tmp_path, *settings, "training.fast_layers=false")
     assert message.startswith(AGREE)
 
 
@@ -202,9 +202,9 @@ def test_the_error_names_packing_if_only_packed_rows_are_wrong(
 
     monkeypatch.setattr(LlamaDecoderLayer, "forward", wrong)
     with pytest.raises(ModelError, match=r"=eager\..* add .*training\.micro_batch_tokens=1"):
-        _check(tiny_model_dir, tmp_path, CHECK)
+        run_check(tiny_model_dir, tmp_path, CHECK)
     advice = ("model.attention=eager", "training.micro_batch_tokens=1")
-    [message] = _check(tiny_model_dir, tmp_path, CHECK, *advice)
+    [message] = run_check(tiny_model_dir, tmp_path, CHECK, *advice)
     assert message.startswith(AGREE)
 
 

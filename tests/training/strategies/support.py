@@ -11,7 +11,7 @@ BLOCK = 2 * 32 * 32 + 2 * 16 * 32 + 3 * 64 * 32
 """Elements of the matrices in a block of the tiny model."""
 
 
-def _save_model(folder: Path, dtype: torch.dtype = torch.float32) -> None:
+def save_model_with_experts(folder: Path, dtype: torch.dtype = torch.float32) -> None:
     torch.manual_seed(0)
     sizes = {"hidden_size": 32, "moe_intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 4}
     experts = {"num_key_value_heads": 2, "head_dim": 8, "num_experts": 5, "num_experts_per_tok": 2}

@@ -20,14 +20,14 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.export import export_checkpoint
 from tests.support.published_models import build_published
 from tests.support.ranks import Ranks, train_rank
-from tests.training.strategies.support import _save_model
+from tests.training.strategies.support import save_model_with_experts
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 
 @pytest.mark.parametrize("strategy", ["fsdp", pytest.param("deepspeed", marks=pytest.mark.slow)])
 def test_ranks_take_the_steps_of_one_process(strategy: str, tmp_path: Path, pool: Ranks) -> None:
     """There are five experts on three ranks, so the last rank has one."""
-    _save_model(tmp_path / "model")
+    save_model_with_experts(tmp_path / "model")
     settings = ["training.num_epochs=1", "optimizer.learning_rate=1e-3"]
     expected = run_in_process(make_config(tmp_path / "model", tmp_path / "one", *settings), Rows())
     settings += [f"training.strategy={strategy}", "cluster.num_workers=[1,3]"]
@@ -72,7 +72,7 @@ def test_ranks_train_the_adapters_of_experts_as_one_process(
 )
 def test_an_exported_checkpoint_has_the_trained_experts(method: list[str], tmp_path: Path) -> None:
     """The base is bf16, and the export has the trained weights in fp32."""
-    _save_model(tmp_path / "model", torch.bfloat16)
+    save_model_with_experts(tmp_path / "model", torch.bfloat16)
     settings = [f"training.method={method[0]}", *method[1:], "export.dtype=fp32"]
     config = make_config(tmp_path / "model", tmp_path / "run", *settings, "training.max_steps=2")
     run_in_process(config, Rows())

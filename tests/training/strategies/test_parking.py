@@ -27,7 +27,7 @@ from raylm.training.strategies.build import build_strategy
 from raylm.utils.device import autocast
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tiny_model
-from tests.training.strategies.support import _save_model as save_model_with_experts
+from tests.training.strategies.support import save_model_with_experts
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, whole_state
 
 SLOW = pytest.mark.slow

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from raylm.data.batching.batch import PackedBatch
-from tests.support.families import FAMILIES, _model
+from tests.support.families import FAMILIES, build_random_model
 from tests.support.ranks import Ranks, train_rank
 from tests.support.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
 from tests.training.picture_rows import PictureRows
@@ -46,7 +46,7 @@ def test_ranks_with_different_numbers_of_conversations(family: str, method: str,
     rows = Rows(30, vocabulary=64, seed=2)
     first, second = ([len(batch.seq_lengths) for batch in batches] for batches in list_rank_batches(rows))
     assert first != second
-    _model(family, FAMILIES[family].settings).save_pretrained(tmp_path / "model")
+    build_random_model(family, FAMILIES[family].settings).save_pretrained(tmp_path / "model")
     assert_same_as_ddp(pool, tmp_path / "model", rows, f"training.method={method}")
 
 
