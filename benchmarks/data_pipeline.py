@@ -83,8 +83,9 @@ class CachedPiece:
 class OpenRun:
     """A started run.
 
-    make_step_reader: returns the reader of a new worker.
-    count_windows: returns the number of windows that the driver and the feeder have read so far.
+    Attributes:
+        make_step_reader: Returns the reader of a new worker.
+        count_windows: Returns the number of windows that the driver and the feeder have read so far.
     """
 
     config: TrainConfig

@@ -8,9 +8,10 @@ from typing import Literal
 class Headline:
     """A comparison of two sides, whose numbers a script prints as `{"rounds": {quantity: {side: [one per round]}}}`.
 
-    measured: one sentence on what was measured.
-    depends_on_cpu: whether the difference would be gone on a GPU. It follows from the code of both sides, as `reason`
-        explains, and is not measured.
+    Attributes:
+        measured: One sentence on what was measured.
+        depends_on_cpu: Whether the difference would be gone on a GPU. It follows from the code of both sides, as
+            `reason` explains, and is not measured.
     """
 
     title: str

@@ -32,7 +32,8 @@ _EXIT_TIMEOUT_S = 120
 class Program:
     """A Python script with its arguments, which calls `end_turn` after each step.
 
-    has_passive_threads: waiting OpenMP threads release their core, as in raylm's workers.
+    Attributes:
+        has_passive_threads: Waiting OpenMP threads release their core, as in raylm's workers.
     """
 
     arguments: Sequence[str]

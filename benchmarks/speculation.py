@@ -167,7 +167,8 @@ def server(config: ServeConfig) -> Iterator[str]:
 def parse_draft_counts(text: str) -> Counter[str]:
     """Returns the numbers of `drafts`, `draft_tokens` and `accepted_tokens`, summed over all engines.
 
-    text: the response from /metrics.
+    Args:
+        text: The response from /metrics.
     """
     counts = Counter[str]()
     for family in text_string_to_metric_families(text):
@@ -180,8 +181,8 @@ def parse_draft_counts(text: str) -> Counter[str]:
 def compute_acceptance(counts: Counter[str]) -> dict[str, float | None]:
     """Returns two metrics, which are None if no tokens were drafted.
 
-    acceptance_rate: fraction of the drafted tokens that the target model has accepted.
-    mean_accepted_length: mean number of tokens of a step with drafted tokens, including the target model's own token.
+    `acceptance_rate` is the fraction of the drafted tokens that the target model has accepted. `mean_accepted_length`
+    is the mean number of tokens of a step with drafted tokens, including the target model's own token.
     """
     num_accepted = counts["accepted_tokens"]
     num_drafts = counts["drafts"]

@@ -60,8 +60,9 @@ SAMPLE_INTERVAL_S = 0.1
 class ProcessUsage:
     """What a process has used while it was watched.
 
-    name: its last title, such as `ray::Feeder`.
-    peak_mib: resident memory without shared pages, so without libraries and Ray's object store.
+    Attributes:
+        name: Its last title, such as `ray::Feeder`.
+        peak_mib: Resident memory without shared pages, so without libraries and Ray's object store.
     """
 
     name: str = ""

@@ -71,9 +71,10 @@ class Group:
 class AllReduce:
     """The result of an all-reduce.
 
-    errors: maps a node's name to an error from one of its ranks.
-    gb_per_second: bus bandwidth of the slowest rank, or None after an error.
-    network: NCCL's name for its transport between nodes, such as IB or Socket.
+    Attributes:
+        errors: Maps a node's name to an error from one of its ranks.
+        gb_per_second: Bus bandwidth of the slowest rank, or None after an error.
+        network: NCCL's name for its transport between nodes, such as IB or Socket.
     """
 
     backend: str
@@ -206,7 +207,8 @@ def place_ranks(
 ) -> dict[str, list[Any]]:
     """Returns each rank's node, by backend. gloo gets one rank per node, and NCCL one per free GPU.
 
-    free: the free resources by node id.
+    Args:
+        free: The free resources by node id.
     """
     ranks: dict[str, list[Any]] = {"gloo": []}
     for node, report in zip(nodes, reports, strict=True):

@@ -62,7 +62,10 @@ class ErrorReport:
 class RaylmError(Exception):
     """An error that the user can fix. The CLI prints it in one line and exits with code 2.
 
-    where: the setting, or the file and line. problem: what is wrong. remedy: how to fix it; may be empty.
+    Args:
+        where: The setting, or the file and line.
+        problem: What is wrong.
+        remedy: How to fix it; may be empty.
 
     Example:
         try:

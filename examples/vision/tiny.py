@@ -74,7 +74,9 @@ def write_data(folder: Path, count: int, seed: int = 0) -> Path:
 def build_tokenizer(*control_tokens: str, **named: str) -> Any:
     """Returns a byte-level BPE tokenizer.
 
-    control_tokens: in addition to CONTROL_TOKENS. named: tokens that a processor looks up, such as `image_token`.
+    Args:
+        control_tokens: In addition to CONTROL_TOKENS.
+        named: Tokens that a processor looks up, such as `image_token`.
     """
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
     from transformers import PreTrainedTokenizerFast

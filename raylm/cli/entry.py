@@ -103,7 +103,8 @@ def _discard_output() -> bool:
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Returns the options of a command line. Prints the help and exits if it names no command.
 
-    Raises ConfigError for an unknown setting, and exits with a usage message for other mistakes.
+    Raises:
+        ConfigError: A setting is unknown. Other mistakes exit with a usage message.
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
     end = words.index("--") if "--" in words else len(words)

@@ -116,8 +116,11 @@ def is_code_object(value: object) -> bool:
 
 
 def name_objects(value: Any) -> Any:
-    """Replaces each code object in a value with an ObjectName. Raises ValueError if one can't be sent to other
-    processes."""
+    """Replaces each code object in a value with an ObjectName.
+
+    Raises:
+        ValueError: One can't be sent to other processes.
+    """
     try:
         return map_values(value, lambda item: name_object(item) if is_code_object(item) else item)
     except ConfigError as error:
@@ -275,7 +278,8 @@ def flatten(tree: Mapping[str, Any], prefix: str = "", *, keep_empty: bool = Fal
 def flatten_settings(config: BaseConfig, *, changed: bool = False) -> dict[str, Any]:
     """Returns settings as dotted key -> JSON value. Lists, mappings and sections that are not set are single values.
 
-    changed: only include required and non-default settings, even inside lists of sections.
+    Args:
+        changed: Only include required and non-default settings, even inside lists of sections.
     """
     dumped = config.model_dump(mode="json")
     settings: dict[str, Any] = {}

@@ -131,8 +131,11 @@ def derive_deepspeed_settings(tree: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the settings that `deepspeed.config` adds, by dotted key: the file's content, the strategy, and the
     stage, offloading, precision and schedule unless the user has set them. `auto` and null count as not set.
 
-    tree: the user's settings before validation.
-    Raises ConfigError if the file cannot be read.
+    Args:
+        tree: The user's settings before validation.
+
+    Raises:
+        ConfigError: The file cannot be read.
     """
     section = tree.get("deepspeed")
     if not isinstance(section, Mapping):
@@ -198,7 +201,8 @@ def find_overridden_settings(config: TrainConfig) -> dict[str, JsonValue]:
 def build_deepspeed_config(config: TrainConfig, *, hidden_size: int) -> dict[str, Any]:
     """Returns the configuration for `deepspeed.initialize`.
 
-    hidden_size: of the model; determines the size of the buckets.
+    Args:
+        hidden_size: The model's width, which determines the size of the buckets.
     """
     deepspeed = config.deepspeed
     content = _get_content(config)

@@ -63,7 +63,8 @@ def _iter_key_paths(value: JsonValue | Mapping[str, Any] | tuple[JsonValue, ...]
 def check_engine_keys(engine: Mapping[str, Any], reserved: Mapping[str, str]) -> None:
     """Raises ConfigError for a key with dashes, one that has its own setting in raylm, a URI for a path, or a secret.
 
-    reserved: vLLM's name -> raylm's setting.
+    Args:
+        reserved: vLLM's name -> raylm's setting.
     """
     for key in engine:
         if "-" in key:

@@ -138,8 +138,11 @@ _Dumper.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(_NUMBER), No
 
 
 def read_yaml(path: Path) -> dict[str, Any]:
-    """Returns the content of a YAML file without validation, with `PlainScalar` values. Raises ConfigError with the
-    line of a syntax error."""
+    """Returns the content of a YAML file without validation, with `PlainScalar` values.
+
+    Raises:
+        ConfigError: The file can't be read or parsed. The message has the line of a syntax error.
+    """
     try:
         text = path.read_text(encoding="utf-8-sig")
     except FileNotFoundError:
@@ -235,8 +238,9 @@ def _merge(
 ) -> None:
     """Sets the keys of `changes`, which may be dotted, in the tree of a section.
 
-    config_class: class of the section, if any.
-    prefix: its dotted key, for messages.
+    Args:
+        config_class: Class of the section, if any.
+        prefix: Its dotted key, for messages.
     """
     if isinstance(changes, BaseModel):
         changes = changes.model_dump(exclude_unset=True)
@@ -254,8 +258,11 @@ def _merge(
 
 
 def check_key(config_class: type[BaseConfig], dotted: str, where: str, *values: Any) -> None:
-    """Raises ConfigError if the key is unknown, or if a value is invalid regardless of other settings. where: the key's
-    source, for the message."""
+    """Raises ConfigError if the key is unknown, or if a value is invalid regardless of other settings.
+
+    Args:
+        where: The key's source, for the message.
+    """
     path = tuple(dotted.split("."))
     for value in values or [None]:
         tree: dict[str, Any] = {}

@@ -146,12 +146,13 @@ ObjectiveSettings = (
 class ObjectiveSpec:
     """Properties of an objective.
 
-    row_kind: the kind of training rows, a key of ROW_KINDS.
-    defaults: its default settings. Their fields are the keys of the section that it accepts.
-    needs_reference: needs the log-probabilities of the dataset under the reference model.
-    scores: trains a model that has a score head in place of the output layer.
-    rate_factor: its learning rate relative to SFT's (optim/learning_rate.py). Preference and policy-gradient objectives
-        should move the model only a little.
+    Attributes:
+        row_kind: The kind of training rows, a key of ROW_KINDS.
+        defaults: Its default settings. Their fields are the keys of the section that it accepts.
+        needs_reference: Needs the log-probabilities of the dataset under the reference model.
+        scores: Trains a model that has a score head in place of the output layer.
+        rate_factor: Its learning rate relative to SFT's (optim/learning_rate.py). Preference and policy-gradient
+            objectives should move the model only a little.
     """
 
     row_kind: str

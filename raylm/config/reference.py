@@ -46,10 +46,11 @@ COMMAND_CONFIGS: dict[str, type[BaseConfig]] = {
 class Setting:
     """An entry of the configuration reference.
 
-    key: dotted; `[]` marks the items of a list.
-    type: as users know it from YAML, or `section`.
-    default: as JSON; empty if the setting is required.
-    text: its description.
+    Attributes:
+        key: Dotted; `[]` marks the items of a list.
+        type: As users know it from YAML, or `section`.
+        default: As JSON; empty if the setting is required.
+        text: Its description.
     """
 
     key: str
@@ -81,9 +82,11 @@ def iter_settings(config_class: type[BaseModel], prefix: str = "") -> Iterator[S
 def explain_setting(key: str) -> str:
     """Describes a setting for each command that has it. For a section, also lists its settings.
 
-    key: dotted, or only its last part.
+    Args:
+        key: Dotted, or only its last part.
 
-    Raises ConfigError for an unknown key.
+    Raises:
+        ConfigError: The key is unknown.
     """
     entries: list[str] = []
     known: list[str] = []

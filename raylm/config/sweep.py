@@ -47,10 +47,11 @@ _MAX_DEPTH = 6
 class TuneObject:
     """A Ray Tune searcher or scheduler passed instead of a section. Only its description is saved to files.
 
-    description: its class and arguments, such as `OptunaSearch(seed=1)`. Objects with the same one are equal.
-    instance: the user's object, which is never changed. None if the description was read from a file.
-
     It isn't a dataclass, because `model_dump` would convert that to a dict.
+
+    Args:
+        description: Its class and arguments, such as `OptunaSearch(seed=1)`. Objects with the same one are equal.
+        instance: The user's object, which is never changed. None if the description was read from a file.
     """
 
     def __init__(self, description: str, instance: object = None) -> None:

@@ -21,12 +21,13 @@ MIN_AUTO_PASS_TOKENS = 1024
 class MethodSpec:
     """Properties of a training method.
 
-    adapter: trains low-rank adapters, which are saved in a folder of their own.
-    merges: its changes are added to the base weights for the export.
-    quantized: the frozen weights are stored as NF4; the export adds the changes to the original weights.
-    freezes: supports `training.freeze`.
-    trains_blocks: updates decoder blocks, whose learning rate depends on the model's width.
-    rate_factor: its learning rate relative to full fine-tuning's (optim/learning_rate.py).
+    Attributes:
+        adapter: Trains low-rank adapters, which are saved in a folder of their own.
+        merges: Its changes are added to the base weights for the export.
+        quantized: The frozen weights are stored as NF4; the export adds the changes to the original weights.
+        freezes: Supports `training.freeze`.
+        trains_blocks: Updates decoder blocks, whose learning rate depends on the model's width.
+        rate_factor: Its learning rate relative to full fine-tuning's (optim/learning_rate.py).
     """
 
     adapter: bool = False

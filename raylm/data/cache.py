@@ -31,8 +31,9 @@ _CHECKSUM_BYTES = 32
 class Cache:
     """One folder in the cache.
 
-    root: a folder, or a URI such as s3://bucket/prefix.
-    key: the folder's name within `root`.
+    Attributes:
+        root: A folder, or a URI such as s3://bucket/prefix.
+        key: The folder's name within `root`.
     """
 
     root: str
@@ -116,8 +117,11 @@ def encode_table(table: pa.Table) -> bytes:
 
 
 def decode_table(content: bytes) -> pa.Table:
-    """Returns the table of `encode_table`. Raises DataError if reading its values would unpickle them, since someone
-    else's run can name its own cache."""
+    """Returns the table of `encode_table`.
+
+    Raises:
+        DataError: Reading its values would unpickle them, since someone else's run can name its own cache.
+    """
     table = pa.ipc.open_stream(content, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
     if has_pickles(table.schema):
         remedy = "raylm didn't write that file. Set data.cache to another folder, or to false."

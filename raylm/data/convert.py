@@ -20,7 +20,11 @@ from raylm.storage.urls import hide_secrets
 def convert_dataset(config: DataConfig, target: Path) -> int:
     """Atomically writes all of data.train to `target`, with conversations in OpenAI's format.
 
-    Returns the number of rows. Raises DataError for malformed rows, unsupported ones, and unused content.
+    Returns:
+        The number of rows.
+
+    Raises:
+        DataError: For malformed rows, unsupported ones, and unused content.
     """
     if target.suffix != ".jsonl":
         raise DataError(str(target), "does not end with .jsonl.", "`datasets` and pandas can convert JSON Lines.")
@@ -46,7 +50,8 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
 def format_standalone_rows(rows: pa.Table, files: Sequence[SourceFile], role_map: Mapping[str, str]) -> str:
     """Returns JSON Lines that give the same tokens as these rows, from any folder and without their datasets' settings.
 
-    rows: valid SFT rows, as RAW_SCHEMA.
+    Args:
+        rows: Valid SFT rows, as RAW_SCHEMA.
     """
     lines = []
     for raw in rows.to_pylist():

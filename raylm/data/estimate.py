@@ -39,13 +39,15 @@ MAX_SEQUENCES = 2**20
 class DatasetEstimate:
     """The sequences of a dataset, exact or estimated.
 
-    table: all sequences, which may have no tokens. Sequences that were not read are represented by copies of others.
-    tokenized: sequences that were read, with their tokens, in the same mix as `table` but without copies.
-    report: counts of the rows that were read.
-    source: `cache` or `tokenized` (exact), `window` (estimated from the first of several windows), `sample` (estimated
-    from the first rows), or `beginning` (only the first rows, because the size of compressed and remote files is
-    unknown).
-    scale: number of sequences that each entry of the table represents.
+    Attributes:
+        table: All sequences, which may have no tokens. Sequences that were not read are represented by copies of
+            others.
+        tokenized: Sequences that were read, with their tokens, in the same mix as `table` but without copies.
+        report: Counts of the rows that were read.
+        source: `cache` or `tokenized` (exact), `window` (estimated from the first of several windows), `sample`
+            (estimated from the first rows), or `beginning` (only the first rows, because the size of compressed and
+            remote files is unknown).
+        scale: Number of sequences that each entry of the table represents.
     """
 
     table: TokenTable
@@ -79,9 +81,10 @@ class DatasetEstimate:
 class _FileSample:
     """The first rows of each file.
 
-    blocks: the tokenized rows.
-    size_factors: for each file, the rows that a run uses per row that was read.
-    origin: see `DatasetEstimate.source`.
+    Attributes:
+        blocks: The tokenized rows.
+        size_factors: For each file, the rows that a run uses per row that was read.
+        origin: See `DatasetEstimate.source`.
     """
 
     blocks: list[pa.Table]
@@ -92,9 +95,14 @@ class _FileSample:
 def estimate_dataset(
     sources: Sequence[SourceConfig], config: DataConfig, tokenizer_source: TokenizerSource, *, where: str
 ) -> DatasetEstimate:
-    """Estimates datasets, and rejects the same rows as a run. where: `data.train` or `data.eval`, for messages.
+    """Estimates datasets, and rejects the same rows as a run.
 
-    Raises DataError and ModelError.
+    Args:
+        where: `data.train` or `data.eval`, for messages.
+
+    Raises:
+        DataError: The data can't be read or used.
+        ModelError: The tokenizer or its template can't be used.
     """
     files = list_files(sources)
     if where == "data.eval":

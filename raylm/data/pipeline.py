@@ -33,10 +33,14 @@ def read_and_tokenize(
     name: str,
     is_background: bool,
 ) -> Iterator[PieceTokens]:
-    """Yields the tokens of a window's pieces, in any order. Raises DataError if a file can't be read or has changed.
+    """Yields the tokens of a window's pieces, in any order.
 
-    name: the execution's name in Ray's dashboard.
-    is_background: whether workers are training at the same time.
+    Args:
+        name: The execution's name in Ray's dashboard.
+        is_background: Whether workers are training at the same time.
+
+    Raises:
+        DataError: A file can't be read or has changed.
     """
     part_of = {part.piece: part for part in parts}
     pieces = list(part_of)

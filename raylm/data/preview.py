@@ -28,10 +28,12 @@ _MAX_PENDING = 32
 class PreviewRow:
     """A training sequence, or the reason its row was rejected. A preference pair yields two: chosen and rejected.
 
-    where: file and position of the row. position: the same without the file.
-    tokens: (id, text, whether it carries loss). If a character consists of several tokens, the last one has its text.
-    In a run of repeated control tokens, such as image tokens, the first holds all the text.
-    omitted: parts of the row that are not trained.
+    Attributes:
+        where: File and position of the row.
+        position: The same without the file.
+        tokens: (id, text, whether it carries loss). If a character consists of several tokens, the last one has its
+            text. In a run of repeated control tokens, such as image tokens, the first holds all the text.
+        omitted: Parts of the row that are not trained.
     """
 
     where: str

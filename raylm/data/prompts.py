@@ -30,15 +30,16 @@ logger = logging.getLogger(__name__)
 class DatasetPrompt:
     """A conversation with assistant turns to generate, or a text to continue.
 
-    id: the row's own id, or None.
-    messages: the turns of the row before the last completion.
-    completion_positions: indices in `messages` at which a completion is generated. The last one is `len(messages)`.
-    tools: in the form that chat templates expect.
-    chat_template_kwargs: other variables of the chat template.
-    text: the text to continue if no chat template is used, else None.
-    reference: correct answers for a judge, from the row's key `reference`.
-    expected: the row's own last assistant turn, continuation or chosen completion. Empty if there's none, or if that
-        turn calls a tool or is excluded from training.
+    Attributes:
+        id: The row's own id, or None.
+        messages: The turns of the row before the last completion.
+        completion_positions: Indices in `messages` at which a completion is generated. The last one is `len(messages)`.
+        tools: In the form that chat templates expect.
+        chat_template_kwargs: Other variables of the chat template.
+        text: The text to continue if no chat template is used, else None.
+        reference: Correct answers for a judge, from the row's key `reference`.
+        expected: The row's own last assistant turn, continuation or chosen completion. Empty if there's none, or if
+            that turn calls a tool or is excluded from training.
     """
 
     id: str | int | None
@@ -55,12 +56,16 @@ class DatasetPrompt:
 class PromptParser:
     """Converts the rows of one file to prompts.
 
-    format, columns, template: the settings of the file's dataset.
-    role_map: as `data.role_map`.
-    system: system prompt for conversations that have none.
-    turns: `last` or `all`, the assistant turns to generate.
-    accepts_images: whether messages may have images.
-    file, use: for the advice about `columns` in errors.
+    Attributes:
+        format: The dataset's `format` setting.
+        columns: Its `columns` setting.
+        template: Its `template` setting.
+        role_map: As `data.role_map`.
+        system: System prompt for conversations that have none.
+        turns: `last` or `all`, the assistant turns to generate.
+        accepts_images: Whether messages may have images.
+        file: The file, for the advice about `columns` in errors.
+        use: How the columns are used, for the same advice.
     """
 
     format: str
@@ -89,8 +94,14 @@ class PromptParser:
         return parsed
 
     def build_prompt(self, row: Mapping[str, Any], declared_format: str = "") -> DatasetPrompt:
-        """Returns the prompt of a row. declared_format: the row's format if its file declares one. Raises
-        RowProblem."""
+        """Returns the prompt of a row.
+
+        Args:
+            declared_format: The row's format if its file declares one.
+
+        Raises:
+            RowProblem: The row is malformed.
+        """
         turns = "all" if has_turns(row, self._resolve_format(declared_format)) else self.turns
         reference = row.get("reference")
         parsed = self.parse(row, declared_format)

@@ -66,10 +66,11 @@ Tool = dict[str, Any] | str
 class Message(TypedDict, total=False):
     """A chat message.
 
-    role: one of ROLES.
-    tool_calls: in OpenAI's format, with the arguments as an object.
-    train: False removes the loss.
-    images: reference of the image at each IMAGE_MARK; None for the next image of the row.
+    Attributes:
+        role: One of ROLES.
+        tool_calls: In OpenAI's format, with the arguments as an object.
+        train: False removes the loss.
+        images: Reference of the image at each IMAGE_MARK; None for the next image of the row.
     """
 
     role: str
@@ -165,9 +166,12 @@ load_json = DECODER.decode
 
 
 def parse_conversation(instance: Mapping[str, Any], role_map: Mapping[str, str]) -> Conversation:
-    """Validates `{"messages": […], "system"?: str, "tools"?: […]}`. Raises RowProblem.
+    """Validates `{"messages": […], "system"?: str, "tools"?: […]}`.
 
     Other keys, such as `conversation_id`, are ignored, as in LMFlow.
+
+    Raises:
+        RowProblem: The row is malformed.
     """
     return build_conversation(parse_messages(get_messages("messages", instance), role_map), instance)
 
@@ -204,10 +208,13 @@ def get_messages(key: str, instance: Mapping[str, Any]) -> list[Any]:
 
 
 def parse_messages(raw: list[Any], role_map: Mapping[str, str]) -> list[Message]:
-    """Parses OpenAI-style (`role`, `content`) or ShareGPT-style (`from`, `value`) messages. Raises RowProblem.
+    """Parses OpenAI-style (`role`, `content`) or ShareGPT-style (`from`, `value`) messages.
 
     Some datasets have a turn for each of several parallel tool calls. They become one assistant turn, because the model
     would otherwise learn to end its turn after the first call.
+
+    Raises:
+        RowProblem: A message is malformed.
     """
     messages: list[Message] = []
     for position, message in enumerate(raw):
@@ -225,7 +232,11 @@ def parse_messages(raw: list[Any], role_map: Mapping[str, str]) -> list[Message]
 
 def parse_tools(raw: JsonValue, key: str = "tools") -> list[Tool]:
     """Parses tool descriptions, and returns them as servers pass them to templates. Some datasets have only the inner
-    object with the name. Descriptions that are not JSON objects stay text. Raises RowProblem."""
+    object with the name. Descriptions that are not JSON objects stay text.
+
+    Raises:
+        RowProblem: The descriptions are malformed.
+    """
     if raw in (None, "", "null"):
         return []
     if isinstance(raw, str):  # ShareGPT stores the list as JSON text
@@ -424,8 +435,14 @@ def _get_image_reference(part: Mapping[str, Any]) -> str | None:
 
 
 def parse_image_reference(value: JsonValue) -> str:
-    """Returns an image's path or URL. value: a string, or an object that holds one, such as a cell in a Parquet image
-    column. Raises RowProblem."""
+    """Returns an image's path or URL.
+
+    Args:
+        value: A string, or an object that holds one, such as a cell in a Parquet image column.
+
+    Raises:
+        RowProblem: The value holds no usable reference.
+    """
     if isinstance(value, dict):
         value = value.get("bytes") or value.get("path") or value.get("url")
     if not isinstance(value, str) or not value:

@@ -27,7 +27,8 @@ _MAX_LOCAL_READ_TASKS = 8
 def from_values(values: Sequence[object], *, block_bytes: int = 1) -> "Dataset":
     """Returns a Dataset in which each of these values gets its own task.
 
-    block_bytes: how much a task collects before passing it on. By default, each result gets its own task too.
+    Args:
+        block_bytes: How much a task collects before passing it on. By default, each result gets its own task too.
     """
     require_ray()
     import ray.data
@@ -52,9 +53,13 @@ def as_stage(function: Callable[[Any], Iterable[object]]) -> Callable[[_Row], It
 
 def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
     """Runs a pipeline and yields its results as they arrive. Only the results of one task are in order. Ray reruns the
-    tasks of a lost node. Raises DataError.
+    tasks of a lost node.
 
-    name: the execution's name in Ray's dashboard.
+    Args:
+        name: The execution's name in Ray's dashboard.
+
+    Raises:
+        DataError: The data can't be read or used.
     """
     dataset.set_name(name)
     dataset.context.enable_progress_bars = False
@@ -71,8 +76,9 @@ def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
 def place_reads(*, is_local: bool, is_background: bool = False) -> dict[str, Any]:
     """Returns Ray's options for a stage that mostly waits for storage.
 
-    is_local: whether it must stay on this node, because others don't have the files.
-    is_background: see `place_work`.
+    Args:
+        is_local: Whether it must stay on this node, because others don't have the files.
+        is_background: See `place_work`.
     """
     import ray
 
@@ -88,7 +94,8 @@ def place_reads(*, is_local: bool, is_background: bool = False) -> dict[str, Any
 def place_work(*, is_background: bool) -> dict[str, Any]:
     """Returns Ray's options for a stage that keeps a core busy.
 
-    is_background: whether workers are training. They may hold every CPU, so a few tasks run without reserving one.
+    Args:
+        is_background: Whether workers are training. They may hold every CPU, so a few tasks run without reserving one.
     """
     import ray.data
 

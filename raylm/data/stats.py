@@ -35,20 +35,26 @@ def compute_data_stats(
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError] | None = None,
     address: str | None = None,
 ) -> dict[str, Any]:
-    """Tokenizes data.train in this process, before the data.eval_ratio split. Returns DataReport.summary plus:
+    """Tokenizes data.train in this process, before the data.eval_ratio split.
 
-    percentiles: tokens per sequence at 0, 10, 50, 90, 99 and 100%, including rows that are too long.
-    longest: (position, tokens).
-    duplicates: number of rows with the tokens of an earlier row.
-    duplicate_examples: (position, position of the first).
-    near_duplicates: for data.train, each set of evaluation rows and each task: the number of `rows`, the `count` of
-    near duplicates, `examples`, and the `problem` if they were not checked.
-    rejected_examples: for each problem, the number of rows, the position of the first one, and its problem.
+    Args:
+        is_online: Whether the rows are prompts of online training, whose rewards may use other columns.
+        tasks: Name -> the questions that are searched for in the training rows, or the error of reading them.
+        address: `cluster.address`. Large datasets are searched for near duplicates with Ray Data.
 
-    is_online: whether the rows are prompts of online training, whose rewards may use other columns.
-    tasks: name -> the questions that are searched for in the training rows, or the error of reading them.
-    address: `cluster.address`. Large datasets are searched for near duplicates with Ray Data.
-    Raises DataError and ModelError.
+    Returns:
+        DataReport.summary plus the following keys.
+        - percentiles: tokens per sequence at 0, 10, 50, 90, 99 and 100%, including rows that are too long
+        - longest: (position, tokens)
+        - duplicates: number of rows with the tokens of an earlier row
+        - duplicate_examples: (position, position of the first)
+        - near_duplicates: for data.train, each set of evaluation rows and each task: the number of `rows`, the `count`
+          of near duplicates, `examples`, and the `problem` if they were not checked
+        - rejected_examples: for each problem, the number of rows, the position of the first one, and its problem.
+
+    Raises:
+        DataError: The data can't be read or used.
+        ModelError: The tokenizer or its template can't be used.
     """
     files = list_files(config.train)
     tokenizer = source.load()

@@ -39,8 +39,9 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
     Call it in the process that starts the engine. Only that process sees all of the user's variables, whether they come
     from the shell, the job or the node.
 
-    folder: the model's folder or Hub ID.
-    arguments: engine arguments under vLLM's names. None counts as unset.
+    Args:
+        folder: The model's folder or Hub ID.
+        arguments: Engine arguments under vLLM's names. None counts as unset.
     """
     defaults: dict[str, Any] = {"max_model_len": AS_MUCH_AS_FITS}
     if use_gpu:

@@ -44,8 +44,9 @@ def add_request_hooks(
     vLLM's output processor keeps one state per engine request, with the prompt and the tokens generated so far. Unlike
     the outputs, a state has all tokens whether the response is streamed, complete or aborted.
 
-    before: can change the request, or raise an exception so that the engine does not get it.
-    after: gets the state of a new request, which stays readable after the request has ended.
+    Args:
+        before: Can change the request, or raise an exception so that the engine does not get it.
+        after: Gets the state of a new request, which stays readable after the request has ended.
     """
     processor = engine.output_processor
     add_request = processor.add_request

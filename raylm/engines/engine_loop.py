@@ -54,7 +54,8 @@ class EngineLoop:
     ) -> "Future[RequestOutput]":
         """Adds a request. Its future raises RequestRefusedError, or the error that has stopped the engine.
 
-        images: one for each image token of the prompt.
+        Args:
+            images: One for each image token of the prompt.
         """
         prompt: TokensPrompt = {"prompt_token_ids": prompt_token_ids}
         if images:

@@ -9,8 +9,11 @@ from raylm.errors import ModelError, suggest_extra
 
 
 def needs_llama_cpp(model: str) -> bool:
-    """Returns whether the model is a GGUF file and vLLM is not installed. Raises ModelError if llama.cpp is missing
-    too."""
+    """Returns whether the model is a GGUF file and vLLM is not installed.
+
+    Raises:
+        ModelError: llama.cpp is missing too.
+    """
     if not model.endswith(".gguf") or find_spec("vllm"):
         return False
     if find_spec("xllamacpp") is None:
@@ -22,8 +25,9 @@ def needs_llama_cpp(model: str) -> bool:
 def serve_gguf(file: Path, *, context: int = 0, num_threads: int = 0) -> Iterator[str]:
     """Serves a GGUF file on the loopback interface and yields the URL of this OpenAI-compatible server.
 
-    context: maximum number of tokens of a prompt and its completion; 0 for the model's maximum.
-    num_threads: 0 for one per core.
+    Args:
+        context: Maximum number of tokens of a prompt and its completion; 0 for the model's maximum.
+        num_threads: 0 for one per core.
     """
     import xllamacpp
 

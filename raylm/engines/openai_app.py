@@ -114,8 +114,9 @@ class ServedModels:
     vLLM lists only the adapters that are loaded, under the names that the engine has for them. This class replaces two
     methods, so that responses and /v1/models name adapters BASE:NAME, even before they are loaded.
 
-    models: the result of `get_serving_models`.
-    list_adapters: returns the names of all adapters.
+    Args:
+        models: The result of `get_serving_models`.
+        list_adapters: Returns the names of all adapters.
     """
 
     def __init__(self, models: "OpenAIServingModels", list_adapters: Callable[[], Awaitable[list[str]]]) -> None:

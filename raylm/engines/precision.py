@@ -53,7 +53,8 @@ def choose_precision(setting: str, folder: str, device: "torch.device") -> str:
 def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     """Warns if a model's files have lost the fine-tuning update, or if an engine will lose it by casting them.
 
-    dtype: the user's setting, which can be `auto`.
+    Args:
+        dtype: The user's setting, which can be `auto`.
     """
     probe = find_probe(model)
     if probe and probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_RATIO:

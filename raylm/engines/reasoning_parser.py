@@ -18,7 +18,8 @@ _NAME = "raylm"
 def register_reasoning_parser(get_completion: Callable[[str], ParsedCompletion]) -> str:
     """Registers the parser in this process and returns its name.
 
-    get_completion: returns the completion for a text that the engine has returned.
+    Args:
+        get_completion: Returns the completion for a text that the engine has returned.
     """
     from vllm.entrypoints.generate.base.protocol import DeltaMessage
     from vllm.reasoning import ReasoningParser, ReasoningParserManager

@@ -37,8 +37,9 @@ def check_speculation_conflicts(
 ) -> None:
     """Raises ConfigError if speculation is set twice, or if `engine` sets an argument that it needs.
 
-    engine: vLLM's arguments as set by the user.
-    use_gpu: also True if the device isn't known yet.
+    Args:
+        engine: vLLM's arguments as set by the user.
+        use_gpu: Also True if the device isn't known yet.
     """
     if config is not None:
         for key in ("speculative_config", "worker_extension_cls"):
@@ -62,8 +63,13 @@ def make_speculation_options(
 ) -> dict[str, Any]:
     """Returns vLLM's engine arguments for speculative decoding and the CPU engine fixes.
 
-    engine: vLLM's arguments as set by the user, which are not repeated in the result. Raises ConfigError as
-    `check_speculation_conflicts` does. Other arguments and errors: see `make_speculative_config`.
+    Other arguments and errors: see `make_speculative_config`.
+
+    Args:
+        engine: vLLM's arguments as set by the user, which are not repeated in the result.
+
+    Raises:
+        ConfigError: `check_speculation_conflicts` finds a conflict.
     """
     engine = engine or {}
     check_speculation_conflicts(config, engine, use_gpu=use_gpu)
@@ -79,12 +85,16 @@ def make_speculation_options(
 def make_speculative_config(
     config: SpeculationConfig, target: str, *, use_gpu: bool, max_model_len: int | None = None
 ) -> dict[str, Any]:
-    """Returns vLLM's `speculative_config` for a model. Raises ModelError if the draft does not fit the model.
+    """Returns vLLM's `speculative_config` for a model.
 
     Downloads the configurations and tokenizers of models on the Hub.
 
-    target: Hub ID or folder of the model, as returned by `resolve_model_folder`.
-    max_model_len: maximum number of tokens of a request, by default the model's.
+    Args:
+        target: Hub ID or folder of the model, as returned by `resolve_model_folder`.
+        max_model_len: Maximum number of tokens of a request, by default the model's.
+
+    Raises:
+        ModelError: The draft does not fit the model.
     """
     target_config = read_config_json(target)
     if config.method == "mtp" and config.model is None and target_config and not _has_mtp_layers(target_config):
@@ -146,8 +156,9 @@ def _vocabularies_differ_in_length(
 ) -> bool:
     """Returns whether the vocabularies differ in length.
 
-    Raises ModelError if an id means one text in the draft's tokenizer and another in the model's, or if vLLM needs
-    equal lengths.
+    Raises:
+        ModelError: An id means one text in the draft's tokenizer and another in the model's, or vLLM needs equal
+            lengths.
     """
     target_vocab = _read_vocabulary(target)
     draft_vocab = _read_vocabulary(draft)

@@ -23,9 +23,10 @@ format."""
 class ToolParserSpec:
     """How to recognize the models for one of vLLM's tool call parsers.
 
-    parser: its name in vLLM.
-    marks: strings that must all appear in the chat template.
-    tokens: special tokens that the parser requires.
+    Attributes:
+        parser: Its name in vLLM.
+        marks: Strings that must all appear in the chat template.
+        tokens: Special tokens that the parser requires.
     """
 
     parser: str
@@ -55,7 +56,8 @@ TOOL_PARSERS = (
 def detect_tool_parser(template: str, vocabulary: str) -> str | None:
     """Returns the parser for a Jinja template, or None if it has no tools or its format is ambiguous.
 
-    vocabulary: text that contains the tokenizer's special tokens, such as its tokenizer.json.
+    Args:
+        vocabulary: Text that contains the tokenizer's special tokens, such as its tokenizer.json.
     """
     template = remove_default_system(template)  # its text could contain any marks
     if "tools" not in template:
@@ -70,8 +72,9 @@ def detect_tool_parser(template: str, vocabulary: str) -> str | None:
 def make_tool_options(parser: str, engine: Mapping[str, Any], folder: str) -> dict[str, Any]:
     """Returns vLLM's arguments for `tool_call_parser`: none if `engine` has them, or if the model has no chat template.
 
-    parser: `auto`, `none`, or the name of a parser.
-    folder: as returned by `find_tokenizer_folder`.
+    Args:
+        parser: `auto`, `none`, or the name of a parser.
+        folder: As returned by `find_tokenizer_folder`.
     """
     if parser == "none" or {"tool_call_parser", "enable_auto_tool_choice"} & engine.keys():
         return {}
@@ -92,8 +95,11 @@ def supports_auto_tool_choice(parser: str, engine: Mapping[str, Any], folder: st
 
 
 def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
-    """Returns the folder with a model's tokenizer and chat template. model: folder or Hub ID, see
-    `fetch_model_files`."""
+    """Returns the folder with a model's tokenizer and chat template.
+
+    Args:
+        model: Folder or Hub ID, see `fetch_model_files`.
+    """
     names = ("chat_template.jinja", "tokenizer_config.json", "tokenizer.json")
     revision = engine.get("tokenizer_revision") or engine.get("revision")
     return fetch_model_files(names, str(engine.get("tokenizer") or model), revision)

@@ -44,7 +44,8 @@ _WITHOUT_TORCHVISION = ("idefics3", "paligemma", "blip-2", "clip", "siglip")
 def make_engine_environment(kv_cache_gib: float, engine: Mapping[str, Any], *, use_gpu: bool) -> dict[str, str]:
     """Returns the environment variables that vLLM reads at import. Set them for the worker that loads the engine.
 
-    engine: the options under vLLM's names.
+    Args:
+        engine: The options under vLLM's names.
     """
     environment = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "VLLM_ENABLE_V1_MULTIPROCESSING": "0"}
     if not use_gpu:
@@ -81,7 +82,8 @@ def resolve_cpu_dtype(dtype: str, folder: str) -> str:
 def check_cpu_kernels(model: str, folder: str) -> None:
     """Raises ModelError if vLLM has no kernel for a quantized model on this CPU, and warns if the kernel is poor.
 
-    model: name for the messages.
+    Args:
+        model: Name for the messages.
     """
     quantization = read_config_json(folder).get("quantization_config") or {}
     formats = {quantization.get("format"), quantization.get("quant_method")}
@@ -112,8 +114,9 @@ def check_vllm(model: str) -> None:
 def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
     """Raises ModelError if a Hub model has only pickle files, which vLLM would load.
 
-    model: a folder or URI is not checked again (`locate_model`).
-    engine: the options under vLLM's names.
+    Args:
+        model: A folder or URI is not checked again (`locate_model`).
+        engine: The options under vLLM's names.
     """
     from huggingface_hub import HfApi
 
@@ -140,9 +143,12 @@ def import_vllm() -> None:
 
 
 def shorten_socket_paths() -> None:
-    """Gives vLLM a path that is short enough for its ZeroMQ sockets. Raises ConfigError if there is none.
+    """Gives vLLM a path that is short enough for its ZeroMQ sockets.
 
     Call it in the process that starts an engine, because each node has its own TMPDIR.
+
+    Raises:
+        ConfigError: There is none.
     """
     folder = os.environ.get("VLLM_RPC_BASE_PATH") or tempfile.gettempdir()
     short_folder = shorten_for_socket(folder, socket_name=str(uuid.uuid4()))
@@ -153,7 +159,11 @@ def shorten_socket_paths() -> None:
 def make_model_options(config: ModelConfig, options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns vLLM's arguments, extended to load the same model that training loads with this configuration.
 
-    options: the other arguments. Raises ConfigError if vLLM does not support `model.rope`.
+    Args:
+        options: The other arguments.
+
+    Raises:
+        ConfigError: vLLM does not support `model.rope`.
     """
     source = {"trust_remote_code": config.trust_remote_code, "revision": config.revision}
     arguments = {**source, **options, "revision": config.revision}
@@ -163,8 +173,12 @@ def make_model_options(config: ModelConfig, options: Mapping[str, Any]) -> dict[
 def load_rope_overrides(model: str, rope: RopeConfig | None, engine: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the `hf_overrides` that scale a model's positions as training does. Empty without `rope`.
 
-    engine: vLLM's arguments, for the revision and the permission to run the model's code.
-    Raises ModelError if the model can't be scaled, and ConfigError if vLLM doesn't support the type.
+    Args:
+        engine: vLLM's arguments, for the revision and the permission to run the model's code.
+
+    Raises:
+        ModelError: The model can't be scaled.
+        ConfigError: vLLM doesn't support the type.
     """
     if rope is None:
         return {}
@@ -206,9 +220,13 @@ def load_engine(
 ) -> "LLM | AsyncLLM":
     """Returns a vLLM engine for a Hub ID or folder: an LLM or, if asynchronous, an AsyncLLM.
 
-    max_model_len: None for as much of the model's context as fits.
-    options: extra arguments under vLLM's names, which override ours. Raises ConfigError for an unknown option, and
-    ModelError if vLLM is not installed or cannot load the model.
+    Args:
+        max_model_len: None for as much of the model's context as fits.
+        options: Extra arguments under vLLM's names, which override ours.
+
+    Raises:
+        ConfigError: The option is unknown.
+        ModelError: vLLM is not installed or cannot load the model.
     """
     check_vllm(folder)
     if not use_gpu:
@@ -250,10 +268,15 @@ def load_engine(
 def make_sampling_params(
     config: GenerateConfig, key: str | int = "", stop_token_ids: Sequence[int] = ()
 ) -> "SamplingParams":
-    """Returns the sampling parameters for one row. Raises ConfigError for values that vLLM refuses.
+    """Returns the sampling parameters for one row.
 
-    key: identifies the row. The seed depends only on it and on `config.seed`, so other rows do not change a completion.
-    stop_token_ids: further tokens that end a completion.
+    Args:
+        key: Identifies the row. The seed depends only on it and on `config.seed`, so other rows do not change a
+            completion.
+        stop_token_ids: Further tokens that end a completion.
+
+    Raises:
+        ConfigError: For values that vLLM refuses.
     """
     from vllm import SamplingParams
     from vllm.exceptions import VLLMClientError
@@ -307,7 +330,8 @@ def copy_as_final_only(params: "SamplingParams") -> "SamplingParams":
 def make_lora_request(name: str, lora_id: int, folder: str) -> "LoRARequest":
     """Returns the `lora_request` for an adapter folder. vLLM doesn't export its class.
 
-    lora_id: positive, and different for each adapter of an engine.
+    Args:
+        lora_id: Positive, and different for each adapter of an engine.
     """
     from vllm.lora.request import LoRARequest
 

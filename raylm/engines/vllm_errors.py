@@ -4,7 +4,8 @@
 def make_validation_error(message: str, parameter: str | None = None) -> Exception:
     """Returns an exception that vLLM's routes turn into a 400 response in their API's error format.
 
-    parameter: name of the invalid request field.
+    Args:
+        parameter: Name of the invalid request field.
     """
     from vllm.exceptions import VLLMValidationError
 

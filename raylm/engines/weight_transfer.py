@@ -19,8 +19,9 @@ async def init_weight_transfer(engine: "AsyncLLM", init_info: dict[str, str]) ->
 async def transfer_weights(engine: "AsyncLLM", update_info: dict[str, str], *, version: str) -> None:
     """Pauses generation, replaces the weights and resumes. Running requests continue with the new weights.
 
-    update_info: the backend's arguments.
-    version: reported in `weight_versions` for the tokens that these weights sample.
+    Args:
+        update_info: The backend's arguments.
+        version: Reported in `weight_versions` for the tokens that these weights sample.
     """
     from vllm.distributed.weight_transfer.base import WeightTransferUpdateRequest
 

@@ -63,8 +63,10 @@ class ApiClient:
     ) -> None:
         """Raises ConfigError for an invalid URL.
 
-        api_key_env: environment variable with the API key. Default: see `find_key_variable`.
-        options_setting, key_setting: the settings behind the request parameters and `api_key_env`, for messages.
+        Args:
+            api_key_env: Environment variable with the API key. Default: see `find_key_variable`.
+            options_setting: The setting behind the request parameters, for messages.
+            key_setting: The setting behind `api_key_env`, for messages.
         """
         import openai
 
@@ -98,8 +100,11 @@ class ApiClient:
 
     @functools.cached_property
     def is_vllm(self) -> bool:
-        """Whether the server identifies itself as vLLM. Other servers may reject vLLM's parameters. Raises ServingError
-        if it's unreachable or temporarily can't answer."""
+        """Whether the server identifies itself as vLLM. Other servers may reject vLLM's parameters.
+
+        Raises:
+            ServingError: It's unreachable or temporarily can't answer.
+        """
         import openai
 
         try:
@@ -116,8 +121,12 @@ class ApiClient:
     ) -> "CompletionChoice | Choice":
         """Returns the first choice of a completion, or of a chat completion if the prompt is a list of messages.
 
-        options: request parameters, including server-specific ones. None omits a parameter.
-        Raises RowRefused, and ServingError for errors that do not depend on the prompt.
+        Args:
+            options: Request parameters, including server-specific ones. None omits a parameter.
+
+        Raises:
+            RowRefused: The server rejects this prompt.
+            ServingError: For errors that do not depend on the prompt.
         """
         import openai
 
@@ -144,9 +153,13 @@ class ApiClient:
     def post(self, route: str, body: Mapping[str, Any], options: Mapping[str, Any], *, field: str) -> Any:
         """Sends a request that OpenAI's client has no types for, and returns one field of the JSON response.
 
-        route: relative to the URL, such as `completions` or `../tokenize`.
-        options: as for `complete`, but only the headers, the query and the timeout are used.
-        Raises RowRefused, and ServingError for errors that do not depend on the body.
+        Args:
+            route: Relative to the URL, such as `completions` or `../tokenize`.
+            options: As for `complete`, but only the headers, the query and the timeout are used.
+
+        Raises:
+            RowRefused: The server rejects this body.
+            ServingError: For errors that do not depend on the body.
         """
         import openai
 
@@ -171,8 +184,11 @@ class ApiClient:
         result_log: ResultLog,
         num_requests: int = NUM_REQUESTS,
     ) -> None:
-        """Calls `request` for each row without a result, in several threads, and logs the results. Raises
-        ServingError."""
+        """Calls `request` for each row without a result, in several threads, and logs the results.
+
+        Raises:
+            ServingError: The server fails or doesn't respond.
+        """
         with ThreadPoolExecutor(num_requests) as pool:
             for start in result_log.list_missing_batches(len(rows), BATCH_ROWS):
                 lines = list(pool.map(request, rows[start : start + BATCH_ROWS]))
@@ -257,8 +273,11 @@ def is_server_url(model: str) -> bool:
 
 
 def strip_url_secrets(model: str) -> str:
-    """Strips the user, password and query from a URL. Other model names pass through. Raises ConfigError for an invalid
-    URL, without echoing it."""
+    """Strips the user, password and query from a URL. Other model names pass through.
+
+    Raises:
+        ConfigError: The URL is invalid. The message doesn't repeat it.
+    """
     if not is_server_url(model):
         return model
     try:

@@ -34,8 +34,9 @@ _EXITS = ("exit", "quit", "sys.exit", "os._exit", "SystemExit")
 class Isolation:
     """How a program is separated from the system.
 
-    description: what generated code can and cannot do, for the log.
-    namespaces: options of `unshare`.
+    Attributes:
+        description: What generated code can and cannot do, for the log.
+        namespaces: Options of `unshare`.
     """
 
     description: str
@@ -59,8 +60,11 @@ ISOLATIONS = (
 
 
 def execute_program(program: str) -> bool:
-    """Returns whether a Python program runs through its last line within the limits. Raises ConfigError if this system
-    can't run any program."""
+    """Returns whether a Python program runs through its last line within the limits.
+
+    Raises:
+        ConfigError: This system can't run any program.
+    """
     return _run(program, select_isolation())
 
 
@@ -98,8 +102,11 @@ def _may_exit_with_success(node: ast.AST) -> bool:
 
 @functools.cache
 def select_isolation() -> Isolation:
-    """Returns the strongest isolation that works on this system, and logs it once. Raises ConfigError if no program can
-    run."""
+    """Returns the strongest isolation that works on this system, and logs it once.
+
+    Raises:
+        ConfigError: No program can run.
+    """
     for isolation in ISOLATIONS:
         if _run("pass", isolation):
             level = logging.INFO if isolation.is_read_only else logging.WARNING

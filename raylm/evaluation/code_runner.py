@@ -54,7 +54,11 @@ def main() -> None:
 
 def _make_files_read_only() -> None:
     """Makes all mounts read-only, except for an empty working folder and /dev/shm in memory. Needs Linux 5.12, and new
-    user and mount namespaces. Raises OSError."""
+    user and mount namespaces.
+
+    Raises:
+        OSError: The system doesn't allow it.
+    """
     import ctypes
 
     libc = ctypes.CDLL(None, use_errno=True)

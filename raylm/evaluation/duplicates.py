@@ -29,9 +29,10 @@ DuplicatesByTask = dict[str, dict[str, NearDuplicates]]
 class DuplicateReport:
     """The near duplicates in an evaluation, and its results without them.
 
-    rows: task -> model -> the rows that nearly repeat one of its training rows. Only training runs are listed.
-    results: results on the remaining rows, for tasks where either model has near duplicates.
-    too_few: task -> number of remaining rows, if too few for a result.
+    Attributes:
+        rows: Task -> model -> the rows that nearly repeat one of its training rows. Only training runs are listed.
+        results: Results on the remaining rows, for tasks where either model has near duplicates.
+        too_few: Task -> number of remaining rows, if too few for a result.
     """
 
     rows: DuplicatesByTask
@@ -78,8 +79,9 @@ _JSON = TypeAdapter(dict[str, _StoredDuplicates])
 def store_near_duplicates(run: RunDir, folder: Path, tasks: Mapping[str, EvaluatedRows], address: str | None) -> None:
     """Searches a run's training data for each task's rows, unless these results were already checked.
 
-    folder: holds the results for the run's model.
-    address: the Ray cluster, used only for large datasets.
+    Args:
+        folder: Holds the results for the run's model.
+        address: The Ray cluster, used only for large datasets.
     """
     stored = _read_stored(folder)
     pending = {name: task for name, task in tasks.items() if name not in stored or stored[name].duplicates.problem}

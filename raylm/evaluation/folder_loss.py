@@ -36,10 +36,11 @@ _MIN_ROWS = 8
 class FolderLoss:
     """The loss of a model on a dataset.
 
-    nll: in nats per token.
-    num_rows: rows that were scored.
-    num_skipped: rows that could not be scored.
-    max_rows: the setting with which `raylm evaluate` reads the same rows; None for all rows.
+    Attributes:
+        nll: In nats per token.
+        num_rows: Rows that were scored.
+        num_skipped: Rows that could not be scored.
+        max_rows: The setting with which `raylm evaluate` reads the same rows; None for all rows.
     """
 
     nll: float
@@ -51,7 +52,9 @@ class FolderLoss:
 def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     """Returns the loss on the assistant turns in `config.data`.
 
-    Raises DataError if no row can be scored, and ModelError if `raylm evaluate` does not support the model.
+    Raises:
+        DataError: No row can be scored.
+        ModelError: `raylm evaluate` does not support the model.
     """
     files = list_files(config.data)
     rows = read_source_rows(files, None)

@@ -48,9 +48,12 @@ def run_generative_task(
 ) -> list[Line]:
     """Generates and grades a completion for each question, and returns the results.
 
-    folder: stores the completions, so that an interrupted evaluation can resume.
-    Raises DataError if nothing was generated or no completion contains an answer, which points to a faulty task
-    definition rather than a bad model.
+    Args:
+        folder: Stores the completions, so that an interrupted evaluation can resume.
+
+    Raises:
+        DataError: Nothing was generated or no completion contains an answer, which points to a faulty task definition
+            rather than a bad model.
     """
     folder.mkdir(exist_ok=True)
     rows = _build_prompt_rows(questions)
@@ -86,11 +89,15 @@ def check_server_supports_task(
 
 
 def check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -> PromptUse:
-    """Validates a task's rewards and returns the columns they receive. Raises ConfigError if a function can't be loaded
-    or needs unavailable arguments, and ModelError if a model isn't a reward model.
+    """Validates a task's rewards and returns the columns they receive.
 
-    row: arguments of the reward functions for one question, as in `Question.row`.
-    has_server: whether a server generates the completions.
+    Args:
+        row: Arguments of the reward functions for one question, as in `Question.row`.
+        has_server: Whether a server generates the completions.
+
+    Raises:
+        ConfigError: A function can't be loaded or needs unavailable arguments.
+        ModelError: A model isn't a reward model.
     """
     from raylm.rollouts.checks import check_reward_arguments, check_rewards, find_prompt_use
 

@@ -30,7 +30,11 @@ def read_task(
 ) -> tuple[TaskConfig, list[SourceFile], list[Question]]:
     """Returns a task's full definition, files and questions. lm-eval tasks have no files.
 
-    folder: `task_data`. Raises RaylmError if a row does not fit, or if lm-eval cannot load its task.
+    Args:
+        folder: `task_data`.
+
+    Raises:
+        RaylmError: A row does not fit, or lm-eval cannot load its task.
     """
     if not task.data.path.startswith(HARNESS):
         files = list_files([task.data], f"the data for task {name}")
@@ -134,7 +138,10 @@ def _exclude_questions(name: str, task: "ConfigurableTask") -> None:
     """Removes each question from its own few-shot examples by its position, if both are from the same split.
 
     lm-eval does so only if the configuration of the task names this split twice. And it reads the split twice and
-    compares the rows, which differ if the task shuffles their choices. Raises ConfigError.
+    compares the rows, which differ if the task shuffles their choices.
+
+    Raises:
+        ConfigError: The task can't provide the examples.
     """
     config = task.config
     examples = task.fewshot_cfg

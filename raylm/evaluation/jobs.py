@@ -37,9 +37,10 @@ from raylm.models.tokenizer import load_tokenizer
 class Job:
     """A task or dataset to evaluate.
 
-    rows: a Question for each row of a task, or a SourceRow for each row of a dataset.
-    task: None for a dataset whose own text is scored.
-    source_rows: the rows of a dataset, whose `file` is an index into `files`. Empty for a task.
+    Attributes:
+        rows: A Question for each row of a task, or a SourceRow for each row of a dataset.
+        task: None for a dataset whose own text is scored.
+        source_rows: The rows of a dataset, whose `file` is an index into `files`. Empty for a task.
     """
 
     name: str
@@ -74,9 +75,13 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
 
 
 def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list[Job]:
-    """Reads all datasets. Raises RaylmError for missing files and rows that do not fit.
+    """Reads all datasets.
 
-    folder: the model's files, from `locate_model_files`. Without them, it's assumed to have a chat template.
+    Args:
+        folder: The model's files, from `locate_model_files`. Without them, it's assumed to have a chat template.
+
+    Raises:
+        RaylmError: For missing files and rows that do not fit.
     """
     jobs = []
     num_files = 0
@@ -124,8 +129,11 @@ def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
 def digest_rows(job: Job, folders: Sequence[str], *, trust_remote_code: bool) -> dict[int, str]:
     """Returns a digest of each row by its id. Two results are compared only if they have the same digest.
 
-    folders: the models' tokenizer folders. A pretokenized row is identified by the tokens that its ids stand for.
-    Raises DataError if they differ between the models.
+    Args:
+        folders: The models' tokenizer folders. A pretokenized row is identified by the tokens that its ids stand for.
+
+    Raises:
+        DataError: They differ between the models.
     """
     if not job.source_rows:
         return {question.id: question.digest for question in job.rows}

@@ -71,12 +71,15 @@ _POSITIVE = re.compile(r"\b(?i:better|best|winner|verdict)\b")
 class JudgeResult(ReadableResult):
     """Result of `raylm judge`.
 
-    output: path to the verdicts file.
-    wins, ties, losses: number of pairs in which the new completion is better, equally good, or worse.
-    p_value: p-value of a sign test that ignores ties.
-    failed: number of pairs without a completion or a verdict.
-    unused: the failed pairs, with the reasons.
-    check: whether the new completions are not worse, as for `--fail-if worse`.
+    Attributes:
+        output: Path to the verdicts file.
+        wins: Number of pairs in which the new completion is better.
+        ties: Number of pairs in which both are equally good.
+        losses: Number of pairs in which the new completion is worse.
+        p_value: P-value of a sign test that ignores ties.
+        failed: Number of pairs without a completion or a verdict.
+        unused: The failed pairs, with the reasons.
+        check: Whether the new completions are not worse, as for `--fail-if worse`.
 
     Example:
         result = raylm.judge("judge.yaml")
@@ -237,8 +240,11 @@ def _build_judge_prompt(config: JudgeConfig, pair: Line, first: str, second: str
 
 
 def _format_turns(line: Line, *, with_assistant: bool = True) -> str:
-    """Returns the prompt or conversation in a line of `raylm generate`. with_assistant: whether to include assistant
-    turns."""
+    """Returns the prompt or conversation in a line of `raylm generate`.
+
+    Args:
+        with_assistant: Whether to include assistant turns.
+    """
     messages = line.get("messages") or [{"role": "user", "content": line.get("prompt", "")}]
     if len(messages) == 1:
         return str(messages[0]["content"])

@@ -50,9 +50,14 @@ class LocalScorer(LoglikelihoodScorer):
         self._run: Callable[[PackedBatch], Any] | None = None
 
     def load(self, folder: str, needs_chat: bool) -> None:
-        """Loads a model in place of the previous one. needs_chat: whether a task needs the chat template.
+        """Loads a model in place of the previous one.
 
-        Raises ModelError, if possible before reading the weights, and ClusterError if the GPU cannot be used.
+        Args:
+            needs_chat: Whether a task needs the chat template.
+
+        Raises:
+            ModelError: The model can't be used. If possible, this is found before reading the weights.
+            ClusterError: The GPU cannot be used.
         """
         import torch
 

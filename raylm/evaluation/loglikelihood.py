@@ -34,9 +34,12 @@ _BRANCH_ROOM = 0.25
 
 @dataclass(frozen=True, slots=True)
 class Likelihood:
-    """Log-likelihood of a sequence's scored tokens, in nats. is_greedy: every token was the model's top choice.
+    """Log-likelihood of a sequence's scored tokens, in nats.
 
     For a reward model, `log_likelihood` holds the sequence's reward.
+
+    Attributes:
+        is_greedy: Every token was the model's top choice.
     """
 
     log_likelihood: float
@@ -161,10 +164,14 @@ class LoglikelihoodScorer(ABC):
         """Returns the token ids of a short greedy completion for each prompt. ends: the tokens that end one."""
 
     def _use_tokenizer(self, source: "TokenizerSource", max_seq_len: int, *, needs_chat: bool, text_only: bool) -> None:
-        """Loads the model's tokenizer and chat template. Raises ModelError.
+        """Loads the model's tokenizer and chat template.
 
-        needs_chat: whether a task needs the chat template.
-        text_only: whether to reject rows with images.
+        Args:
+            needs_chat: Whether a task needs the chat template.
+            text_only: Whether to reject rows with images.
+
+        Raises:
+            ModelError: One of them can't be used.
         """
         from raylm.data.templates.resolve import (
             AUTO,

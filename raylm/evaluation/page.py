@@ -30,11 +30,12 @@ class ShownAnswers:
 class EvaluationReport:
     """Everything the report shows. It's self-contained, since a later evaluation may overwrite other folders.
 
-    models: their names, the new model last.
-    table: see `build_results_table`.
-    verdicts: one for each row of the table below the headings.
-    answers: task -> its questions, the largest changes first.
-    near_duplicates: task -> some of its rows that nearly repeat a training row.
+    Attributes:
+        models: Their names, the new model last.
+        table: See `build_results_table`.
+        verdicts: One for each row of the table below the headings.
+        answers: Task -> its questions, the largest changes first.
+        near_duplicates: Task -> some of its rows that nearly repeat a training row.
     """
 
     models: list[str]

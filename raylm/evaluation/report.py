@@ -43,16 +43,18 @@ _LINE_CHARS = 100
 class TaskResult:
     """One metric on one task, for one or two models.
 
-    rows: number of rows behind the scores. All models have scored them.
-    skipped: number of rows that a model has not scored.
-    notes: model -> problem -> number of rows, such as those that are too long.
-    scores: model -> value, the new model last.
-    chance: the accuracy of guessing.
-    difference: new minus old; None for one model, except that a reward model is compared with chance.
-    verdict: better, worse, within noise, or cannot tell; empty without a difference.
-    problem: why the two scores can't be compared; empty if they can.
-    trained: number of rows that were left out of a comparison because a model was trained on them.
-    gained, lost: ids of the rows that only the new or only the old model answers correctly.
+    Attributes:
+        rows: Number of rows behind the scores. All models have scored them.
+        skipped: Number of rows that a model has not scored.
+        notes: Model -> problem -> number of rows, such as those that are too long.
+        scores: Model -> value, the new model last.
+        chance: The accuracy of guessing.
+        difference: New minus old; None for one model, except that a reward model is compared with chance.
+        verdict: `better`, `worse`, `within noise` or `cannot tell`; empty without a difference.
+        problem: Why the two scores can't be compared; empty if they can.
+        trained: Number of rows that were left out of a comparison because a model was trained on them.
+        gained: Ids of the rows that only the new model answers correctly.
+        lost: Ids of the rows that only the old model answers correctly.
     """
 
     task: str
@@ -101,11 +103,15 @@ def summarize_results(
     metrics: Sequence[str] = (),
     trained_ids: Mapping[str, Collection[int]] = MappingProxyType({}),
 ) -> list[TaskResult]:
-    """Returns the metrics of each task, and the difference between two models. Raises DataError.
+    """Returns the metrics of each task, and the difference between two models.
 
-    models: name -> results, the new model last.
-    metrics: names of metrics; by default those that fit the task.
-    trained_ids: task -> the rows that a model was trained on. They would favor it, so a comparison leaves them out.
+    Args:
+        models: Name -> results, the new model last.
+        metrics: Names of metrics; by default those that fit the task.
+        trained_ids: Task -> the rows that a model was trained on. They would favor it, so a comparison leaves them out.
+
+    Raises:
+        DataError: The results can't be summarized or compared.
     """
     first, *others = models.values()
     tasks = [task for task in first if all(task in results for results in others)]
@@ -247,9 +253,12 @@ def _count_notes(lines: Sequence[Line]) -> dict[str, int]:
 
 
 def _select_metrics(old: Sequence[Line], new: Sequence[Line], names: Sequence[str]) -> Sequence[str]:
-    """Returns the metrics to report. names: those that the user wants; a task that has none of them gets its default.
+    """Returns the metrics to report.
 
     Losses per token are comparable only if both models have the same tokens.
+
+    Args:
+        names: Those that the user wants; a task that has none of them gets its default.
     """
     available = [name for name, metric in METRICS.items() if metric.value in old[0] and metric.value in new[0]]
     if chosen := [name for name in names if name in available]:
@@ -360,7 +369,8 @@ def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, s
     An answer is a choice, a completion, or the part of it that a pattern extracts. Choices are listed only if they have
     changed, after the generative tasks.
 
-    models: name -> results, the new model last.
+    Args:
+        models: Name -> results, the new model last.
     """
     names = list(models)
     old = models[names[0]]

@@ -98,13 +98,14 @@ _ScoreBatches = Callable[[Iterable[tuple[TaskConfig | None, Sequence[Any]]]], It
 class EvaluationResult(ReadableResult):
     """Result of `raylm evaluate`.
 
-    results: one for each task and metric.
-    folders: model -> folder with a file for each task.
-    report: path of the HTML report.
-    completions: task -> completions or choices of the models side by side, the largest changes first.
-    unused: task -> model -> rows without a result.
-    check: whether the new model is not worse, as for `--fail-if worse`.
-    near_duplicates: the rows that nearly repeat a training row of a run, and the results without them.
+    Attributes:
+        results: One for each task and metric.
+        folders: Model -> folder with a file for each task.
+        report: Path of the HTML report.
+        completions: Task -> completions or choices of the models side by side, the largest changes first.
+        unused: Task -> model -> rows without a result.
+        check: Whether the new model is not worse, as for `--fail-if worse`.
+        near_duplicates: The rows that nearly repeat a training row of a run, and the results without them.
 
     Example:
         result = raylm.evaluate({"model": "runs/mine", "data": "heldout.jsonl"})
@@ -143,7 +144,9 @@ class EvaluationResult(ReadableResult):
 class _PendingJob:
     """A task or dataset for which a model has no complete results yet.
 
-    config: the settings for this model. digests: see `digest_rows`.
+    Attributes:
+        config: The settings for this model.
+        digests: See `digest_rows`.
     """
 
     model: str
@@ -236,10 +239,14 @@ def compare_folders(
     *,
     uses_near_duplicates: bool = True,
 ) -> EvaluationResult:
-    """Compares results without loading a model, and writes the HTML report into the last folder. Raises DataError.
+    """Compares results without loading a model, and writes the HTML report into the last folder.
 
-    folders: model -> its folder, the new model last.
-    uses_near_duplicates: whether to use the near duplicates stored in the folders.
+    Args:
+        folders: Model -> its folder, the new model last.
+        uses_near_duplicates: Whether to use the near duplicates stored in the folders.
+
+    Raises:
+        DataError: The results can't be read or compared.
     """
     models = {name: read_results(folder, tasks) for name, folder in folders.items()}
     near_duplicates = read_near_duplicates(folders, models) if uses_near_duplicates else {}

@@ -57,8 +57,12 @@ def check_server_settings(config: EvaluateConfig, generative_tasks: Sequence[Tas
 
 
 def add_model_name(config: EvaluateConfig, model: str) -> str:
-    """Appends the model name to a single-model server's URL. Other models and URLs pass through. Raises ConfigError if
-    the server has several models, and ServingError if it doesn't respond."""
+    """Appends the model name to a single-model server's URL. Other models and URLs pass through.
+
+    Raises:
+        ConfigError: The server has several models.
+        ServingError: It doesn't respond.
+    """
     if not is_server_url(model) or "#" in strip_url_secrets(model):
         return model
     client = connect_to_model(config, model)
@@ -72,8 +76,11 @@ def add_model_name(config: EvaluateConfig, model: str) -> str:
 def send_trial_request(config: EvaluateConfig, url: str, task: TaskConfig, rows: Sequence[Line]) -> None:
     """Sends a task's first question, and tries more if the server rejects it.
 
-    rows: as for `generate_with_server`.
-    Raises ServingError if the server does not support the task.
+    Args:
+        rows: As for `generate_with_server`.
+
+    Raises:
+        ServingError: The server does not support the task.
     """
     client = connect_to_model(config, url)
     lines = []
@@ -89,9 +96,13 @@ def generate_with_server(
 ) -> None:
     """Requests a completion for each row, and writes them in the format of `raylm generate`.
 
-    rows: each has an `id`, `messages` or a `prompt`, and optionally `tools` and `chat_template_kwargs`.
-    output: a JSON Lines file.
-    Raises RunDirError if the output has other completions, unless `overwrite` is set, and ServingError.
+    Args:
+        rows: Each has an `id`, `messages` or a `prompt`, and optionally `tools` and `chat_template_kwargs`.
+        output: A JSON Lines file.
+
+    Raises:
+        RunDirError: The output has other completions, unless `overwrite` is set.
+        ServingError: The server fails or doesn't respond.
     """
     client = connect_to_model(config, url)
     name = url.partition("#")[2]

@@ -42,8 +42,9 @@ _SET_TOKENIZER = "Set tokenizer to the served model's run directory, folder or H
 class ServedModel:
     """A model or adapter on a vLLM server.
 
-    tokenizer_folder: folder or Hub ID that should have its tokenizer and chat template.
-    max_model_len: the server's limit for the prompt and the completion together, in tokens.
+    Attributes:
+        tokenizer_folder: Folder or Hub ID that should have its tokenizer and chat template.
+        max_model_len: The server's limit for the prompt and the completion together, in tokens.
     """
 
     client: ApiClient
@@ -55,7 +56,9 @@ class ServedModel:
 def locate_served_model(config: EvaluateConfig, url: str) -> ServedModel:
     """Asks a server about the model in `URL#NAME`.
 
-    Raises ConfigError if the server isn't vLLM or the model's files can't be found, and ServingError.
+    Raises:
+        ConfigError: The server isn't vLLM or the model's files can't be found.
+        ServingError: The server fails or doesn't respond.
     """
     client = connect_to_model(config, url)
     name = url.partition("#")[2]
@@ -81,10 +84,14 @@ class ServerScorer(LoglikelihoodScorer):
     def __init__(
         self, config: EvaluateConfig, files: Sequence[SourceFile], model: ServedModel, *, needs_chat: bool
     ) -> None:
-        """Loads the tokenizer, and scores a trial text. Raises RaylmError if the tokenizer or the chat template isn't
-        the server's, or if the server can't score text.
+        """Loads the tokenizer, and scores a trial text.
 
-        files: files of all datasets. needs_chat: whether a task needs the chat template.
+        Args:
+            files: Files of all datasets.
+            needs_chat: Whether a task needs the chat template.
+
+        Raises:
+            RaylmError: The tokenizer or the chat template isn't the server's, or the server can't score text.
         """
         from raylm.data.templates.resolve import AUTO
         from raylm.data.tokenization.source import TokenizerSource

@@ -77,7 +77,8 @@ def locate_model_files(model: str, served: Mapping[str, ServedModel]) -> str | N
 def share_system_prompt(config: EvaluateConfig, folders: Sequence[str | None]) -> EvaluateConfig:
     """Makes the model's exported system prompt the default of `system`, so that `against` gets the same prompts.
 
-    folders: from `locate_model_files`, the new model last.
+    Args:
+        folders: From `locate_model_files`, the new model last.
     """
     prompts = [read_default_system(find_tokenizer_folder(folder, {})) if folder else None for folder in folders]
     if not config.system:  # an empty one wouldn't stop the export's template from adding its own
@@ -111,7 +112,8 @@ def share_template_variables(
 def prefer_own_template(config: EvaluateConfig, folder: str | None) -> EvaluateConfig:
     """Returns the settings for `against`, which would look worse than it is in the run's chat template.
 
-    folder: from `locate_model_files`. A base model without a template keeps the run's.
+    Args:
+        folder: From `locate_model_files`. A base model without a template keeps the run's.
     """
     if folder and lacks_chat_template(folder, {}):
         return config

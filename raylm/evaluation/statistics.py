@@ -26,9 +26,10 @@ MIN_ROWS = 10
 class Metric:
     """A ratio of two sums over rows.
 
-    value: key of the numerator in the result of a row.
-    size: key of the denominator. Without it, the metric is the mean of the rows.
-    exp: whether the metric is the exponential of the ratio.
+    Attributes:
+        value: Key of the numerator in the result of a row.
+        size: Key of the denominator. Without it, the metric is the mean of the rows.
+        exp: Whether the metric is the exponential of the ratio.
     """
 
     value: str
@@ -70,8 +71,11 @@ class Estimate:
 
 @dataclass(frozen=True, slots=True)
 class Difference(Estimate):
-    """The difference between two models (new - old). p_value: the probability of a difference at least this large if
-    the models were equally good."""
+    """The difference between two models (new - old).
+
+    Attributes:
+        p_value: The probability of a difference at least this large if the models were equally good.
+    """
 
     p_value: float
 

@@ -47,13 +47,14 @@ Prompt = str | list[dict[str, Any]]
 class Question:
     """One question in a task.
 
-    prompts, completions: for each choice, the prompt and the text after it whose log-likelihood is scored. A question
-        of a generative task has one prompt and no completions.
-    choices: the answers as the report shows them; only the correct one in a generative task.
-    expected: index of the correct choice.
-    is_correct: grades a generated completion. By default, its answer is compared with the choice.
-    row: arguments of reward functions as JSON text.
-    options: `tools` and `chat_template_kwargs` of the row.
+    Attributes:
+        prompts: The prompt for each choice. A question of a generative task has one prompt.
+        completions: The text after each prompt whose log-likelihood is scored. Empty in a generative task.
+        choices: The answers as the report shows them; only the correct one in a generative task.
+        expected: Index of the correct choice.
+        is_correct: Grades a generated completion. By default, its answer is compared with the choice.
+        row: Arguments of reward functions as JSON text.
+        options: `tools` and `chat_template_kwargs` of the row.
     """
 
     id: int
@@ -90,10 +91,14 @@ def build_messages(prompt: Prompt, system: str | None) -> list[dict[str, Any]]:
 def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | None = None) -> dict[str, TaskConfig]:
     """Returns task definitions.
 
-    names: built-in task names, or YAML files of custom tasks. Data paths are relative to the YAML file.
-    suite: the name of a task group.
-    folder: the `task_data` setting.
-    Raises ConfigError, and DataError if a task has no file in the folder. A suite skips such tasks instead.
+    Args:
+        names: Built-in task names, or YAML files of custom tasks. Data paths are relative to the YAML file.
+        suite: The name of a task group.
+        folder: The `task_data` setting.
+
+    Raises:
+        ConfigError: A task is unknown or invalid.
+        DataError: A task has no file in the folder. A suite skips such tasks instead.
     """
     shipped = _load_shipped_tasks()
     tasks: dict[str, TaskConfig] = {}
@@ -162,10 +167,11 @@ def _resolve_data_path(task: TaskConfig, folder: Path) -> TaskConfig:
 class SourceRow:
     """A row of a dataset.
 
-    number: its position among the rows of all files.
-    file: index of its file.
-    is_sampled: whether the model generates a completion for it, which the report shows.
-    is_pair: whether its dataset holds preference pairs.
+    Attributes:
+        number: Its position among the rows of all files.
+        file: Index of its file.
+        is_sampled: Whether the model generates a completion for it, which the report shows.
+        is_pair: Whether its dataset holds preference pairs.
     """
 
     number: int
@@ -176,8 +182,15 @@ class SourceRow:
 
 
 def read_source_rows(files: Sequence[SourceFile], limit: int | None) -> list[SourceRow]:
-    """Returns the rows of a dataset. limit: maximum number of rows. They are spread evenly over the dataset, because
-    many datasets are sorted by subject. Raises DataError for a file that cannot be read."""
+    """Returns the rows of a dataset.
+
+    Args:
+        limit: Maximum number of rows. They are spread evenly over the dataset, because many datasets are sorted by
+            subject.
+
+    Raises:
+        DataError: For a file that cannot be read.
+    """
     raw = ((index, row) for index, file in enumerate(files) for row in read_rows(file.path, file.options))
     rows = [SourceRow(number, index, row) for number, (index, row) in enumerate(raw)]
     for row in rows:
@@ -190,8 +203,12 @@ def read_source_rows(files: Sequence[SourceFile], limit: int | None) -> list[Sou
 
 
 def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], limit: int | None) -> list[Question]:
-    """Returns a task's questions. Raises DataError at the first row that doesn't match the task definition, and
-    ConfigError if the definition is invalid."""
+    """Returns a task's questions.
+
+    Raises:
+        DataError: A row doesn't match the task definition.
+        ConfigError: The definition is invalid.
+    """
     render = _QuestionRenderer(name, task)
     questions = []
     for row in read_source_rows(files, limit):
@@ -207,8 +224,12 @@ def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], lim
 
 
 def check_tests_can_fail(name: str, questions: Sequence[Question]) -> None:
-    """Runs a task's first few tests against deliberately wrong code. Raises DataError if they all pass, and ConfigError
-    if this system can't run any program."""
+    """Runs a task's first few tests against deliberately wrong code.
+
+    Raises:
+        DataError: They all pass.
+        ConfigError: This system can't run any program.
+    """
     judges = [question.is_correct for question in questions[:_NUM_TRIED_PROGRAMS] if question.is_correct]
     if judges and all(any(map(is_correct, _WRONG_CODE)) for is_correct in judges):
         problem = "its program accepts a wrong answer, because a failing test raises no error."

@@ -30,7 +30,8 @@ logger = logging.getLogger(__name__)
 class EvaluatedRows:
     """The rows of a task or dataset.
 
-    has_template: whether the rows are the questions of a declared task.
+    Attributes:
+        has_template: Whether the rows are the questions of a declared task.
     """
 
     rows: list[ComparedRow]
@@ -39,7 +40,10 @@ class EvaluatedRows:
 
 def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedRow] | RaylmError]:
     """Returns all questions for each of a training run's tasks, ignoring `max_rows`, or the error from reading them.
-    Raises RaylmError for an unknown task."""
+
+    Raises:
+        RaylmError: The task is unknown.
+    """
     rows: dict[str, list[ComparedRow] | RaylmError] = {}
     for name, task in load_tasks(config.tasks, folder=config.task_data).items():
         try:
@@ -73,7 +77,8 @@ def search_training_rows(
 ) -> dict[str, NearDuplicates]:
     """Returns each task's near duplicates of the run's training rows, or why they couldn't be checked.
 
-    address: the Ray cluster, used only for large datasets.
+    Args:
+        address: The Ray cluster, used only for large datasets.
     """
     try:
         stages = _list_complete_stages(run)

@@ -29,9 +29,10 @@ class Check:
 class UnusedRows:
     """Rows without a result.
 
-    kind: the kind of their error.
-    ids: their positions in the input, from 0.
-    problem: the error of the first row.
+    Attributes:
+        kind: The kind of their error.
+        ids: Their positions in the input, from 0.
+        problem: The error of the first row.
     """
 
     kind: str
@@ -57,8 +58,9 @@ def decide_verdict(p_value: float, *, is_better: bool, num_rows: int, num_tests:
 def decide_check(failures: Sequence[str], doubts: Sequence[str]) -> Check:
     """Returns the result of `--fail-if worse`.
 
-    failures: a sentence for each result that is significantly worse.
-    doubts: a sentence for each result or row that was not compared.
+    Args:
+        failures: A sentence for each result that is significantly worse.
+        doubts: A sentence for each result or row that was not compared.
     """
     if failures:
         return Check("fails", list(failures))

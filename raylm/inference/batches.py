@@ -49,8 +49,9 @@ def split_into_batches(
     except in the last one). If a file cannot be read to its end, the last batch is missing, and the next attempt reads
     the file again.
 
-    done: rows that have results, as sorted ranges [start, stop).
-    max_rows: maximum number of rows to read.
+    Args:
+        done: Rows that have results, as sorted ranges [start, stop).
+        max_rows: Maximum number of rows to read.
     """
     ranges = iter([*done, (float("inf"), float("inf"))])
     done_start, done_stop = next(ranges)
@@ -120,8 +121,9 @@ def read_file_batches(
 ) -> Iterator[pa.Table]:
     """Yields batches of several files, one file after the other.
 
-    numbers: a column of lists of file numbers.
-    max_rows: limit for all files together.
+    Args:
+        numbers: A column of lists of file numbers.
+        max_rows: Limit for all files together.
     """
     remaining_rows = max_rows
     for number in (number for group in numbers["numbers"].to_pylist() for number in group):

@@ -46,7 +46,11 @@ def fingerprint_inference(
     """Returns the fingerprint of a run as JSON: its `settings`, its `input` with the settings of each file, the
     `versions` of the files, and the names of the models and files whose version is `unknown`.
 
-    models: the model and its adapter, or the URL of a server. Raises DataError if a file cannot be read.
+    Args:
+        models: The model and its adapter, or the URL of a server.
+
+    Raises:
+        DataError: A file cannot be read.
     """
     settings = {key: value for key, value in config.model_dump(mode="json").items() if key not in _MAY_CHANGE}
     if "engine" in settings:

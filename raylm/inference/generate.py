@@ -82,13 +82,15 @@ _DEFAULT_MAX_NUM_SEQS = {"cpu": 256, "gpu": 1024}
 class GenerateResult(ReadableResult):
     """Result of `raylm generate`.
 
-    output: path to the completions (docs/generate.md), or None if only `prompts` were given.
-    prompts: number of rows, including earlier attempts.
-    completion_tokens, prompt_tokens: totals over all rows.
-    failed: error kind -> number of rows. The output gives each row's reason.
-    resumed: number of rows finished by earlier attempts.
-    tokens_per_second: this attempt's throughput since its first request, or None if it generated nothing.
-    completions: the replies to `prompts` in order, `n` per prompt. Empty with `data`.
+    Attributes:
+        output: Path to the completions (docs/generate.md), or None if only `prompts` were given.
+        prompts: Number of rows, including earlier attempts.
+        completion_tokens: Generated tokens of all rows.
+        prompt_tokens: Prompt tokens of all rows.
+        failed: Error kind -> number of rows. The output gives each row's reason.
+        resumed: Number of rows finished by earlier attempts.
+        tokens_per_second: This attempt's throughput since its first request, or None if it generated nothing.
+        completions: The replies to `prompts` in order, `n` per prompt. Empty with `data`.
 
     Example:
         result = raylm.generate("generate.yaml")

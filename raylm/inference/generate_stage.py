@@ -59,12 +59,13 @@ class _RowError:
 class _PendingRow:
     """A row whose completions are being generated.
 
-    id: its id in the output.
-    seed_key: the value from which its sampling seed is derived.
-    location: its file and line, for messages.
-    source_fields: `file` and `row` in the output.
-    history: the messages before the next assistant turn.
-    outputs: outputs of the engine, one per turn.
+    Attributes:
+        id: Its id in the output.
+        seed_key: The value from which its sampling seed is derived.
+        location: Its file and line, for messages.
+        source_fields: `file` and `row` in the output.
+        history: The messages before the next assistant turn.
+        outputs: Outputs of the engine, one per turn.
     """
 
     id: str | int
@@ -151,17 +152,20 @@ class BatchGenerator:
         self._tokenizer_lock = threading.Lock()
 
     def generate(self, batch: dict[str, Any]) -> dict[str, Any]:
-        """Generates completions for a batch from `raylm.inference.batches`. Raises ModelError if the engine died.
+        """Generates completions for a batch from `raylm.inference.batches`.
 
-        Returns the batch with `rows` as they are written to the output, and with these keys:
+        Returns:
+            The batch with `rows` as they are written to the output, and with the following keys.
+            - stop: the position after its last row
+            - failed: kind of error -> number of rows
+            - fault: location and problem of the first failed row, or None
+            - max_model_len: the engine's limit for prompt and completion together
+            - is_cut: whether that limit has ended a completion before `max_tokens`
+            - completions, prompt_tokens, tokens: sums over the rows
+            - seconds: time from the first request to the last completion
 
-        - stop: the position after its last row
-        - failed: kind of error -> number of rows
-        - fault: location and problem of the first failed row, or None
-        - max_model_len: the engine's limit for prompt and completion together
-        - is_cut: whether that limit has ended a completion before `max_tokens`
-        - completions, prompt_tokens, tokens: sums over the rows
-        - seconds: time from the first request to the last completion
+        Raises:
+            ModelError: The engine died.
         """
         file = batch["file"]
         start = batch["start"]

@@ -31,8 +31,12 @@ class ProgressLogger:
     def update(self, rows: int, tokens: int, failed: int, seconds: float) -> str | None:
         """Returns the line it logged, or None.
 
-        rows, tokens, failed: totals so far, including earlier attempts. seconds: how long the latest batch took. The
-        rates count from the first request, so they do not include the time to load the engine.
+        Args:
+            rows: Rows so far, including earlier attempts.
+            tokens: Tokens so far, counted the same way.
+            failed: Failed rows so far, counted the same way.
+            seconds: How long the latest batch took. The rates count from the first request, so they do not include the
+                time to load the engine.
         """
         now = self._clock()
         if self._start_time is None:

@@ -46,15 +46,18 @@ class Totals:
 class ResultLog:
     """The results for one output file. Locks the output until the context ends.
 
-    Raises RunDirError if the output belongs to another run, process or program, and DataError if it cannot be written.
+    Raises:
+        RunDirError: The output belongs to another run, process or program.
+        DataError: It cannot be written.
     """
 
     def __init__(self, output: str, fingerprint: dict[str, Any], *, overwrite: bool = False) -> None:
         """Opens the log, and reads the results of earlier attempts.
 
-        run: the fingerprint of the run, as `fingerprint_inference` returns it.
-        overwrite: whether to replace an existing output. A finished output is also replaced if the version of a model
-            or file is unknown.
+        Args:
+            fingerprint: The fingerprint of the run, as `fingerprint_inference` returns it.
+            overwrite: Whether to replace an existing output. A finished output is also replaced if the version of a
+                model or file is unknown.
         """
         check_output(output)
         self._path = locate_output(output)
@@ -115,7 +118,10 @@ class ResultLog:
     def add(self, batch: dict[str, Any]) -> None:
         """Stores a batch from `BatchGenerator.generate`, so that it survives if the run is killed.
 
-        Skips a batch that Ray repeats. Raises DataError if the disk is full.
+        Skips a batch that Ray repeats.
+
+        Raises:
+            DataError: The disk is full.
         """
         if batch["start"] in self._batch_index[batch["file"]]:
             return
@@ -138,8 +144,11 @@ class ResultLog:
         return [start for start in range(0, num_rows, batch_rows) if not any(start in part for part in done)]
 
     def add_lines(self, start: int, lines: Sequence[dict[str, Any]], num_rows: int) -> None:
-        """Stores results of an output with a single input. start: row of the first one. A failed row has `error` and
-        `error_kind`."""
+        """Stores results of an output with a single input.
+
+        Args:
+            start: Row of the first one. A failed row has `error` and `error_kind`.
+        """
         failed = Counter(line["error_kind"] for line in lines if "error" in line)
         counts = {"failed": failed, "completions": len(lines) - failed.total(), "prompt_tokens": 0}
         tokens = sum(line.get("tokens", 0) for line in lines)

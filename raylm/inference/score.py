@@ -47,9 +47,11 @@ logger = logging.getLogger(__name__)
 class ScoreResult(ReadableResult):
     """Result of `raylm score`. The counts include earlier attempts.
 
-    rows, completions: the number of rows and the number of scored completions.
-    failed: kind of error -> number of rows; the output has the error of each row.
-    resumed: number of rows scored by earlier attempts.
+    Attributes:
+        rows: Number of rows.
+        completions: Number of scored completions.
+        failed: Kind of error -> number of rows; the output has the error of each row.
+        resumed: Number of rows scored by earlier attempts.
 
     Example:
         result = raylm.score("score.yaml")

@@ -40,7 +40,11 @@ class _OffloadedTensor:
 
 def resolve_checkpointing(config: TrainConfig, device: torch.device) -> TrainConfig:
     """Replaces `training.gradient_checkpointing=auto` with `true` on a GPU if the model supports it, and with `false`
-    otherwise. Reads no weights. Raises ModelError."""
+    otherwise. Reads no weights.
+
+    Raises:
+        ModelError: The model can't be loaded or doesn't fit the settings.
+    """
     if config.training.gradient_checkpointing != "auto":
         return config
     if device.type == "cpu":
@@ -52,7 +56,8 @@ def resolve_checkpointing(config: TrainConfig, device: torch.device) -> TrainCon
 def enable_checkpointing(model: "PreTrainedModel", config: TrainerConfig) -> None:
     """Applies `training.gradient_checkpointing`. `auto` does nothing: call `resolve_checkpointing` first.
 
-    Raises ModelError if the model does not support gradient checkpointing.
+    Raises:
+        ModelError: The model does not support gradient checkpointing.
     """
     if not config.checkpointing_interval:
         return

@@ -59,8 +59,9 @@ _OTHER_COPY = "Use a bf16 copy of the model."
 class _OutputTensor:
     """A tensor of the converted files.
 
-    dtype: its name in safetensors.
-    compute: yields consecutive parts of the tensor.
+    Attributes:
+        dtype: Its name in safetensors.
+        compute: Yields consecutive parts of the tensor.
     """
 
     dtype: str
@@ -100,8 +101,9 @@ def describe_converted(hf_config: "PreTrainedConfig") -> None:
 def check_convertible(config_json: Mapping[str, Any], files: Sequence[Path], name: str) -> None:
     """Raises ModelError for an unknown variant of a converted format. Reads no weights.
 
-    files: the weight files; empty if they are not downloaded yet.
-    name: the model, for messages.
+    Args:
+        files: The weight files; empty if they are not downloaded yet.
+        name: The model, for messages.
     """
     quantization = get_quantization(config_json)
     if quantization.get("quant_method") == "mxfp4" and config_json.get("model_type") != "gpt_oss":
@@ -115,11 +117,13 @@ def check_convertible(config_json: Mapping[str, Any], files: Sequence[Path], nam
 def convert_to_bf16(folder: Path, files: Sequence[Path], name: str) -> Path:
     """Returns the cache folder with a model's bf16 copy, converting it on first use.
 
-    folder: a model folder, or a snapshot in the Hub cache. Its configuration has passed `check_convertible`.
-    files: its weight files.
-    name: the model, for messages.
+    Args:
+        folder: A model folder, or a snapshot in the Hub cache. Its configuration has passed `check_convertible`.
+        files: Its weight files.
+        name: The model, for messages.
 
-    Raises ModelError for an unknown variant, or if the disk has too little space.
+    Raises:
+        ModelError: The variant is unknown, or the disk has too little space.
     """
     return convert_once(f"{_identify(folder, files)}-{_CONVERSION}", partial(_write_folder, folder, files, name))
 
@@ -229,7 +233,8 @@ def _write_tensors(tensors: Mapping[str, _OutputTensor], path: Path) -> Iterator
 def _plan_files(files: Sequence[Path], quantization: Mapping[str, Any], name: str) -> list[dict[str, _OutputTensor]]:
     """Returns each file's replacement tensors. Reads no weights.
 
-    Raises ModelError if a quantized tensor or a scale would be left.
+    Raises:
+        ModelError: A quantized tensor or a scale would be left.
     """
     from safetensors import safe_open
 
@@ -282,7 +287,8 @@ def _plan_files(files: Sequence[Path], quantization: Mapping[str, Any], name: st
 def _find_block_shape(weight: Tensor, scales: Tensor, quantization: Mapping[str, Any]) -> tuple[int, int] | None:
     """Returns the numbers of rows and columns that share a scale, or None if the scales do not fit the weight.
 
-    weight: (out, in), or (experts, out, in).
+    Args:
+        weight: (out, in), or (experts, out, in).
     """
     if weight.ndim not in (2, 3) or not (scales.is_floating_point() or scales.dtype == torch.uint8):
         return None
@@ -315,8 +321,9 @@ def _is_mxfp4(blocks: Tensor, scales: Tensor) -> bool:
 def _dequantize_mxfp4(blocks: Tensor, scales: Tensor) -> Iterator[Tensor]:
     """Yields the matrix of each expert of gpt-oss, (in, out) bf16, which is exact.
 
-    blocks: (experts, out, in / 32, 16). Each byte has two codes, the first in its low bits.
-    scales: (experts, out, in / 32).
+    Args:
+        blocks: (experts, out, in / 32, 16). Each byte has two codes, the first in its low bits.
+        scales: (experts, out, in / 32).
     """
     values_of_byte = torch.tensor([(low, high) for high in _FP4_VALUES for low in _FP4_VALUES])
     for codes, exponents in zip(blocks, scales, strict=True):
@@ -346,7 +353,8 @@ def _plan_bnb_weight(stored: Mapping[str, Tensor], key: str, state_json: Tensor)
 def _dequantize_bnb(packed: Tensor, tables: Mapping[str, Tensor], state: _BnbState) -> Iterator[Tensor]:
     """Yields consecutive parts of a flattened NF4 or FP4 weight in bf16 (arXiv:2305.14314, section 3).
 
-    packed: each byte has two codes, the first in its high bits. `bnb_4bit_quant_storage` can give it any data type.
+    Args:
+        packed: Each byte has two codes, the first in its high bits. `bnb_4bit_quant_storage` can give it any data type.
     """
     scales = tables["absmax"]
     if state.nested_blocksize:

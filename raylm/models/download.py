@@ -39,7 +39,12 @@ _NUM_THREADS = 8
 def fetch_model(model: str, *, weights: bool) -> str:
     """Returns a local folder for a model or adapter URI. Returns folders and Hub IDs unchanged.
 
-    weights: whether to download the safetensors files too. Raises ModelError and StorageError.
+    Args:
+        weights: Whether to download the safetensors files too.
+
+    Raises:
+        ModelError: The URI has no usable model.
+        StorageError: The storage is unreachable or rejects a request.
     """
     if not get_scheme(model):
         return model

@@ -28,8 +28,9 @@ if TYPE_CHECKING:
 class Matrix:
     """A weight matrix of a model.
 
-    elements: number of elements that multiply one token.
-    is_head: True for the output layer, which multiplies only positions with a label.
+    Attributes:
+        elements: Number of elements that multiply one token.
+        is_head: True for the output layer, which multiplies only positions with a label.
     """
 
     elements: float
@@ -56,8 +57,9 @@ def count_step_flops(
 ) -> float:
     """Returns the operations of a forward and backward pass, for the parameters that currently require gradients.
 
-    matrices_by_name: result of `list_matrices` for this model.
-    loss_tokens: number of labels.
+    Args:
+        matrices_by_name: Result of `list_matrices` for this model.
+        loss_tokens: Number of labels.
     """
     requires_grad = {name: parameter.requires_grad for name, parameter in model.named_parameters()}
     total = 0.0

@@ -77,9 +77,11 @@ class ModelLocation:
 def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
     """Resolves `model.path` without loading the model.
 
-    needs_weights: False also accepts a folder with only the configuration and the tokenizer.
+    Args:
+        needs_weights: False also accepts a folder with only the configuration and the tokenizer.
 
-    Raises ModelError if the path does not exist, or the folder has no configuration or no complete weights.
+    Raises:
+        ModelError: The path does not exist, or the folder has no configuration or no complete weights.
     """
     if get_scheme(path):
         remote = open_model_uri(path)
@@ -104,7 +106,8 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
 def resolve_model_folder(path: str, revision: str | None = None, *, needs_weights: bool = True) -> str:
     """Returns a Hub ID or a URI (see download.py) unchanged, and otherwise a local folder. Converts GGUF files.
 
-    needs_weights: see `locate_model`.
+    Args:
+        needs_weights: See `locate_model`.
     """
     if get_scheme(path) and not needs_weights:  # saves requests: `fetch_model` checks the small files
         return open_model_uri(path).url
@@ -123,7 +126,8 @@ def resolve_local_model(path: str) -> str:
 def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
     """Returns the folder `name` of the user's cache. Waits while another process converts the same model.
 
-    convert: called with the folder if it does not exist. Must write into a `work_folder`, and rename the result.
+    Args:
+        convert: Called with the folder if it does not exist. Must write into a `work_folder`, and rename the result.
     """
     cache = get_user_cache()
     target = cache / name
@@ -140,7 +144,10 @@ def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
 def fetch_model_files(names: Sequence[str], model: str, revision: str | None = None) -> str:
     """Returns the folder with small files of a model, such as its configuration. Downloads them if necessary.
 
-    model: folder, URI or Hub ID. Returns the Hub ID if its download fails; the library that loads it reports why.
+    Returns the Hub ID if its download fails; the library that loads it reports why.
+
+    Args:
+        model: Folder, URI or Hub ID.
     """
     if get_scheme(model) or Path(model).is_dir():
         return fetch_model(model, weights=False)
@@ -278,8 +285,11 @@ def read_hidden_size(path: str, revision: str | None = None) -> int | None:
 
 
 def read_json(file: AnyPath) -> dict[str, Any]:
-    """Reads a JSON file of a model. Returns an empty dictionary if it does not exist. Raises ModelError for invalid
-    JSON."""
+    """Reads a JSON file of a model. Returns an empty dictionary if it does not exist.
+
+    Raises:
+        ModelError: For invalid JSON.
+    """
     if not file.is_file():
         return {}
     try:
@@ -364,7 +374,8 @@ def write_model_folder(target: Path, hf_config: "PreTrainedConfig | None" = None
     """Yields a temporary folder, which replaces `target` when the block ends without an error. Files that the user has
     added to `target` are kept. If a process was killed while it replaced `target`, the next call restores it.
 
-    hf_config: the Transformers configuration that the block writes. config.json then keeps the keys of its base.
+    Args:
+        hf_config: The Transformers configuration that the block writes. config.json then keeps the keys of its base.
     """
 
     def keep_files(work: Path) -> None:

@@ -111,7 +111,8 @@ PRE_TOKENIZERS: dict[str, PreTokenizer] = {
 def load_gguf_tokenizer(file: Path) -> "PreTrainedTokenizerFast":
     """Returns the tokenizer of a GGUF file as a Transformers tokenizer.
 
-    Raises ModelError if the tokenizer is byte-level and PRE_TOKENIZERS does not have its pre-tokenizer.
+    Raises:
+        ModelError: The tokenizer is byte-level and PRE_TOKENIZERS does not have its pre-tokenizer.
     """
     from tokenizers import Tokenizer
     from transformers import PreTrainedTokenizerFast
@@ -203,11 +204,13 @@ def write_gguf_tokenizer(
 ) -> None:
     """Writes a tokenizer and its chat template to a gguf.GGUFWriter.
 
-    name: the model, for messages.
-    vocab_size: number of tokens in the embedding.
-    ends: ids of the tokens that end completions.
+    Args:
+        name: The model, for messages.
+        vocab_size: Number of tokens in the embedding.
+        ends: Ids of the tokens that end completions.
 
-    Raises NeedsConverterError if llama.cpp would split text differently.
+    Raises:
+        NeedsConverterError: llama.cpp would split text differently.
     """
     tree = json.loads(tokenizer.backend_tokenizer.to_str())
     model = tree["model"]

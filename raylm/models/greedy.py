@@ -21,7 +21,11 @@ MAX_TOKENS = 48
 
 def split_last_turn(ids: np.ndarray, mask: np.ndarray) -> tuple[np.ndarray, np.ndarray] | None:
     """Splits tokens into the prompt and the last assistant turn. Returns None if there's no prompt, as in plain text.
-    ids, mask: (n,) tokens, and whether each counts toward the loss."""
+
+    Args:
+        ids: (n,) tokens.
+        mask: (n,) whether each counts toward the loss.
+    """
     starts = np.flatnonzero(mask & ~np.append(False, mask[:-1]))
     if not len(starts) or not starts[-1]:
         return None
@@ -47,9 +51,10 @@ def build_samples(
 ) -> list[dict[str, str]]:
     """Returns the prompt, the expected completion and the generated completion for each row.
 
-    generate: gets the prompts and the end tokens, like `generate_greedy_tokens`.
-    rows: results of `split_last_turn`.
-    show: returns the text for the tokens of a prompt and of its completion.
+    Args:
+        generate: Gets the prompts and the end tokens, like `generate_greedy_tokens`.
+        rows: Results of `split_last_turn`.
+        show: Returns the text for the tokens of a prompt and of its completion.
     """
     pairs = list(rows)
     if not pairs:

@@ -59,8 +59,11 @@ if TYPE_CHECKING:
 
 
 def load_model_config(config: ModelConfig, *, setting: str = "model.path") -> "PreTrainedConfig":
-    """Returns the Transformers configuration of a model, or of its bf16 form if it `is_converted`. Raises
-    ModelError, whose remedy names `setting`."""
+    """Returns the Transformers configuration of a model, or of its bf16 form if it `is_converted`.
+
+    Raises:
+        ModelError: Whose remedy names `setting`.
+    """
     from transformers import AutoConfig
 
     folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
@@ -94,8 +97,9 @@ def check_max_seq_len(
 ) -> None:
     """Raises ModelError if `max_seq_len` is above the maximum context of the model.
 
-    setting: the name of `max_seq_len` for the user.
-    alternative: advice other than lowering it.
+    Args:
+        setting: The name of `max_seq_len` for the user.
+        alternative: Advice other than lowering it.
     """
     limit = get_max_positions(hf_config)
     if limit is not None and max_seq_len > limit:
@@ -166,11 +170,15 @@ def check_chunked_attention(hf_config: "PreTrainedConfig", packed_tokens: int) -
 def load_model(
     config: ModelConfig, device: torch.device, *, precision: str = "fp32", scores: bool = False, **options: Any
 ) -> "PreTrainedModel":
-    """Loads a causal language model in fp32 on `device`, with attention for packed sequences. Raises ModelError.
+    """Loads a causal language model in fp32 on `device`, with attention for packed sequences.
 
-    precision: the training precision, which affects the choice of attention implementation.
-    scores: load a reward model.
-    options: extra arguments for `from_pretrained`.
+    Args:
+        precision: The training precision, which affects the choice of attention implementation.
+        scores: Load a reward model.
+        options: Extra arguments for `from_pretrained`.
+
+    Raises:
+        ModelError: The model can't be loaded or doesn't fit the settings.
     """
     hf_config = load_model_config(config)
     text_attention = select_attention(config, hf_config, device, precision=precision)
@@ -197,10 +205,11 @@ def load_for_sharding(
     The files are memory-mapped, so no process needs memory for the full model. The caller moves its part to `device`
     and converts it to fp32.
 
-    rows: function from the shape of a weight (experts, rows, columns) to the slice of experts that the caller reads.
-        The weights of other experts are undefined.
-    experts_folder: folder for temporary files with the fused experts, which then need no memory. Default: they are in
-        memory.
+    Args:
+        rows: Function from the shape of a weight (experts, rows, columns) to the slice of experts that the caller
+            reads. The weights of other experts are undefined.
+        experts_folder: Folder for temporary files with the fused experts, which then need no memory. Default: they are
+            in memory.
     """
     quantization_config = getattr(load_model_config(config), "quantization_config", None) or {}
     is_bitsandbytes = get_quantization_method(quantization_config) == "bitsandbytes"  # would go to a GPU by default
@@ -212,8 +221,10 @@ def load_for_sharding(
 class _JoinedExperts(TorchFunctionMode):
     """Fuses the weights of experts, which are separate in the files, into one tensor. Copies only the selected rows.
 
-    The operating system allocates memory only for rows that are written. folder: for files that replace this memory.
-    They have no names and disappear with the tensors.
+    The operating system allocates memory only for rows that are written.
+
+    Args:
+        folder: For files that replace this memory. They have no names and disappear with the tensors.
     """
 
     def __init__(self, rows: Callable[[torch.Size], slice], folder: Path | None = None) -> None:
@@ -252,8 +263,9 @@ class _JoinedExperts(TorchFunctionMode):
 def read_stored_dtype(config: ModelConfig, *, download: bool = True) -> torch.dtype:
     """Returns the dominant dtype in a model's files, by bytes.
 
-    download: download a Hub model's weights. If this machine has no weights, returns the type that config.json
-        names, or fp32. Without it, nothing is converted, and a model that `is_converted` counts as bf16.
+    Args:
+        download: Download a Hub model's weights. If this machine has no weights, returns the type that config.json
+            names, or fp32. Without it, nothing is converted, and a model that `is_converted` counts as bf16.
     """
     if not download and is_converted(config):
         return torch.bfloat16
@@ -305,10 +317,14 @@ def _find_unsupported_attention(hf_config: "PreTrainedConfig") -> frozenset[str]
 def build_meta_model(
     config: ModelConfig, hf_config: "PreTrainedConfig | None" = None, *, scores: bool = False
 ) -> "PreTrainedModel":
-    """Returns the model without weights, on the meta device. Raises ModelError.
+    """Returns the model without weights, on the meta device.
 
-    hf_config: result of `load_model_config`, if it is already loaded.
-    scores: return the reward model for this base model.
+    Args:
+        hf_config: Result of `load_model_config`, if it is already loaded.
+        scores: Return the reward model for this base model.
+
+    Raises:
+        ModelError: The model can't be loaded or doesn't fit the settings.
     """
     from transformers import AutoModelForSequenceClassification
 
@@ -328,14 +344,24 @@ def build_meta_model(
 
 
 def load_as_stored(config: ModelConfig, **options: Any) -> "PreTrainedModel":
-    """Loads a causal language model on the CPU, in the data type of its files. options: extra arguments for
-    `from_pretrained`. Raises ModelError."""
+    """Loads a causal language model on the CPU, in the data type of its files.
+
+    Args:
+        options: Extra arguments for `from_pretrained`.
+
+    Raises:
+        ModelError: The model can't be loaded or doesn't fit the settings.
+    """
     return _load_language_model(config, load_model_config(config), dtype=read_stored_dtype(config), **options)
 
 
 def load_for_generation(config: ModelConfig, device: torch.device, dtype: torch.dtype) -> "PreTrainedModel":
     """Loads a causal language model with Transformers' default attention and no generation settings, so that `generate`
-    uses only the caller's. Raises ModelError."""
+    uses only the caller's.
+
+    Raises:
+        ModelError: The model can't be loaded or doesn't fit the settings.
+    """
     from transformers import GenerationConfig
 
     model = _load_language_model(config, load_model_config(config), dtype=dtype, device_map={"": device})

@@ -122,9 +122,10 @@ def replace_with_nf4_linears(
 
     `quantize_weights` quantizes them later.
 
-    compute_dtype: data type for matrix products.
-    new_norms: recompute DoRA's norms from the quantized weights, on `device`. It must be False
-        if the norms were trained.
+    Args:
+        compute_dtype: Data type for matrix products.
+        new_norms: Recompute DoRA's norms from the quantized weights, on `device`. It must be False if the norms were
+            trained.
     """
     blocks = get_decoder_blocks(model)
     for name, module in find_quantizable_linears(blocks).items():

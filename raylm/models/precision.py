@@ -20,7 +20,8 @@ def select_weights_kept_as_stored(model: "PreTrainedModel | PeftModel", precisio
     Norms, biases, score heads and other embeddings, such as position embeddings, need fp32. So do weights that PEFT
     adds updates to, because rounding the sum would lose small updates.
 
-    precision: the training precision. fp32 has no autocast.
+    Args:
+        precision: The training precision. fp32 has no autocast.
     """
     if precision == "fp32":
         return set()

@@ -33,7 +33,10 @@ logger = logging.getLogger(__name__)
 def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedModel | PeftModel":
     """Returns the model for `training.method`, in which only the trained parameters require gradients.
 
-    Modifies `model`. Raises ModelError.
+    Modifies `model`.
+
+    Raises:
+        ModelError: The model doesn't fit the settings.
     """
     if config.method.quantized:
         adopt_published_quantization(model, config.model)
@@ -69,7 +72,8 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
 def freeze(model: torch.nn.Module, patterns: Sequence[str]) -> None:
     """Freezes the parameters whose names match one of the patterns (`matches_name_parts`). The model needs no weights.
 
-    Raises ModelError if a pattern matches no name, or if all parameters are frozen.
+    Raises:
+        ModelError: A pattern matches no name, or all parameters are frozen.
     """
     parameters = dict(model.named_parameters())
     frozen: set[str] = set()

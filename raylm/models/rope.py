@@ -23,10 +23,14 @@ _LENGTHS = ("max_position_embeddings", "n_positions", "max_seq_len")
 
 
 def scale_rope(hf_config: "PreTrainedConfig", rope: RopeConfig, name: str) -> None:
-    """Sets the scaling in a Transformers configuration and replaces an existing one. name: the model, for messages.
+    """Sets the scaling in a Transformers configuration and replaces an existing one.
 
-    Raises ModelError if the model has no rotary positions or different ones for each kind of layer, or if the factor
-    makes the context shorter.
+    Args:
+        name: The model, for messages.
+
+    Raises:
+        ModelError: The model has no rotary positions or different ones for each kind of layer, or the factor makes the
+            context shorter.
     """
     text_config = hf_config.get_text_config()
     previous = getattr(text_config, "rope_parameters", None)
@@ -63,7 +67,8 @@ def scale_rope(hf_config: "PreTrainedConfig", rope: RopeConfig, name: str) -> No
 def build_rope_overrides(hf_config: "PreTrainedConfig") -> dict[str, Any]:
     """Returns vLLM's `hf_overrides` for the positions of a configuration that `scale_rope` has changed.
 
-    Raises ConfigError for `dynamic`, where vLLM and Transformers compute different frequencies.
+    Raises:
+        ConfigError: For `dynamic`, where vLLM and Transformers compute different frequencies.
     """
     text_config = hf_config.get_text_config()
     if text_config.rope_parameters["rope_type"] == "dynamic":
@@ -84,8 +89,11 @@ def depends_on_batch(hf_config: "PreTrainedConfig", max_seq_len: int) -> bool:
 
 
 def get_max_positions(hf_config: "PreTrainedConfig | Mapping[str, Any]") -> int | None:
-    """Returns the maximum context length in tokens, including the scaling, or None if there is no limit. hf_config:
-    a Transformers configuration, or the content of config.json."""
+    """Returns the maximum context length in tokens, including the scaling, or None if there is no limit.
+
+    Args:
+        hf_config: A Transformers configuration, or the content of config.json.
+    """
     config = hf_config if isinstance(hf_config, Mapping) else vars(hf_config.get_text_config())
     config = config.get("text_config") or config
     limit = next((config[key] for key in _LENGTHS if config.get(key)), None)
@@ -105,10 +113,11 @@ def check_lengths(
 ) -> None:
     """Raises ConfigError if requests are too long for a model, or if `max_tokens` leaves no space for a prompt.
 
-    model: folder or Hub ID.
-    max_model_len: limit of prompt and completion together, by default the model's.
-    engine: vLLM's arguments as set by the user.
-    rope_overrides: from `build_rope_overrides`; empty if the model keeps its own scaling.
+    Args:
+        model: Folder or Hub ID.
+        max_model_len: Limit of prompt and completion together, by default the model's.
+        engine: vLLM's arguments as set by the user.
+        rope_overrides: From `build_rope_overrides`; empty if the model keeps its own scaling.
     """
     limit = None if "hf_overrides" in engine else get_max_positions(rope_overrides or read_config_json(model))
     if limit and max_model_len and max_model_len > limit:

@@ -19,9 +19,10 @@ if TYPE_CHECKING:
 class OutputLayer(NamedTuple):
     """The layer that turns hidden states into logits (the LM head).
 
-    weight: (vocab_size, hidden_size).
-    bias: (vocab_size,).
-    cap: for soft-capping. The logits are cap x tanh(logits / cap) (Gemma 2).
+    Attributes:
+        weight: (vocab_size, hidden_size).
+        bias: (vocab_size,).
+        cap: For soft-capping. The logits are cap x tanh(logits / cap) (Gemma 2).
     """
 
     weight: torch.Tensor
@@ -37,8 +38,10 @@ def unwrap_model(model: "PreTrainedModel | PeftModel") -> "PreTrainedModel":
 def get_decoder_blocks(model: "PreTrainedModel | PeftModel") -> nn.ModuleList:
     """Returns the decoder blocks of a Transformers or PEFT model.
 
-    They are the largest list of modules of one class with as many entries as the configuration has layers. Raises
-    ModelError if there is no such list.
+    They are the largest list of modules of one class with as many entries as the configuration has layers.
+
+    Raises:
+        ModelError: There is no such list.
     """
     model = unwrap_model(model)
     num_layers = getattr(model.config.get_text_config(), "num_hidden_layers", None)

@@ -37,7 +37,8 @@ def add_default_variable(template: str, name: str, value: TemplateValue) -> str:
 def set_default_system(template: str, system: str, *, as_parts: bool = False) -> str:
     """Returns a template that adds a system message to chats that don't start with one. Replaces an earlier export's.
 
-    as_parts: whether the template needs message content as a list of parts.
+    Args:
+        as_parts: Whether the template needs message content as a list of parts.
     """
     content = _quote(system)
     if as_parts:

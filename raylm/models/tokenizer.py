@@ -14,9 +14,13 @@ if TYPE_CHECKING:
 def load_tokenizer(
     folder: str, *, revision: str | None = None, trust_remote_code: bool = False
 ) -> "PreTrainedTokenizerFast":
-    """Returns the fast tokenizer of a model. folder: a result of `resolve_model_folder`.
+    """Returns the fast tokenizer of a model.
 
-    Raises ModelError if it cannot be loaded or is not a fast tokenizer, which is needed for token offsets.
+    Args:
+        folder: A result of `resolve_model_folder`.
+
+    Raises:
+        ModelError: It cannot be loaded or is not a fast tokenizer, which is needed for token offsets.
     """
     from transformers import AutoTokenizer
 
@@ -48,9 +52,13 @@ def _adopt_special_tokens(tokenizer: "PreTrainedTokenizerFast", config: Mapping[
 def load_processor(
     folder: str, *, revision: str | None = None, trust_remote_code: bool = False
 ) -> "ProcessorMixin | PreTrainedTokenizerBase":
-    """Returns the processor of a vision-language model, or the tokenizer of another model. folder: see load_tokenizer.
+    """Returns the processor of a vision-language model, or the tokenizer of another model.
 
-    Raises ModelError if it cannot be loaded.
+    Args:
+        folder: See load_tokenizer.
+
+    Raises:
+        ModelError: It cannot be loaded.
     """
     from transformers import AutoProcessor
 

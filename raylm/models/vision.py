@@ -47,8 +47,10 @@ def build_image_arguments(
 ) -> dict[str, Tensor | dict[str, Tensor]]:
     """Returns the positions of packed sequences, and the arguments of a vision-language model for their images.
 
-    input_ids, position_ids: (1, tokens).
-    images: result of the image processor, or empty.
+    Args:
+        input_ids: (1, tokens).
+        position_ids: (1, tokens).
+        images: Result of the image processor, or empty.
     """
     if not images:
         return {"position_ids": position_ids}
@@ -127,8 +129,11 @@ def build_audio_pattern(model: "PreTrainedModel") -> str | None:
 
 
 def copy_processor(folder: str, revision: str | None, target: Path) -> None:
-    """Copies the settings of the image processor from a model to an export. folder: Hub ID or folder. Training does not
-    change them."""
+    """Copies the settings of the image processor from a model to an export. Training does not change them.
+
+    Args:
+        folder: Hub ID or folder.
+    """
     from transformers.utils import cached_file
 
     folder = fetch_model(folder, weights=False)

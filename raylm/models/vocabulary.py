@@ -43,10 +43,12 @@ def read_vocab_size(config: ModelConfig) -> int:
 def extend_embeddings(model: "PreTrainedModel", parts: Mapping[int, Sequence[int]], *, vocab_size: int) -> None:
     """Extends the embedding, the output layer and its bias to `vocab_size` tokens. Tied layers stay tied.
 
-    parts: id of each new token -> ids of the old tokens for its text. Its embedding is the mean of theirs, or of all
-    old tokens if there are none.
+    Args:
+        parts: Id of each new token -> ids of the old tokens for its text. Its embedding is the mean of theirs, or of
+            all old tokens if there are none.
 
-    Raises ModelError if the embedding and the output layer have different sizes.
+    Raises:
+        ModelError: The embedding and the output layer have different sizes.
     """
     embedding = model.get_input_embeddings()
     head = model.get_output_embeddings()

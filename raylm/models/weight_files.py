@@ -69,12 +69,13 @@ class StoredTensor:
 class FileLayout:
     """How the files of a loaded model store its weights. A name belongs to the model, and a key to the files.
 
-    has_same_class: whether config.json names the model's class. False for a new reward model, whose readers expect
-        other keys. `keys` and `tied_names` are empty then.
-    keys: see `map_weights_to_keys`.
-    tied_names: name of a tied weight that the files store again -> its first name.
-    unused_keys: keys of tensors that Transformers ignores, such as layers for multi-token prediction.
-    vocab_size: when the model was loaded.
+    Attributes:
+        has_same_class: Whether config.json names the model's class. False for a new reward model, whose readers expect
+            other keys. `keys` and `tied_names` are empty then.
+        keys: See `map_weights_to_keys`.
+        tied_names: Name of a tied weight that the files store again -> its first name.
+        unused_keys: Keys of tensors that Transformers ignores, such as layers for multi-token prediction.
+        vocab_size: When the model was loaded.
     """
 
     files: Sequence[Path] = ()
@@ -87,8 +88,12 @@ class FileLayout:
 
 @dataclass(frozen=True, slots=True)
 class _Source:
-    """A key in the files that a weight is made of. pattern: of Transformers' converter, which fuses or splits tensors;
-    None if the tensor is only renamed."""
+    """A key in the files that a weight is made of.
+
+    Attributes:
+        pattern: The pattern of Transformers' converter, which fuses or splits tensors; None if the tensor is only
+            renamed.
+    """
 
     key: str
     pattern: str | None
@@ -118,7 +123,10 @@ def resolve_weights_folder(config: ModelConfig) -> str:
     """Returns the folder or Hub ID to load weights from when training or modifying a model.
 
     It's the result of `resolve_local_model`, unless the model `is_converted`. Then it's downloaded and converted once
-    (dequantize.py), so checks must not call this. Raises ModelError.
+    (dequantize.py), so checks must not call this.
+
+    Raises:
+        ModelError: The model can't be found or converted.
     """
     location = resolve_local_model(config.path)
     if not is_converted(config):
@@ -136,9 +144,12 @@ def resolve_weights_folder(config: ModelConfig) -> str:
 
 
 def resolve_engine_folder(path: str, revision: str | None = None) -> str:
-    """Returns the folder or Hub ID from which vLLM loads a model for inference. Raises ModelError.
+    """Returns the folder or Hub ID from which vLLM loads a model for inference.
 
     vLLM reads FP8 and MXFP4 files itself, but needs the bf16 form of a bitsandbytes model.
+
+    Raises:
+        ModelError: The model can't be found or converted.
     """
     config = ModelConfig(path=path, revision=revision)
     if get_quantization(read_original_config(config)).get("load_in_4bit"):
@@ -159,7 +170,8 @@ def find_weight_files(config: ModelConfig, *, download: bool) -> list[Path]:
 def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
     """Returns a local or Hub model's weight files, or none if any are missing from this machine.
 
-    download: download a Hub model's files. If that fails, Transformers reports the reason when it loads the model.
+    Args:
+        download: Download a Hub model's files. If that fails, Transformers reports the reason when it loads the model.
     """
     from transformers.utils.hub import cached_file, cached_files
 
@@ -191,7 +203,10 @@ def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
 def download_model(name: str, revision: str | None = None) -> Path:
     """Returns the snapshot of a Hub model. Skips further copies of the weights, such as `original/` of gpt-oss.
 
-    If the Hub cannot be reached, a snapshot with the weights and the tokenizer is enough. Raises ModelError.
+    If the Hub cannot be reached, a snapshot with the weights and the tokenizer is enough.
+
+    Raises:
+        ModelError: The model can't be downloaded.
     """
     from huggingface_hub import snapshot_download
     from huggingface_hub.errors import LocalEntryNotFoundError
@@ -234,7 +249,10 @@ def find_main_dtype(tensors: Mapping[str, StoredTensor]) -> torch.dtype | None:
 def map_weights_to_keys(model: "PreTrainedModel", keys: Iterable[str]) -> dict[str, str]:
     """Maps a loaded model's weight names, which Transformers may have changed, to their keys on disk.
 
-    keys: all names in the files. Omits weights that the files lack, and those that Transformers has split or fused.
+    Omits weights that the files lack, and those that Transformers has split or fused.
+
+    Args:
+        keys: All names in the files.
     """
     sources = _map_weights_to_sources(model, keys)
     return {name: parts[0].key for name, parts in sources.items() if parts[0].pattern is None}
@@ -243,7 +261,8 @@ def map_weights_to_keys(model: "PreTrainedModel", keys: Iterable[str]) -> dict[s
 def record_file_layout(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> None:
     """Records the result of `get_file_layout` in a model, before adapters change the names of its weights.
 
-    model: as Transformers has loaded it from `tensors`.
+    Args:
+        model: As Transformers has loaded it from `tensors`.
     """
     if getattr(model.config, "quantization_config", None):  # it is never written
         return
@@ -275,7 +294,8 @@ def get_file_layout(model: "PreTrainedModel") -> FileLayout:
 def restore_fp32_weights(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> None:
     """Reloads the `get_fp32_names` weights from disk in fp32, and records their names in the model.
 
-    model: as Transformers has loaded it from `tensors`.
+    Args:
+        model: As Transformers has loaded it from `tensors`.
     """
     exact_keys = _select_exact_keys(model, tensors)
     if not exact_keys:

@@ -42,7 +42,8 @@ softmax of the logits is not the probability of an expert."""
 def check_balancing(model: nn.Module, name: str) -> None:
     """Raises ConfigError unless the loss supports the model's routers. No weights are needed.
 
-    name: name of the model, for messages.
+    Args:
+        name: Name of the model, for messages.
     """
     classes = {type(router).__name__ for router in find_routers(model)}
     if not classes:
@@ -62,7 +63,9 @@ def compute_balancing_loss(calls: Sequence[RouterCall], batch: PackedBatch) -> T
 
     A sequence's loss is averaged over layers and covers every token, labeled or not. With uniform routing, it equals
     the number of experts per token.
-    calls: the router calls from one forward pass over the whole batch.
+
+    Args:
+        calls: The router calls from one forward pass over the whole batch.
     """
     lengths = copy_to_device(batch.seq_lengths, batch.labels.device)
     sequence_indices = torch.repeat_interleave(lengths, output_size=batch.num_tokens)

@@ -41,8 +41,9 @@ class Objective(Protocol):
     def __call__(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
         """Returns the loss and metrics summed over a batch's units, (1 + metrics,) fp32.
 
-        model: the Transformers model, without the PEFT wrapper.
-        hidden: (computed tokens, hidden_size), its decoder's last hidden states. Read them with `select_states`.
+        Args:
+            model: The Transformers model, without the PEFT wrapper.
+            hidden: (computed tokens, hidden_size), its decoder's last hidden states. Read them with `select_states`.
         """
 
 
@@ -54,7 +55,9 @@ def find_labeled_positions(batch: PackedBatch) -> Tensor:
 def select_states(hidden: Tensor, batch: PackedBatch, positions: Tensor) -> Tensor:
     """Returns the hidden states at some positions of a batch's complete sequences, (n, hidden_size).
 
-    hidden: (computed tokens, hidden_size). positions: (n,) int64.
+    Args:
+        hidden: (computed tokens, hidden_size).
+        positions: (n,) int64.
     """
     if batch.tree is None:
         return hidden.index_select(0, positions)
@@ -98,9 +101,12 @@ def map_labels_to_sequences(batch: PackedBatch) -> Tensor:
 
 
 def reshape_to_pairs(values: Tensor, batch: PackedBatch) -> Tensor:
-    """Returns the values of the chosen and the rejected sequences, (pairs, 2). values: (sequences,).
+    """Returns the values of the chosen and the rejected sequences, (pairs, 2).
 
     Extra sequences are dropped: micro-batches without labels have no pairs, and DeepSpeed adds a blank image.
+
+    Args:
+        values: (sequences,).
     """
     return values[: 2 * batch.num_pairs].view(-1, 2)
 

@@ -60,11 +60,16 @@ def make_objective(config: TrainConfig) -> Objective:
 
 
 def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.device, precision: str) -> LossModule:
-    """Adds a run's LoRA adapters and objective to the result of `load_weights`. precision: the compute precision.
+    """Adds a run's LoRA adapters and objective to the result of `load_weights`.
 
     If the strategy shards weights or parks blocks, the model stays on the CPU, and most weights are memory-mapped
     files. `build_strategy` then moves one part at a time to the device, and quantizes, shards or parks it.
-    Raises ModelError.
+
+    Args:
+        precision: The compute precision.
+
+    Raises:
+        ModelError: The model can't be loaded or doesn't fit the settings.
     """
     model = prepare_model(model, config)
     if config.method.quantized:

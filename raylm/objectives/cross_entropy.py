@@ -24,14 +24,16 @@ def next_token_loss(
 ) -> Tensor:
     """Returns the summed cross-entropy in nats, 0-d fp32. The caller divides by the global count.
 
-    hidden: (n, hidden_size), the states at labeled positions.
-    labels: (n,) int64, the next token of each, without IGNORE_INDEX.
-    label_smoothing: fraction of each target that is spread evenly over the vocabulary (arXiv:1512.00567, section 7).
-    dtype: the matmul dtype. Defaults to the autocast dtype, or else hidden's. Loss and softmax are fp32.
-    token_losses: (n,) fp32, receives each label's loss.
-
     Gradients are computed together with the loss, chunk_tokens positions at a time. So logits are not stored, and peak
     memory is chunk_tokens x vocab_size x 8 bytes. Without labels, the loss is 0 and still has a gradient.
+
+    Args:
+        hidden: (n, hidden_size), the states at labeled positions.
+        labels: (n,) int64, the next token of each, without IGNORE_INDEX.
+        label_smoothing: Fraction of each target that is spread evenly over the vocabulary (arXiv:1512.00567, section
+            7).
+        dtype: The matmul dtype. Defaults to the autocast dtype, or else hidden's. Loss and softmax are fp32.
+        token_losses: (n,) fp32, receives each label's loss.
     """
     dtype = dtype or get_matmul_dtype(hidden)
     options = (head.cap, torch.is_grad_enabled(), chunk_tokens, dtype, label_smoothing, token_losses)
@@ -42,11 +44,12 @@ def next_token_loss(
 def compute_token_log_probs(hidden: Tensor, head: OutputLayer, labels: Tensor, *, chunk_tokens: int = 1024) -> Tensor:
     """Returns the log-probability of each label in nats, (n,) fp32.
 
-    hidden: (n, hidden_size).
-    labels: (n,) int64, without IGNORE_INDEX.
-
     The gradient of each log-probability is known only in the backward pass. If the output layer is trained, that pass
     computes the logits again, chunk_tokens positions at a time.
+
+    Args:
+        hidden: (n, hidden_size).
+        labels: (n,) int64, without IGNORE_INDEX.
     """
     options = (head.cap, torch.is_grad_enabled(), chunk_tokens, get_matmul_dtype(hidden))
     log_probs: Tensor = _LogProbs.apply(hidden, head.weight, head.bias, labels, *options)
@@ -195,8 +198,12 @@ class OutputGradients:
     """
 
     def __init__(self, needs_grad: Sequence[bool], states: Tensor, weight: Tensor, bias: Tensor | None) -> None:
-        """needs_grad: whether each of the three is needed.
-        states, weight: in the matmul dtype.
+        """Prepares to accumulate the gradients.
+
+        Args:
+            needs_grad: Whether each of the three gradients is needed.
+            states: The hidden states, in the matmul dtype.
+            weight: The output layer's weight, in the matmul dtype.
         """
         self._states = states
         self._weight: Tensor | None = weight
@@ -212,9 +219,10 @@ class OutputGradients:
     def add(self, start: int, grad_logits: Tensor, slope: Tensor | None) -> None:
         """Adds a chunk of positions.
 
-        start: its first position.
-        grad_logits: gradient of its logits, (n, vocab_size) fp32. It may be overwritten.
-        slope: the result of `compute_softcap_slope`.
+        Args:
+            start: Its first position.
+            grad_logits: Gradient of its logits, (n, vocab_size) fp32. It may be overwritten.
+            slope: The result of `compute_softcap_slope`.
         """
         if slope is not None:
             grad_logits.mul_(slope)

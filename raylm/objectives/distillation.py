@@ -80,11 +80,14 @@ def compute_kl_divergence(
 ) -> Tensor:
     """Returns the summed KL divergence in nats and the number of positions where the top tokens agree, (2,) fp32.
 
-    hidden, teacher_hidden: (n, hidden_size) of the student and of the teacher, whose sizes may differ.
-    head, teacher_head: their output layers. Extra tokens in a padded vocabulary are ignored.
-    token_losses: (n,) fp32, receives the divergence at each position.
-
     Gradients are computed together with the divergence, so peak memory is about chunk_tokens x vocab_size x 20 bytes.
+
+    Args:
+        hidden: (n, hidden_size), the student's states.
+        head: The student's output layer.
+        teacher_hidden: (n, hidden_size), the teacher's states, whose size may differ.
+        teacher_head: The teacher's output layer. Extra tokens in a padded vocabulary are ignored.
+        token_losses: (n,) fp32, receives the divergence at each position.
     """
     options = (reverse, torch.is_grad_enabled(), chunk_tokens, token_losses)
     sums: Tensor = _FusedKlDivergence.apply(

@@ -88,10 +88,13 @@ class GradientSketches:
 def compare_sketches(names: Sequence[str], actual: Tensor, expected: Tensor, perturbed: Tensor) -> Tensor:
     """Returns the differences that rounding does not explain, as fractions of the larger gradient, (parameters,).
 
-    actual, expected, perturbed: `GradientSketches.values`. The last two must be finite.
-    perturbed: computed like `expected`, but with other rounding errors. Twice their distance counts as rounding.
-
     A missing gradient scores 1, a doubled gradient 0.5, and a non-finite gradient infinity.
+
+    Args:
+        actual: `GradientSketches.values`.
+        expected: The values to compare with, which must be finite.
+        perturbed: Finite values computed like `expected`, but with other rounding errors. Twice their distance counts
+            as rounding.
     """
 
     def measure(sketches: Tensor) -> Tensor:
@@ -119,7 +122,10 @@ def make_probe_batches(vocab_size: int, max_tokens: int, path: ComputePath, *, s
     """Returns the test input as one batch, or as one batch per sequence if `path` doesn't pack.
 
     It has four random sequences. Three of them form a tree: they share a prompt without labels, and two of those also
-    share a turn with labels. max_tokens: the limit for all of them together, which have at least 18.
+    share a turn with labels.
+
+    Args:
+        max_tokens: The limit for all of them together, which have at least 18.
     """
     rng = np.random.default_rng(seed)
     num_tokens = min(max_tokens, MAX_PROBE_TOKENS)
@@ -139,7 +145,10 @@ def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float
     """Temporarily makes the module compute summed cross-entropy as `path` specifies, without dropout or NEFTune.
 
     The model is in training mode, because gradient checkpointing needs it, and because steps can then use the same
-    compiled blocks. epsilon: relative size of a rounding error.
+    compiled blocks.
+
+    Args:
+        epsilon: Relative size of a rounding error.
     """
     from transformers.modeling_layers import GradientCheckpointingLayer
 

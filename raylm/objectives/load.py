@@ -70,7 +70,8 @@ class FrozenModel:
 def check_model_use(use: ModelUse) -> "PretrainedConfig":
     """Returns a model's Transformers config without reading the weights.
 
-    Raises ModelError if the model can't be loaded, or if its head, context length or attention doesn't suit its use.
+    Raises:
+        ModelError: The model can't be loaded, or its head, context length or attention doesn't suit its use.
     """
     config = use.config
     model_config = _load_config(use)
@@ -93,12 +94,19 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
 def load_checked(
     use: ModelUse, device: torch.device, precision: str, place: Callable[["PreTrainedModel"], Placed]
 ) -> Placed:
-    """Loads a model, places it, and checks its outputs. Returns the result of `place`. All ranks must call it.
+    """Loads a model, places it, and checks its outputs.
 
-    precision: the compute precision.
-    place: gets the result of `load_weights`, and adds adapters, converts it or shards it.
+    All ranks must call it.
 
-    Raises ModelError if no attention implementation gives the right outputs.
+    Args:
+        precision: The compute precision.
+        place: Gets the result of `load_weights`, and adds adapters, converts it or shards it.
+
+    Returns:
+        The result of `place`.
+
+    Raises:
+        ModelError: No attention implementation gives the right outputs.
     """
     placed = place(load_weights(use, device, precision))
     placed.call(lambda: _check_outputs(placed.module, use, precision))
@@ -107,7 +115,11 @@ def load_checked(
 
 def load_weights(use: ModelUse, device: torch.device, precision: str) -> "PreTrainedModel":
     """Loads the Transformers model in its stored dtype, on `device` or, if `use.kept_rows` is set, memory-mapped on the
-    CPU. Raises ModelError."""
+    CPU.
+
+    Raises:
+        ModelError: The model can't be loaded or doesn't fit the settings.
+    """
     if use.kept_rows:
         return load_for_sharding(
             use.config,

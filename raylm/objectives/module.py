@@ -73,9 +73,12 @@ class LossModule(nn.Module):
         neftune_alpha: float = 0.0,
         router_aux_loss_coef: float = 0.0,
     ) -> None:
-        """objective: by default the next-token loss.
-        neftune_alpha: strength of the noise that NEFTune adds to the embeddings.
-        router_aux_loss_coef: weight of the routers' balancing loss. The model must pass `check_balancing`.
+        """Combines a model with its objective.
+
+        Args:
+            objective: By default the next-token loss.
+            neftune_alpha: Strength of the noise that NEFTune adds to the embeddings.
+            router_aux_loss_coef: Weight of the routers' balancing loss. The model must pass `check_balancing`.
         """
         super().__init__()
         self.model = model
@@ -216,8 +219,9 @@ def find_model_obstacle(model: "PreTrainedModel", max_seq_len: int) -> str:
 def try_prefix_sharing(module: LossModule, precision: str = "fp32", *, max_seq_len: int = 0) -> None:
     """Sets `module.shares_prefixes` if a test tree has the same hidden states as each of its sequences alone.
 
-    precision: the compute precision.
-    max_seq_len: the length of the longest sequence, if it's known.
+    Args:
+        precision: The compute precision.
+        max_seq_len: The length of the longest sequence, if it's known.
     """
     model = unwrap_model(module.model)
     module.shares_prefixes = False
@@ -250,13 +254,16 @@ def verify_model_outputs(
 ) -> None:
     """Checks the model's outputs against eager attention on short random sequences.
 
-    name: name of the model, for messages.
-    packing: whether to compare packed sequences too.
-    precision: the compute precision.
-    may_change: if the outputs are wrong, use another attention implementation instead of raising an error
-      (`model.attention=auto`).
+    Args:
+        name: Name of the model, for messages.
+        packing: Whether to compare packed sequences too.
+        precision: The compute precision.
+        may_change: If the outputs are wrong, use another attention implementation instead of raising an error
+            (`model.attention=auto`).
 
-    Raises ModelError if the outputs or the logits differ, or PackingError if no implementation is right when packed.
+    Raises:
+        ModelError: The outputs or the logits differ.
+        PackingError: No implementation is right when packed.
     """
     model = unwrap_model(module.model)
     mixers = find_mixers(model.get_decoder())

@@ -22,7 +22,9 @@ MAX_FORWARD_TOKENS = 4096
 class Role:
     """The settings that error messages name for a model.
 
-    trust_setting: allows remote code. rope_setting: extends the context; empty if there is none.
+    Attributes:
+        trust_setting: Allows remote code.
+        rope_setting: Extends the context; empty if there is none.
     """
 
     path_setting: str

@@ -56,11 +56,13 @@ def build_optimizer(
     """Returns an optimizer with a parameter group for each learning rate and weight decay. Matrices decay, norms and
     biases do not. Embeddings decay if `decay_embeddings` is set.
 
-    named_parameters: all parameters that require gradients. Each belongs to exactly one group.
-    head_dims: attention head sizes. Some optimizers treat a head as a block of rows; if the sizes differ by
-        layer, the block size is their greatest common divisor, so no block spans two heads.
+    Args:
+        named_parameters: All parameters that require gradients. Each belongs to exactly one group.
+        head_dims: Attention head sizes. Some optimizers treat a head as a block of rows; if the sizes differ by layer,
+            the block size is their greatest common divisor, so no block spans two heads.
 
-    Raises ConfigError if a `learning_rates` pattern matches no parameter.
+    Raises:
+        ConfigError: A `learning_rates` pattern matches no parameter.
     """
     spec = get_optimizer_spec(config.name)
     head_dim = math.gcd(*head_dims)

@@ -25,8 +25,9 @@ _KEYS = ("scale", "growth_tracker", "overflows")
 class LossScaler:
     """Tracks a run's loss scale.
 
-    overflows: number of skipped steps.
-    growth_tracker: number of steps since the scale last changed.
+    Attributes:
+        growth_tracker: Number of steps since the scale last changed.
+        overflows: Number of skipped steps.
     """
 
     def __init__(self, *, initial: float = INITIAL_SCALE, growth_interval: int = GROWTH_INTERVAL) -> None:
@@ -45,7 +46,8 @@ class LossScaler:
     def accepts(self, grad_norm: float, optimizer: torch.optim.Optimizer, *, step: int) -> bool:
         """Returns whether to take the step, and updates the scale. Deletes the gradients of a skipped step.
 
-        Raises TrainingError if the gradients are not finite even without scaling.
+        Raises:
+            TrainingError: The gradients are not finite even without scaling.
         """
         if math.isfinite(grad_norm):
             self.growth_tracker += 1

@@ -24,9 +24,13 @@ def choose_learning_rate(method: str, objective: str, optimizer: str, width: int
 
 
 def suggest_learning_rates(method: str, objective: str, optimizer: str, width: int | None) -> tuple[float, float]:
-    """Returns the optimizer's learning rate range, scaled for a run. Raises ConfigError for an unknown optimizer.
+    """Returns the optimizer's learning rate range, scaled for a run.
 
-    width: the model's hidden size. Without it, the range is for a 7B model.
+    Args:
+        width: The model's hidden size. Without it, the range is for a 7B model.
+
+    Raises:
+        ConfigError: The optimizer is unknown.
     """
     factor = METHODS[method].rate_factor * OBJECTIVES[objective].rate_factor
     if width and METHODS[method].trains_blocks:

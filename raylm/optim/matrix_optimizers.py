@@ -61,7 +61,8 @@ class Muon(MatrixRule):
 def orthogonalize(matrix: Tensor, steps: int) -> Tensor:
     """Approximates the nearest matrix with orthonormal rows or columns by Newton-Schulz iteration.
 
-    matrix: (…, rows, columns).
+    Args:
+        matrix: (…, rows, columns).
     """
     a = 3.4445
     b = -4.7750

@@ -11,22 +11,23 @@ from raylm.errors import ConfigError, suggest_name
 class OptimizerSpec:
     """An optimizer and its properties.
 
-    factory: "package.module:attribute", imported on use.
-    source: the paper that defines the update rule.
-    options: keyword arguments, with the paper's defaults.
-    learning_rates: suggested peak learning rate range for full fine-tuning of a 7B model. `auto` uses its middle.
-    decay: "decoupled", or "L2" if it is added to the gradient.
-    state: values stored per matrix element, in fp32 unless noted.
-    eight_bit: number of 8-bit tensors in the state.
-    from_full_weight: values that it computes from a full weight. Empty for elementwise updates. If it is set, one rank
-    gathers each sharded weight and updates it.
-    counters: values that the library keeps per group, and `count_per_parameter` per parameter.
-    group_heads: query and key matrices have separate groups, with the rows of a head as `block_rows`.
-    group_hidden: matrices inside decoder blocks have separate groups, marked `hidden`.
-    mixes_rows: it rotates or projects a matrix, so the update of one row depends on the gradients of the others.
-    averages: evaluation and export use averages of the trained weights (schedule-free).
-    estimates_curvature: the training loop runs an additional pass every `hessian_interval_steps` steps.
-    note: differences from `source`.
+    Attributes:
+        factory: "package.module:attribute", imported on use.
+        source: The paper that defines the update rule.
+        options: Keyword arguments, with the paper's defaults.
+        learning_rates: Suggested peak learning rate range for full fine-tuning of a 7B model. `auto` uses its middle.
+        decay: "decoupled", or "L2" if it is added to the gradient.
+        state: Values stored per matrix element, in fp32 unless noted.
+        eight_bit: Number of 8-bit tensors in the state.
+        from_full_weight: Values that it computes from a full weight. Empty for elementwise updates. If it is set, one
+            rank gathers each sharded weight and updates it.
+        counters: Values that the library keeps per group, and `count_per_parameter` per parameter.
+        group_hidden: Matrices inside decoder blocks have separate groups, marked `hidden`.
+        group_heads: Query and key matrices have separate groups, with the rows of a head as `block_rows`.
+        mixes_rows: It rotates or projects a matrix, so the update of one row depends on the gradients of the others.
+        averages: Evaluation and export use averages of the trained weights (schedule-free).
+        estimates_curvature: The training loop runs an additional pass every `hessian_interval_steps` steps.
+        note: Differences from `source`.
     """
 
     factory: str

@@ -13,8 +13,9 @@ MAX_POINTS = 1500
 class ChartLine:
     """Points of a line. JSON has no NaN, so values that are not finite are None.
 
-    means: for each point, the mean of the values that it stands for; empty if no point was omitted. Smoothing uses
-        them, because the points are the extremes.
+    Attributes:
+        means: For each point, the mean of the values that it stands for; empty if no point was omitted. Smoothing uses
+            them, because the points are the extremes.
     """
 
     steps: list[int]
@@ -26,7 +27,11 @@ def thin_line(steps: np.ndarray, values: np.ndarray, max_points: int = MAX_POINT
     """Downsamples a line to at most `max_points` without losing spikes.
 
     Each group of neighboring points keeps its minimum, its maximum, and its first value that is not finite. The first
-    and the last point stay too. steps: (n,) int64, ascending. values: (n,) float64.
+    and the last point stay too.
+
+    Args:
+        steps: (n,) int64, ascending.
+        values: (n,) float64.
     """
     if len(values) <= max_points:
         return ChartLine(steps.tolist(), _round(values), [])

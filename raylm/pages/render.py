@@ -25,10 +25,11 @@ def render(template: str, /, **variables: object) -> str:
 def render_document(title: str, body: str, *, scripts: Sequence[str] = (), library: str = "", is_served: bool) -> str:
     """Returns a complete page.
 
-    body: a result of `render`.
-    scripts: paths below raylm/. They become one module after pages/common.js, so they share their top-level names.
-    library: source of a script that runs first.
-    is_served: whether the page may send requests to its server, and load scripts from it.
+    Args:
+        body: A result of `render`.
+        scripts: Paths below raylm/. They become one module after pages/common.js, so they share their top-level names.
+        library: Source of a script that runs first.
+        is_served: Whether the page may send requests to its server, and load scripts from it.
     """
     module = "\n".join((_PACKAGE / path).read_text(encoding="utf-8") for path in ("pages/common.js", *scripts))
     server = "'self'" if is_served else ""

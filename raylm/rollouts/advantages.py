@@ -10,7 +10,10 @@ def penalize_length(rewards: np.ndarray, lengths: np.ndarray, *, max_tokens: int
     """Penalizes long completions. The penalty grows linearly from 0 to 1 over the last `overlong_tokens` tokens before
     the limit.
 
-    lengths: number of tokens of each completion. Source: DAPO, arXiv:2503.14476, Eq. 13.
+    Source: DAPO, arXiv:2503.14476, Eq. 13.
+
+    Args:
+        lengths: Number of tokens of each completion.
     """
     if not overlong_tokens:
         return rewards

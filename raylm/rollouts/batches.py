@@ -19,8 +19,10 @@ def build_step_batches(
 ) -> list[PackedBatch]:
     """Returns a rank's micro-batches for a step. All ranks get the same number.
 
-    table: the generation batch of the step (ROLLOUT_SCHEMA). Rollouts with an advantage of 0 are only needed for a KL
-        term.
+    Rollouts with an advantage of 0 are only needed for a KL term.
+
+    Args:
+        table: The generation batch of the step (ROLLOUT_SCHEMA).
     """
     rows = table.filter(pc.equal(table["step"], step))
     is_pairs = config.objective.name == "online_dpo"
@@ -88,7 +90,10 @@ def _compute_loss_weights(
     """Returns the loss weights of rollouts, and whether they are trained on. The sum of weight x loss over all tokens
     of the step, divided by the number of these tokens, is the average that `objective.average` selects.
 
-    All arrays are (rollouts,). counts: number of sampled tokens.
+    All arrays are (rollouts,).
+
+    Args:
+        counts: Number of sampled tokens.
     """
     assert config.rollout is not None
     settings = config.objective.policy_gradient

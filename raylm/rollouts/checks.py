@@ -27,8 +27,11 @@ _NOT_PASSED = {
 def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> AgentInfo:
     """Raises ConfigError for functions that cannot be loaded, and ModelError for models without a score head.
 
-    needs_rewards: see `ObjectiveConfig.needs_rewards`.
-    Returns what the import of the agent or environment has shown. It takes seconds, so callers do not repeat it.
+    Args:
+        needs_rewards: See `ObjectiveConfig.needs_rewards`.
+
+    Returns:
+        What the import of the agent or environment has shown. It takes seconds, so callers do not repeat it.
     """
     from raylm.objectives.load import check_model_use
     from raylm.objectives.roles import make_reward_model_use
@@ -55,8 +58,9 @@ def check_reward_arguments(config: RolloutConfig, row: str, unavailable: Mapping
     """Raises ConfigError if a reward function requires an argument it won't get. Warns if a TRL argument will keep its
     default value.
 
-    row: the first prompt as JSON (data/tokenization/prompts.py).
-    unavailable: arguments that training provides but this caller can't -> the reason.
+    Args:
+        row: The first prompt as JSON (data/tokenization/prompts.py).
+        unavailable: Arguments that training provides but this caller can't -> the reason.
     """
     columns = json.loads(row)["columns"]
     reasons = {**_NOT_PASSED, **(unavailable or {})}
@@ -81,7 +85,8 @@ def check_reward_arguments(config: RolloutConfig, row: str, unavailable: Mapping
 def find_prompt_use(config: RolloutConfig, *, agent_ignores_columns: bool = False) -> PromptUse:
     """Returns which columns of the dataset the reward functions, the environment or the agent get.
 
-    agent_ignores_columns: see `AgentInfo.ignores_columns`.
+    Args:
+        agent_ignores_columns: See `AgentInfo.ignores_columns`.
     """
     if config.is_multi_turn and not agent_ignores_columns:
         return PromptUse(None)

@@ -94,8 +94,9 @@ attempt: number of the attempt that generated it (runs/attempts.py).
 class _ScoredGroup:
     """The scored rollouts of one prompt.
 
-    rows: of ROLLOUT_SCHEMA, without `step`, `group` and `attempt`.
-    scores: of each rollout.
+    Attributes:
+        rows: Rows of ROLLOUT_SCHEMA, without `step`, `group` and `attempt`.
+        scores: The score of each rollout.
     """
 
     rows: list[dict[str, Any]]
@@ -123,11 +124,12 @@ class RolloutCollector:
     ) -> None:
         """Starts the processes of the reward sources, if there are engines.
 
-        folder: for the recorded generation batches.
-        steps: the prompts of each step.
-        engines: actors of RolloutEngine. Empty if all generation batches are recorded.
-        evaluation: prompts of `data.eval`.
-        attempt: number of this attempt of the run.
+        Args:
+            folder: For the recorded generation batches.
+            steps: The prompts of each step.
+            engines: Actors of RolloutEngine. Empty if all generation batches are recorded.
+            evaluation: Prompts of `data.eval`.
+            attempt: Number of this attempt of the run.
         """
         assert config.rollout is not None
         self._config = config
@@ -171,7 +173,9 @@ class RolloutCollector:
         """Generates, scores and records a generation batch, skipping steps that are already recorded. Threads can
         collect different batches concurrently.
 
-        Raises ConfigError if too many rollouts have no reward, and CheckpointError with `rollout.replay`.
+        Raises:
+            ConfigError: Too many rollouts have no reward.
+            CheckpointError: The batch is missing from the recording of `rollout.replay`.
         """
         if self._rollout_config.replay:
             recorded = set(self.read_recorded(number)["step"].to_pylist())
@@ -219,7 +223,13 @@ class RolloutCollector:
 
     def evaluate(self, weights: PolicyWeights, num_steps: int) -> dict[str, float]:
         """Returns the mean reward, mean length and unscored fractions of greedy rollouts on the validation prompts.
-        num_steps: the run's length. Raises ConfigError if too many rollouts have no reward."""
+
+        Args:
+            num_steps: The run's length.
+
+        Raises:
+            ConfigError: Too many rollouts have no reward.
+        """
         assert self._evaluation is not None
         self._engines.load(weights)
         prompts = fetch_prompts(self._evaluation, range(len(self._evaluation.lengths)))
@@ -288,7 +298,8 @@ class RolloutCollector:
     ) -> list[list[Rollout]]:
         """Returns `rollout.num_generations` rollouts for each prompt or, without keys, the greedy one.
 
-        log: file for finished rollouts, from which a repeated call continues.
+        Args:
+            log: File for finished rollouts, from which a repeated call continues.
         """
         num_generations = self._rollout_config.num_generations if keys else 1
         requests_per_prompt = (

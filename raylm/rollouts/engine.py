@@ -106,8 +106,9 @@ class RolloutRequest(NamedTuple):
 def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path) -> "list[ActorHandle]":
     """Starts the run's engines as Ray actors that exit with this process.
 
-    gpu_fraction: fraction of a GPU for each engine; below 1 if it is colocated with a worker.
-    run_dir: gets their warnings.
+    Args:
+        gpu_fraction: Fraction of a GPU for each engine; below 1 if it is colocated with a worker.
+        run_dir: Gets their warnings.
     """
     import ray
 
@@ -250,7 +251,8 @@ class RolloutEngine:
     async def generate(self, weights: PolicyWeights, request: RolloutRequest) -> list[Rollout]:
         """Samples completions of a prompt, or runs a conversation of the agent or environment.
 
-        weights: loaded first, because a restarted engine won't have them.
+        Args:
+            weights: Loaded first, because a restarted engine won't have them.
         """
         await self.load(weights)
         try:
@@ -311,7 +313,11 @@ class RolloutEngine:
 
     def _make_sampling_params(self, requested: "SamplingParams", key: str | None) -> "SamplingParams":
         """Returns the sampling parameters for those that a client has requested. Drops `top_p` and similar settings,
-        because the trainer's probabilities include only the temperature. key: see RolloutRequest."""
+        because the trainer's probabilities include only the temperature.
+
+        Args:
+            key: See RolloutRequest.
+        """
         from vllm import SamplingParams
 
         kept = ("n", "stop", "output_kind", "skip_special_tokens", "spaces_between_special_tokens")
@@ -341,8 +347,11 @@ def derive_seeds(request: RolloutRequest, config: TrainConfig) -> Seeds:
 
 
 def describe_message(message: Mapping[str, Any]) -> str:
-    """Returns the role and the text of a message, and its tool calls. message: of a chat
-    completion, or an item of the Responses API."""
+    """Returns the role and the text of a message, and its tool calls.
+
+    Args:
+        message: A message of a chat completion, or an item of the Responses API.
+    """
     role = message.get("role", "tool")
     is_call = message.get("type") == "function_call"
     items = [message] if is_call else message.get("tool_calls") or ()

@@ -43,7 +43,11 @@ def check_replayed_run(run_dir: str, settings: Mapping[str, object], fingerprint
 
 def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:
     """Moves batches and partial files that `attempt` wouldn't reproduce to `rollouts/stale-NUMBER`. Steps before its
-    first step are kept. earlier: all previous attempts."""
+    first step are kept.
+
+    Args:
+        earlier: All previous attempts.
+    """
     if not run.rollouts.is_dir() or not attempt.is_online:
         return
     producers = _select_producers(earlier, attempt.first_step)

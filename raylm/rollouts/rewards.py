@@ -69,8 +69,9 @@ class RolloutGroup:
 class TrainerState:
     """The `trainer_state` argument of reward functions. Field names match Transformers.
 
-    global_step: number of steps before the generation batch or the evaluation.
-    max_steps: number of steps of the run.
+    Attributes:
+        global_step: Number of steps before the generation batch or the evaluation.
+        max_steps: Number of steps of the run.
     """
 
     global_step: int
@@ -352,8 +353,9 @@ class CombinedRewards:
         """Scores every rollout in every group, and logs errors. An agent's or environment's reward counts as one more
         source. Failed conversations aren't sent to the other sources.
 
-        state: None outside training.
-        on_progress: called with texts such as `rewards 3 of 16`.
+        Args:
+            state: None outside training.
+            on_progress: Called with texts such as `rewards 3 of 16`.
         """
         complete = [_drop_failed(group) for group in groups]
         num_done = itertools.count(1)
@@ -381,8 +383,9 @@ class CombinedRewards:
     ) -> list[CombinedScore]:
         """Returns the combined scores of a group.
 
-        by_source: for each source, the scores of the rollouts that have not failed.
-        problems: gets the number of rollouts with each problem.
+        Args:
+            by_source: For each source, the scores of the rollouts that have not failed.
+            problems: Gets the number of rollouts with each problem.
         """
         weights = [source.weight for source in self._config.rewards]
         if group.outcomes:

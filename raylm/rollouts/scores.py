@@ -35,8 +35,9 @@ class Status(StrEnum):
 class Score:
     """The result of a reward source for one rollout.
 
-    reward: NaN unless the status is SCORED.
-    problem: why there is no reward, such as `returned nan`.
+    Attributes:
+        reward: NaN unless the status is SCORED.
+        problem: Why there is no reward, such as `returned nan`.
     """
 
     status: Status
@@ -82,8 +83,9 @@ def describe_rewards(part: str, rewards: Sequence[float], statuses: Sequence[str
     """Returns the mean reward, and the fractions of the rollouts without one. The mean is omitted if no rollout has a
     reward.
 
-    part: `train` or `eval`.
-    rewards: of each rollout, NaN without a reward.
+    Args:
+        part: `train` or `eval`.
+        rewards: The reward of each rollout, NaN without a reward.
     """
     scored = [reward for reward in rewards if not math.isnan(reward)]
     metrics = {f"{part}/reward": sum(scored) / len(scored)} if scored else {}
@@ -106,9 +108,10 @@ class UnscoredLimit:
         """Raises UnscoredError if no rollout has a reward, or if the unscored fraction in recent batches exceeds the
         limit. A single prompt can stop a run only if the limit is 0. A limit of 1 disables the check.
 
-        number: of the generation batch, or the step of the evaluation. Another call with the same number replaces the
-            earlier one.
-        groups: the scores of the rollouts of each prompt.
+        Args:
+            number: The number of the generation batch, or the step of the evaluation. Another call with the same number
+                replaces the earlier one.
+            groups: The scores of the rollouts of each prompt.
         """
         scores = [score for group in groups for score in group]
         unscored = [score for score in scores if self._is_counted(score)]

@@ -159,7 +159,9 @@ class MergedWeights:
         """Yields the weights, one decoder block at a time. Then yields the base's tensors that Transformers ignores,
         because vLLM can have layers for them.
 
-        device, dtype: the engine's. Weights are merged and cast there, because an engine has only one CPU thread.
+        Args:
+            device: The engine's device. Weights are merged and cast there, because an engine has only one CPU thread.
+            dtype: The engine's data type.
         """
         state = SavedState(checkpoint, read_meta(checkpoint))
         if self._config.method.merges:

@@ -33,8 +33,9 @@ OTHER_FORMAT_REMEDY = "Use that version, or start again in a new folder. Exporte
 class DatasetRecord:
     """A training dataset.
 
-    num_rows: number of used rows; None if the run has started before it had read all windows.
-    digest: digest of its content; empty if it is unknown.
+    Attributes:
+        num_rows: Number of used rows; None if the run has started before it had read all windows.
+        digest: Digest of its content; empty if it is unknown.
     """
 
     path: str
@@ -104,7 +105,8 @@ class Attempt:
     ) -> list[str]:
         """Returns a clause for each setting and each input that differs from this attempt's.
 
-        fingerprint: the inputs to compare. An input with the same content may have another path.
+        Args:
+            fingerprint: The inputs to compare. An input with the same content may have another path.
         """
         same = [key for key, digest in fingerprint.items() if self.fingerprint.get(key) == digest]
         edited = [key for key in fingerprint if key in self.fingerprint and key not in same]

@@ -48,8 +48,9 @@ _ENGINE_CODE = re.compile(r"middleware|logits_processors|.*_cls|.*_plugin")
 class Model:
     """A model or adapter: a folder or its URI, run directory, GGUF file, Hub ID, or the URL of a server.
 
-    weights: how much of them counts. `all` reads the files once (`digest_file`). `sample` reads one row of each tensor
-    and does not depend on the sharding, so that a run can resume with any copy of its base model.
+    Attributes:
+        weights: How much of them counts. `all` reads the files once (`digest_file`). `sample` reads one row of each
+            tensor and does not depend on the sharding, so that a run can resume with any copy of its base model.
     """
 
     path: str
@@ -75,9 +76,13 @@ class File:
 def fingerprint_content(content: Model | Code | File | SourceFile) -> str:
     """Returns a string that depends on the content but not on its location. Never runs user code.
 
-    Returns UNKNOWN for a server, and for a web file without an ETag or a date. The
-    fingerprint of a dataset file includes its modification time, because only its beginning and end are read. Raises
-    ModelError, DataError and OSError if the content cannot be read.
+    Returns UNKNOWN for a server, and for a web file without an ETag or a date. The fingerprint of a dataset file
+    includes its modification time, because only its beginning and end are read.
+
+    Raises:
+        ModelError: A model cannot be read.
+        DataError: A dataset cannot be read.
+        OSError: Another file cannot be read.
     """
     if isinstance(content, Model):
         return _fingerprint_model_source(content)

@@ -43,7 +43,8 @@ def show_progress(
 ) -> Iterator[None]:
     """Shows the lines that `get_lines` returns until the block ends, by default on stderr. The last lines stay visible.
 
-    interval_s: if the stream isn't a terminal, the lines are logged at each new phase, and this often within one.
+    Args:
+        interval_s: If the stream isn't a terminal, the lines are logged at each new phase, and this often within one.
     """
     stream = stream or sys.stderr
     draw = None

@@ -35,8 +35,9 @@ class OutlierRow(NamedTuple):
 class Stage:
     """A range of steps, (`first_step`, `last_step`], most recently run by one worker group.
 
-    last_step: None for the newest group.
-    folder: contains the records of their rows.
+    Attributes:
+        last_step: None for the newest group.
+        folder: Contains the records of their rows.
     """
 
     attempt: Attempt
@@ -102,7 +103,11 @@ def sort_by_loss(records: np.ndarray) -> np.ndarray:
 
 def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
     """Returns the rows that raised the loss the most. Duplicates count together, because a frequent bad row is quickly
-    memorized and then has a low loss. records: see `read_trained_rows`."""
+    memorized and then has a low loss.
+
+    Args:
+        records: See `read_trained_rows`.
+    """
     if not len(records):
         return []
     _, step = np.unique(records["step"], return_inverse=True)

@@ -206,7 +206,11 @@ HISTORY_NAMES = tuple(name for name in _NAMES if name not in _NOT_HISTORY)
 
 def delete_run(path: AnyPath, *, keep: Iterable[str] = ()) -> None:
     """Deletes everything raylm wrote to a run directory. The user's files are kept, even next to exported models and
-    checkpoints. keep: additional file names to keep."""
+    checkpoints.
+
+    Args:
+        keep: Additional file names to keep.
+    """
     (path / _DELETING).write_bytes(b"")
     present = {entry.name for entry in path.glob("*")}
     for name in _NAMES:
@@ -273,8 +277,9 @@ def is_unused(run: RunDir) -> bool:
 def locate_run_dir(config: TrainConfig) -> Path:
     """Returns the absolute path of the run directory.
 
-    Raises RunDirError for a relative `output` in a Ray job without `run.storage_path`, because the working directory
-    of a job is temporary.
+    Raises:
+        RunDirError: For a relative `output` in a Ray job without `run.storage_path`, because the working directory of a
+            job is temporary.
     """
     output = name_output(config)
     path = Path(output).expanduser()
@@ -294,8 +299,11 @@ def locate_run_dir(config: TrainConfig) -> Path:
 
 
 def resolve_storage_uri(config: TrainConfig) -> str | None:
-    """Returns the URI of the results in object storage, or None if `run.storage_path` is not a URI. Raises
-    RunDirError if `output` is not relative to it."""
+    """Returns the URI of the results in object storage, or None if `run.storage_path` is not a URI.
+
+    Raises:
+        RunDirError: `output` is not relative to it.
+    """
     storage = config.run.storage_path
     if not storage or not get_scheme(storage):
         return None
@@ -318,8 +326,9 @@ def _get_local_base(storage: str) -> Path:
 def check_run_dir(config: TrainConfig) -> RunDir:
     """Checks that a run may use its run directory, and returns it. Changes no files.
 
-    Raises RunDirError if the folder was not created by raylm, has results of another run, or has a file that this run
-    reads and would delete.
+    Raises:
+        RunDirError: The folder was not created by raylm, has results of another run, or has a file that this run reads
+            and would delete.
     """
     run = RunDir(locate_run_dir(config), uri=resolve_storage_uri(config))
     path = run.store
@@ -391,8 +400,11 @@ def describe_existing_result(run: RunDir) -> str | None:
 def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir]:
     """Creates or reopens the run directory and locks it until the block ends. An earlier run stays as it is.
 
-    wait_s: seconds to wait for another process that holds the lock. Raises RunDirError if the directory cannot be
-    written, is in use, or fails `check_run_dir`.
+    Args:
+        wait_s: Seconds to wait for another process that holds the lock.
+
+    Raises:
+        RunDirError: The directory cannot be written, is in use, or fails `check_run_dir`.
     """
     run = RunDir(check_run_dir(config).path, secrets.token_hex(8), resolve_storage_uri(config))
     with lock_file(run.path / MARKER, wait_s=wait_s) as lock:

@@ -42,7 +42,8 @@ _VERSIONS_FILE = ".raylm-stored"
 def open_existing_run(location: str | Path, names: Collection[str] = HISTORY_NAMES) -> Iterator[RunDir]:
     """Yields the run in a folder or at a URI, without locking it. A URI gets a temporary working copy.
 
-    names: the files and folders that the copy needs.
+    Args:
+        names: The files and folders that the copy needs.
     """
     store = parse_path(location)
     if isinstance(store, Path):
@@ -87,8 +88,11 @@ def restore_history(run: RunDir, names: Collection[str] = HISTORY_NAMES) -> None
 
 
 def take_over(run: RunDir) -> None:
-    """Makes this attempt the stored run's only writer, which a file lock can't do across machines. Raises RunDirError
-    if another job has written to the run since `restore_history`."""
+    """Makes this attempt the stored run's only writer, which a file lock can't do across machines.
+
+    Raises:
+        RunDirError: Another job has written to the run since `restore_history`.
+    """
     if not run.uri:
         return
     for name in (ATTEMPTS_FILE, EVENTS_FILE, METRICS_FILE):
@@ -144,7 +148,9 @@ def keep_history_stored(run: RunDir) -> Iterator[None]:
 def upload_history(run: RunDir) -> None:
     """Uploads what has changed in the driver's working copy. Any process on the driver's node may call it.
 
-    Raises StorageError, or RunDirError if the run was started again elsewhere.
+    Raises:
+        StorageError: The storage is unreachable or rejects a request.
+        RunDirError: The run was started again elsewhere.
     """
     if not run.uri:
         return

@@ -28,8 +28,12 @@ _IN_PYTHON = "(in Python, pass trust_remote_code=True)"
 def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust_remote_code: bool) -> TrainConfig:
     """Returns a run's stored settings, in which the model's code is allowed only if the caller allows it too.
 
-    Raises RunDirError if the run used that code and the caller doesn't allow it. Transformers could otherwise fall back
-    to built-in classes that behave differently. command: the raylm command to suggest.
+    Args:
+        command: The raylm command to suggest.
+
+    Raises:
+        RunDirError: The run used that code and the caller doesn't allow it. Transformers could otherwise fall back to
+            built-in classes that behave differently.
     """
     model = config.model
     if trust_remote_code or not model.trust_remote_code:

@@ -28,7 +28,8 @@ def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None
     """Within the block, appends the warnings of this process to events.jsonl, and on rank 0 raylm's INFO messages.
     Messages to `details` go nowhere else.
 
-    is_driver: whether the worker runs in the driver, which prints them itself.
+    Args:
+        is_driver: Whether the worker runs in the driver, which prints them itself.
     """
     handler = _EventsHandler(run_dir, rank)
     separate = [log for log in map(logging.getLogger, _SEPARATE_LOGGERS) if not log.propagate]

@@ -208,7 +208,7 @@ def verify(url: str, model: Model, api_key: str | None = None) -> Verification:
         api_key: The server's API key, if it needs one.
 
     Returns:
-        The verdict: `yes`, `no` or `cannot tell`. The result is truthy only for `yes`.
+        The verdict, which is `yes`, `no` or `cannot tell`. The result is truthy only for `yes`.
 
     Raises:
         ServingError: The server does not respond, rejects the key or has no model NAME.

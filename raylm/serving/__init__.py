@@ -15,9 +15,12 @@ if TYPE_CHECKING:
 
 
 def build_app(args: ServeArgs | Mapping[str, Any]) -> "Application":
-    """Builds the Serve application from the arguments in a Serve YAML file or `serve run`. Raises RaylmError.
+    """Builds the Serve application from the arguments in a Serve YAML file or `serve run`.
 
     With only ServeArgs as the annotation, Serve would validate the arguments itself, without raylm's error messages.
+
+    Raises:
+        RaylmError: The arguments are invalid, or the model can't be served.
     """
     from raylm.config.load import load_config
     from raylm.serving.application import build_application, plan_for_serve

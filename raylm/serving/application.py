@@ -52,8 +52,10 @@ def build_application(
 
     Each deployment gets the plan, so that `raylm deploy` can ask what runs (running_plan.py).
 
-    removed: models of the running application that the plan no longer has. They keep running, but get no new requests.
-    options: overrides the plan's options for running deployments that must not restart.
+    Args:
+        removed: Models of the running application that the plan no longer has. They keep running, but get no new
+            requests.
+        options: Overrides the plan's options for running deployments that must not restart.
     """
     from ray import serve
 
@@ -168,7 +170,8 @@ def make_runtime_env(variables: Mapping[str, str], *, keep_key: bool = False) ->
     """Returns this job's `runtime_env` with extra variables and without the API key (replicas only get its digest). By
     default, replicas would inherit the packages and variables of whichever job started Serve.
 
-    keep_key: for the gateway, which falls back on the job's key if the plan has none.
+    Args:
+        keep_key: For the gateway, which falls back on the job's key if the plan has none.
     """
     import ray
 

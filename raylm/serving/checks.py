@@ -47,7 +47,8 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
     """Warns if the server will reject chat requests, use a different chat template from the one used in training, or
     run the model's own Python code.
 
-    folder: the model's folder or Hub ID.
+    Args:
+        folder: The model's folder or Hub ID.
     """
     if lacks_chat_template(folder, args.engine):
         logger.warning(
@@ -77,7 +78,8 @@ def check_cluster(models: Sequence[tuple[ModelArgs, float]], nodes: Sequence[Nod
     """Raises ClusterError if the matching nodes are too small for the initial replicas, even if nothing else runs on
     them. On a cluster that can grow, logs a warning instead.
 
-    models: each with its number of GPUs per replica.
+    Args:
+        models: Each with its number of GPUs per replica.
     """
     demands = []
     for args, num_gpus in models:

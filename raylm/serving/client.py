@@ -55,7 +55,8 @@ def parse_server_address(url: str) -> ServerAddress | None:
 def connect_to_server(url: str, api_key: str | None, model_name: str | None) -> tuple["openai.OpenAI", str]:
     """Returns a client and the served name of a model or adapter (by default, the first one listed).
 
-    Raises ServingError if the server doesn't respond, rejects the key, or doesn't serve the model.
+    Raises:
+        ServingError: The server doesn't respond, rejects the key, or doesn't serve the model.
     """
     import httpx
     import openai

@@ -94,8 +94,9 @@ def plan_deployment(config: ServeConfig) -> ServePlan:
 def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> ServePlan:
     """Plans the next version.
 
-    Raises ServingError if it cannot replace what runs, if it would drop something without being asked to
-    (upgrade.py), or if it conflicts with another application (sharing.py).
+    Raises:
+        ServingError: It cannot replace what runs, it would drop something without being asked to (upgrade.py), or it
+            conflicts with another application (sharing.py).
     """
     plan = plan_server(config)
     for previous in running:
@@ -113,7 +114,8 @@ def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> Ser
 def list_deployments(cluster_address: str | None = None, app_name: str | None = None) -> list[Deployment]:
     """Returns all raylm applications, or just the named one.
 
-    Raises ServingError if there is none.
+    Raises:
+        ServingError: There is none.
     """
     with _connect_to_cluster(cluster_address):
         names = [app_name] if app_name else list_raylm_applications()
@@ -123,10 +125,13 @@ def list_deployments(cluster_address: str | None = None, app_name: str | None = 
 def delete_deployment(cluster_address: str | None = None, app_name: str | None = None) -> Deployment:
     """Deletes an application and returns its last state.
 
-    Shuts Serve down if this was its last application. Raises ServingError if the application doesn't exist or wasn't
-    created by raylm.
+    Shuts Serve down if this was its last application.
 
-    app_name: required if several raylm applications are running.
+    Args:
+        app_name: Required if several raylm applications are running.
+
+    Raises:
+        ServingError: The application doesn't exist or wasn't created by raylm.
     """
     from ray import serve
 
@@ -155,7 +160,8 @@ def _describe_applications() -> str:
 def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phase: Callable[[str], None]) -> None:
     """Replaces the running application with the plan. If that fails, restores the previous one and raises the error.
 
-    begin_phase: called with the name of each phase.
+    Args:
+        begin_phase: Called with the name of each phase.
     """
     from ray import serve
 

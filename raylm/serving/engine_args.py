@@ -51,7 +51,11 @@ def get_served_name(args: ModelArgs) -> str:
 def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:
     """Replaces `template` with vLLM's arguments for the Jinja and the end tokens that an export would have.
 
-    folder: the model's folder or Hub ID. Raises RaylmError if the template is invalid or doesn't fit the tokenizer.
+    Args:
+        folder: The model's folder or Hub ID.
+
+    Raises:
+        RaylmError: The template is invalid or doesn't fit the tokenizer.
     """
     if args.template == AUTO:
         return args
@@ -74,12 +78,15 @@ def build_vllm_argv(
 ) -> list[str]:
     """Returns the command-line arguments of `vllm serve`. Values in `engine` override our defaults.
 
-    Raises ModelError if the draft model is incompatible with the target, and ConfigError if `engine` sets an argument
-    that speculation needs.
+    Args:
+        folder: The model's path as returned by `resolve_model_folder`.
+        on_cpu: Whether the replica runs on a CPU.
+        native_bf16: Whether its machine supports bf16 natively.
+        tokenizer: Folder of the tokenizer, if it is not `folder`.
 
-    folder: the model's path as returned by `resolve_model_folder`.
-    on_cpu, native_bf16: properties of the replica's machine.
-    tokenizer: folder of the tokenizer, if it is not `folder`.
+    Raises:
+        ModelError: The draft model is incompatible with the target.
+        ConfigError: `engine` sets an argument that speculation needs.
     """
     names = [get_served_name(args), *args.aliases]
     settings: dict[str, Any] = {"model": folder, "served_model_name": names, "dtype": args.dtype}

@@ -18,8 +18,9 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
 
     The shell reads the API key, so the command does not contain it.
 
-    url: `http://HOST:PORT`, with the route prefix.
-    model: name that clients send as `model`.
+    Args:
+        url: `http://HOST:PORT`, with the route prefix.
+        model: Name that clients send as `model`.
     """
     body: dict[str, Any]
     messages = [{"role": "user", "content": "Who are you?"}]

@@ -123,10 +123,17 @@ class ServePlan(BaseConfig):
 def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may_grow: bool = False) -> ServePlan:
     """Resolves and checks a configuration.
 
-    Raises ConfigError, ModelError, ServingError or ClusterError. Their message names the entry of `models`.
+    Error messages name the entry of `models`.
 
-    nodes: defaults to the connected cluster's nodes, or this machine if Ray isn't connected.
-    may_grow: whether the cluster may get more nodes, so that the replicas do not have to fit yet.
+    Args:
+        nodes: Defaults to the connected cluster's nodes, or this machine if Ray isn't connected.
+        may_grow: Whether the cluster may get more nodes, so that the replicas do not have to fit yet.
+
+    Raises:
+        ConfigError: A setting is invalid.
+        ModelError: A model can't be served.
+        ServingError: The server can't be set up as configured.
+        ClusterError: The replicas don't fit the cluster.
     """
     if nodes is None:
         nodes = list_serving_nodes()
@@ -169,8 +176,10 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
 
     Keys next to `models` are the defaults of its entries. The two `engine` mappings are merged. If an entry has
     `adapter` or `adapters`, it replaces the defaults of both.
-    Raises ConfigError if an entry contradicts its defaults or a name is not unique, and ModelError if a path contains
-    no model.
+
+    Raises:
+        ConfigError: An entry contradicts its defaults or a name is not unique.
+        ModelError: A path contains no model.
     """
     defaults = config.model_dump(include=_MODEL_KEYS - _UNINHERITED_KEYS, exclude_unset=True)
     models: list[ModelArgs] = []

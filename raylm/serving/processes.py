@@ -90,7 +90,8 @@ class ChildProcesses:
 def clean_up_processes(*, has_own_ray: bool = False) -> Iterator[ChildProcesses]:
     """Kills any processes that Ray and Serve leave behind after the block. Treats SIGTERM like Ctrl-C.
 
-    has_own_ray: whether the block starts a local Ray.
+    Args:
+        has_own_ray: Whether the block starts a local Ray.
     """
     children = ChildProcesses()
 

@@ -102,11 +102,13 @@ def run_proxy(config: ServeConfig, *, is_autoscaled: bool = False) -> Iterator[H
 def start_proxy(config: ServeConfig, *, detached: bool, is_autoscaled: bool = False) -> HttpProxy:
     """Starts Serve on the connected cluster, or reuses a running instance with its address and proxy.
 
-    Raises ServingError if the port is in use, HAProxy is requested but not installed, TLS is requested and the running
-    Serve has none, or the proxy does not start in time.
+    Args:
+        detached: Whether Serve keeps running after this process.
+        is_autoscaled: Whether the application's replica count can change.
 
-    detached: whether Serve keeps running after this process.
-    is_autoscaled: whether the application's replica count can change.
+    Raises:
+        ServingError: The port is in use, HAProxy is requested but not installed, TLS is requested and the running Serve
+            has none, or the proxy does not start in time.
     """
     from ray import serve
 
@@ -206,10 +208,11 @@ def make_controller_environment(
     User code and router run on the replica's own event loop, because separate threads would cost a tenth of the
     throughput. cluster/kuberay/serve.yaml repeats the variables that don't depend on the machine.
 
-    private_folder: for HAProxy's configuration and sockets.
-    port: the server's own port.
-    drains: whether replicas may stop while clients send requests, because the server scales or is upgraded.
-    chat_affinity: see `ServeConfig`.
+    Args:
+        private_folder: For HAProxy's configuration and sockets.
+        port: The server's own port.
+        drains: Whether replicas may stop while clients send requests, because the server scales or is upgraded.
+        chat_affinity: See `ServeConfig`.
     """
     environment = {
         "RAY_SERVE_RUN_USER_CODE_IN_SEPARATE_THREAD": "0",
@@ -249,8 +252,11 @@ def make_controller_environment(
 
 
 def find_free_ports(count: int, *, reserved: int | None = None) -> list[int]:
-    """Returns distinct free ports from `_INTERNAL_PORTS`, skipping `reserved`. Raises ServingError if there are too
-    few."""
+    """Returns distinct free ports from `_INTERNAL_PORTS`, skipping `reserved`.
+
+    Raises:
+        ServingError: There are too few.
+    """
     ports = []
     for index in itertools.islice(_port_indices, len(_INTERNAL_PORTS)):
         port = _INTERNAL_PORTS[index % len(_INTERNAL_PORTS)]

@@ -66,10 +66,11 @@ _ENGINE_ERROR = re.compile(r"^\((?:EngineCore|Worker)[^)]*\) ERROR [^\]]*\] ([\w
 class Replica:
     """Holds the engine for the life of a Serve replica.
 
-    admission: admission control settings, or None behind a gateway.
-    adapters: `PlannedModel.adapters`. The replica does not start if one of them was trained on another model. Later
-      adapters and later exports cannot prevent a restart.
-    plan: the whole server's plan, for `read_plan`. None outside of Serve.
+    Args:
+        admission: Admission control settings, or None behind a gateway.
+        adapters: `PlannedModel.adapters`. The replica does not start if one of them was trained on another model. Later
+            adapters and later exports cannot prevent a restart.
+        plan: The whole server's plan, for `read_plan`. None outside of Serve.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it

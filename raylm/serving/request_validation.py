@@ -42,10 +42,11 @@ def add_request_validation(
 ) -> None:
     """Adds the checks to vLLM's routes. They run before tokenization and raise vLLM's own errors.
 
-    supports_auto_tool_choice: False if only forced tool calls work.
-    tokenizer_arguments: keys that `chat_template_kwargs` may not have.
-    max_model_len: the context length; a long one raises the limit on text.
-    load_adapter: called with the body of each request.
+    Args:
+        supports_auto_tool_choice: False if only forced tool calls work.
+        tokenizer_arguments: Keys that `chat_template_kwargs` may not have.
+        max_model_len: The context length; a long one raises the limit on text.
+        load_adapter: Called with the body of each request.
     """
 
     async def validate(raw_request: "Request", body: dict[str, Any]) -> None:

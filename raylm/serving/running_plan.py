@@ -39,7 +39,8 @@ def is_raylm_application(app_name: str) -> bool:
 def read_running_plans(app_name: str) -> list[ServePlan]:
     """Returns the plan that serves requests and, during an upgrade, the one that is starting. Empty if nothing runs.
 
-    Raises ServingError if raylm didn't create the application or can't determine what it runs.
+    Raises:
+        ServingError: raylm didn't create the application or can't determine what it runs.
     """
     application = find_application(app_name)
     if application is None:

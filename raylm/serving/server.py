@@ -93,7 +93,12 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
 
     Uses the current Ray connection, then `cluster_address` or RAY_ADDRESS, and otherwise starts Ray locally. Ctrl-C or
     SIGTERM exits the block and stops the application and all its processes. Serve stays up for any other applications.
-    Raises ConfigError, ModelError, ClusterError or ServingError, including the reason if an engine fails to start.
+
+    Raises:
+        ConfigError: A setting is invalid.
+        ModelError: The model can't be loaded or doesn't fit the settings.
+        ClusterError: The cluster is unreachable or lacks resources.
+        ServingError: The server can't start. If an engine fails, the message includes the reason.
     """
     logger.info("preparing the server")
     has_own_ray = is_local(config.cluster_address)
@@ -148,7 +153,9 @@ def _check_application_is_new(plan: ServePlan) -> None:
 def _is_replaced(plan: ServePlan, owner: bytes) -> bool:
     """Returns whether another program has deployed an application under the name of the plan's.
 
-    owner: this program's id from `claim_application`. Serve's own commands don't claim, so versions are compared too.
+    Args:
+        owner: This program's id from `claim_application`. Serve's own commands don't claim, so versions are compared
+            too.
     """
     app_name = plan.config.app_name
     application = find_application(app_name)

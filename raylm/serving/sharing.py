@@ -72,8 +72,9 @@ def _warn_about_unused_address(config: ServeConfig, proxy: HttpProxy) -> None:
 def _check_route_prefix(prefix: str, route_prefixes: Mapping[str, str | None], raylm_names: Collection[str]) -> None:
     """Raises ServingError if an application at `prefix` would take requests from another one, or lose requests to it.
 
-    route_prefixes: the other applications' prefixes, by name. An application may have none.
-    raylm_names: those among them that serve models with raylm.
+    Args:
+        route_prefixes: The other applications' prefixes, by name. An application may have none.
+        raylm_names: Those among them that serve models with raylm.
     """
     for name, other_prefix in route_prefixes.items():
         if other_prefix is None:

@@ -56,10 +56,13 @@ def submit_application(app: "Application", config: ServeConfig) -> None:
 def wait_for_application(plan: ServePlan, url: str) -> None:
     """Waits until the submitted application is running and responding.
 
-    Logs Serve's messages while it waits, for example that too few CPUs are free. Raises ServingError with the replica's
-    reason as soon as Serve reports a failure, or after `start_timeout_s`.
+    Logs Serve's messages while it waits, for example that too few CPUs are free.
 
-    url: includes the route prefix.
+    Args:
+        url: Includes the route prefix.
+
+    Raises:
+        ServingError: Serve reports a failure, or `start_timeout_s` has passed. The message has the replica's reason.
     """
     config = plan.config
     where = plan.models[0].args.model if len(plan.models) == 1 else "models"

@@ -18,10 +18,11 @@ from raylm.models.template_defaults import TemplateValue, find_default_variables
 class ReasoningParserSpec:
     """How to recognize the models for one of vLLM's reasoning parsers.
 
-    parser: its name in vLLM.
-    switches: the template variables that it obeys. Without any, every prompt has to open the thinking.
-    mark: a string that must appear in the chat template.
-    tokens: the tokens that open and close the thinking.
+    Attributes:
+        parser: Its name in vLLM.
+        switches: The template variables that it obeys. Without any, every prompt has to open the thinking.
+        mark: A string that must appear in the chat template.
+        tokens: The tokens that open and close the thinking.
     """
 
     parser: str

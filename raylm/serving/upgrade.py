@@ -32,9 +32,10 @@ _SERVER_SETTINGS = ServeArgs.model_fields.keys() - {*ModelArgs.model_fields, "mo
 class _UpgradeLoss:
     """Something that the running server has and the new version lacks.
 
-    description: what it is and how to keep it.
-    keep: the override that keeps it, if a command line can.
-    setting: its key in `drop_settings`, if it's a setting.
+    Attributes:
+        description: What it is and how to keep it.
+        keep: The override that keeps it, if a command line can.
+        setting: Its key in `drop_settings`, if it's a setting.
     """
 
     description: str

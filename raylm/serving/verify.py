@@ -53,7 +53,8 @@ class Verification(ReadableResult):
 def verify_server(model_url: str, model: AnyPath, api_key: str | None) -> Verification:
     """Compares a server's models against an exported model or adapter, and returns the best match.
 
-    model_url: `URL`, or `URL#NAME` to compare only that model.
+    Args:
+        model_url: `URL`, or `URL#NAME` to compare only that model.
     """
     if not model.is_dir():
         raise ModelError(str(model), "is not a folder.", "Use a run directory, or an exported model or adapter.")

@@ -27,7 +27,10 @@ def is_lfs_pointer(start: bytes) -> bool:
 def write_atomically(path: Path, data: str | bytes) -> None:
     """Writes a temporary file and renames it, so that other processes read either the old or the complete new content.
 
-    Several threads, processes and nodes may write the same file. Text is encoded as UTF-8. Raises OSError.
+    Several threads, processes and nodes may write the same file. Text is encoded as UTF-8.
+
+    Raises:
+        OSError: The file can't be written.
     """
     partial = path.with_name(f".{path.name}.{uuid.uuid4().hex}")
     try:

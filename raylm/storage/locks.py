@@ -26,8 +26,14 @@ _OPEN_FLAGS = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
 def lock_file(path: Path, *, wait_s: float = 0.0) -> IO[str]:
     """Locks a file and writes this process's id to it, creating the file and its folder if needed.
 
-    Returns the open file; closing it releases the lock. wait_s: maximum time to wait for another process. Raises
-    RunDirError if another process holds the lock, or if the file is a link or cannot be written.
+    Args:
+        wait_s: Maximum time to wait for another process.
+
+    Returns:
+        The open file; closing it releases the lock.
+
+    Raises:
+        RunDirError: Another process holds the lock, or the file is a link or cannot be written.
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -79,7 +85,10 @@ def is_locked(path: Path) -> bool:
 def work_folder(target: Path, before_removal: Callable[[Path], None] = lambda folder: None) -> Iterator[Path]:
     """Yields a new hidden folder next to `target` for incomplete files, and removes it at the end.
 
-    First removes unlocked folders left by killed processes on any node. before_removal: called with each folder.
+    First removes unlocked folders left by killed processes on any node.
+
+    Args:
+        before_removal: Called with each folder.
     """
     for leftover in target.parent.glob(f".{glob.escape(target.name)}.*/lock"):
         if not is_locked(leftover):

@@ -38,9 +38,13 @@ def open_object(path: str) -> "RawIOBase | NativeFile":
 
 
 def open_random_access(path: str) -> "BinaryIO | NativeFile":
-    """Opens a file for random access, which Parquet needs. Raises OSError and DataError.
+    """Opens a file for random access, which Parquet needs.
 
     Web files are first copied to the temporary folder, because not every server supports partial requests.
+
+    Raises:
+        OSError: The file can't be read.
+        DataError: Its location can't be used.
     """
     import pyarrow as pa
 
@@ -58,7 +62,9 @@ def open_random_access(path: str) -> "BinaryIO | NativeFile":
 def read_version(path: str) -> str:
     """Returns a string that changes when the object or file changes; empty if a web server sends no such information.
 
-    Raises OSError and DataError.
+    Raises:
+        OSError: The file can't be read.
+        DataError: Its location can't be used.
     """
     if get_scheme(path) == HUB_SCHEME:
         return get_commit(path) or ""

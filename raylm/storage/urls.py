@@ -41,8 +41,11 @@ _KNOWN_KEY = re.compile(r"\b(sk-|hf_|ghp_|xox[bp]-)[\w-]{8,}")
 
 
 def to_local_path(location: str | Path) -> Path:
-    """Returns a path from the user with `~` expanded. Raises ConfigError for a URI, which `Path` would turn into a
-    folder named `s3:`."""
+    """Returns a path from the user with `~` expanded.
+
+    Raises:
+        ConfigError: For a URI, which `Path` would turn into a folder named `s3:`.
+    """
     text = os.fspath(location)
     check_not_mangled(text)
     if _URL.fullmatch(text):

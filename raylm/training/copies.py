@@ -28,10 +28,13 @@ _OTHER_ROWS_REMEDY = (
 
 
 def copy_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
-    """Returns the configuration with the paths of copies. Raises RaylmError.
+    """Returns the configuration with the paths of copies.
 
     A resumed run does not execute a lazy object again, and requires the same rows from all others, in any order.
     Another run's checkpoint has a position in the training data, so it requires the same rows in the same order.
+
+    Raises:
+        RaylmError: An object can't be copied, or its rows have changed.
     """
     if not loaded.objects:
         return loaded.config

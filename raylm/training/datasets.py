@@ -136,12 +136,16 @@ class PreparedData:
 def prepare_data(
     resolved: ResolvedRun, folder: Path, scratch: Path, *, run: RunDir | None = None, evaluates: bool = True
 ) -> PreparedData:
-    """Tokenizes the data that a run needs to start, with Ray Data (data/pipeline.py). Raises DataError.
+    """Tokenizes the data that a run needs to start, with Ray Data (data/pipeline.py).
 
-    folder: for the rejected rows and other reports.
-    scratch: for copies of rows that are not cached. It must exist until the run ends.
-    run: where an earlier attempt may have stored its counts of the windows.
-    evaluates: False skips the evaluation data. Held-out rows still aren't trained on.
+    Args:
+        folder: For the rejected rows and other reports.
+        scratch: For copies of rows that are not cached. It must exist until the run ends.
+        run: Where an earlier attempt may have stored its counts of the windows.
+        evaluates: False skips the evaluation data. Held-out rows still aren't trained on.
+
+    Raises:
+        DataError: The data can't be read or used.
     """
     config = resolved.config
     data_config = config.data

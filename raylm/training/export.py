@@ -77,8 +77,9 @@ def prepare_export_tokenizer(
 ) -> "tuple[PreTrainedTokenizerBase, list[str]]":
     """Returns the tokenizer with the training chat template, and the control tokens that end assistant turns.
 
-    tokenizer: the tokenizer of the model, if it is already loaded. Its chat template is replaced.
-    uses_fallback: see `Attempt.uses_fallback_template`.
+    Args:
+        tokenizer: The tokenizer of the model, if it is already loaded. Its chat template is replaced.
+        uses_fallback: See `Attempt.uses_fallback_template`.
     """
     model_config = config.model
     tokenizer = tokenizer or load_tokenizer(
@@ -132,7 +133,8 @@ def export_run(
 def read_export_source(run: RunDir, step: int | str | None, *, trust_remote_code: bool) -> tuple[TrainConfig, AnyPath]:
     """Returns a run's stored settings and the checkpoint of `step`, by default the one that `export.which` selects.
 
-    Raises RaylmError if there is no such checkpoint, or if the model needs code that the caller doesn't trust.
+    Raises:
+        RaylmError: There is no such checkpoint, or the model needs code that the caller doesn't trust.
     """
     check_run_format(run.store)
     config = load_config(TrainConfig, run.path / CONFIG_FILE, is_stored=True)
@@ -318,8 +320,10 @@ def _measure_trained_model(
     """Computes the log-probabilities of the trained weights and of the base, without the code that merges and writes.
 
     Adapters run as in training. Other weights are read from the checkpoint, and run in the memory-mapped base.
-    base: None if it cannot be loaded. Nothing is measured then.
-    advance: gets the progress of each forward pass, and of each iteration over the weights.
+
+    Args:
+        base: None if it cannot be loaded. Nothing is measured then.
+        advance: Gets the progress of each forward pass, and of each iteration over the weights.
     """
     unwrapped = unwrap_model(model)
     in_memory = dict(iterate_unique_tensors(unwrapped))

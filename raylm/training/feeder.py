@@ -60,8 +60,9 @@ def feed_workers(job: WorkerJob, data: PreparedData) -> Iterator[WorkerData]:
 class FeederJob:
     """What the feeder needs.
 
-    first_report: the counts of the first window. None if the driver has already counted and checked all windows.
-    digests: see `PreparedData.digests`.
+    Attributes:
+        first_report: The counts of the first window. None if the driver has already counted and checked all windows.
+        digests: See `PreparedData.digests`.
     """
 
     config: TrainConfig
@@ -128,8 +129,13 @@ class WindowChecker:
             write_atomically(file, digest)
 
     def _check_total(self, total: DataReport, number: int) -> None:
-        """Checks the counts up to a window. Raises DataError if a dataset has too many rejected rows, and warns once
-        if it drops many tokens."""
+        """Checks the counts up to a window.
+
+        Warns once if a dataset drops many tokens.
+
+        Raises:
+            DataError: A dataset has too many rejected rows.
+        """
         job = self._job
         remedy = f"See {job.run.path / REJECTED_FILE}. To skip these rows, raise data.max_bad_ratio."
         is_partial = number + 1 < len(job.dataset.windows)
@@ -213,7 +219,11 @@ def _fetch_window(feeder: "ActorHandle", job: "list[ObjectRef[FeederJob]]", numb
 
 def collect_reports(run: RunDir, first_report: DataReport) -> DataReport:
     """Returns the counts for all windows read by any attempt. Call it once per attempt, because it appends the feeder's
-    rejected rows to the driver's. first_report: the first window's counts."""
+    rejected rows to the driver's.
+
+    Args:
+        first_report: The first window's counts.
+    """
     for path in sorted(run.windows.glob(f"*-{REJECTED_FILE}")):
         with path.open("rb") as rows, (run.path / REJECTED_FILE).open("ab") as all_rows:
             shutil.copyfileobj(rows, all_rows)

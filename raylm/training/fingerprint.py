@@ -57,9 +57,12 @@ def fingerprint_export_inputs(config: TrainConfig, *, with_weights: bool) -> dic
 
 
 def fingerprint_data(dataset: WindowedDataset, table: TokenTable) -> dict[str, str]:
-    """Returns the digest of the training data. table: the training rows of the first window.
+    """Returns the digest of the training data.
 
     Later windows aren't tokenized yet, so data with several windows is also compared by its text.
+
+    Args:
+        table: The training rows of the first window.
     """
     lengths = hashlib.sha256(table.unit_lengths.tobytes()).hexdigest()
     texts = []

@@ -162,7 +162,8 @@ def warn_about_small_passes(table: TokenTable, order: BatchOrder, options: PassO
 def warn_about_split_turns(config: TrainConfig, table: TokenTable, obstacle: str) -> None:
     """Warns if conversations are split into many sequences whose common history can't be shared.
 
-    obstacle: why the run can't share, or an empty string if it can.
+    Args:
+        obstacle: Why the run can't share, or an empty string if it can.
     """
     if not obstacle and table.views.has_images.any():
         obstacle = "images in a step"

@@ -20,7 +20,11 @@ def write_piece_list(run: RunDir, dataset: WindowedDataset) -> None:
 
 def describe_changed_piece(earlier_run: AnyPath, dataset: WindowedDataset) -> str:
     """Describes the first data piece that differs from an earlier run. Empty if nothing differs or there's no list to
-    compare with. earlier_run: its run directory or URI."""
+    compare with.
+
+    Args:
+        earlier_run: Its run directory or URI.
+    """
     with suppress(OSError, ValueError, KeyError, StorageError):
         content = json.loads((earlier_run / PIECES_FILE).read_bytes())
         if content["piece_bytes"] == dataset.settings.config.max_piece_bytes:

@@ -81,7 +81,8 @@ def replay(
 ) -> Replay:
     """Repeats a step from the nearest checkpoint. Implements `raylm.replay`.
 
-    owns_process: see `run_training`.
+    Args:
+        owns_process: See `run_training`.
     """
     with open_existing_run(run_dir) as run:
         return _replay_run(run, step, overrides, trust_remote_code, owns_process)
@@ -134,7 +135,11 @@ def _read_step(run_dir: AnyPath, step: int) -> dict[str, float]:
 
 def _find_stages(run: RunDir, start: int, step: int) -> list[Stage]:
     """Returns the stages that have taken the steps after `start` up to `step`. Joins those whose attempts take the same
-    steps. Raises RunDirError if the steps cannot be repeated."""
+    steps.
+
+    Raises:
+        RunDirError: The steps cannot be repeated.
+    """
     stages: list[Stage] = []
     for stage in list_stages(run):
         if stage.first_step >= step or (stage.last_step is not None and stage.last_step <= start):
@@ -158,7 +163,10 @@ def _get_destination(config: TrainConfig) -> tuple[object, ...]:
 def _redirect_output(config: TrainConfig, run: RunDir, folder: Path, resume: str | None) -> TrainConfig:
     """Returns the settings of an attempt with other locations for its output. No setting that affects a step changes.
 
-    resume: the checkpoint to start from. Online training reads the recorded rollouts of `run`.
+    Online training reads the recorded rollouts of `run`.
+
+    Args:
+        resume: The checkpoint to start from.
     """
     changes: dict[str, Any] = {
         "run.output": str(folder),

@@ -64,10 +64,14 @@ class ResolvedRun:
 def resolve(
     config: TrainConfig, *, needs_weights: bool = True, commits: Mapping[str, str] | None = None
 ) -> ResolvedRun:
-    """Resolves a configuration, and checks its settings, its files and their first rows. Raises RaylmError.
+    """Resolves a configuration, and checks its settings, its files and their first rows.
 
-    needs_weights: False accepts model folders without weights, for `raylm plan`.
-    commits: Hub commits that are already pinned, so that all trials of a sweep use the same ones.
+    Args:
+        needs_weights: False accepts model folders without weights, for `raylm plan`.
+        commits: Hub commits that are already pinned, so that all trials of a sweep use the same ones.
+
+    Raises:
+        RaylmError: The settings, model or data can't be used.
     """
     config = make_paths_absolute(config)
     check_settings(config)
@@ -122,7 +126,10 @@ def resolve_learning_rate(config: TrainConfig) -> TrainConfig:
 
 def make_paths_absolute(config: TrainConfig) -> TrainConfig:
     """Returns the configuration for workers on any node: `make_inputs_absolute`, and the run directory's location.
-    Raises RunDirError, for example for a relative `output` in a Ray job."""
+
+    Raises:
+        RunDirError: The location can't be used, such as a relative `output` in a Ray job.
+    """
     run = config.run.model_copy(update={"output": str(locate_run_dir(config))})
     return make_inputs_absolute(config).model_copy(update={"run": run})
 

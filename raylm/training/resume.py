@@ -97,7 +97,9 @@ def starts_from_other_run(config: TrainConfig, run: RunDir) -> bool:
 def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
     """Restores the run's history, and returns the state to start from. The run directory must be locked.
 
-    Raises CheckpointError, and RunDirError if the start would replace results whose checkpoint is missing.
+    Raises:
+        CheckpointError: The checkpoint can't be used.
+        RunDirError: The start would replace results whose checkpoint is missing.
     """
     restore_history(run)
     if config.training.resume is None:
@@ -177,7 +179,8 @@ def format_output(settings: Mapping[str, Any]) -> str:
 def describe_resume(config: TrainConfig, step: int, num_steps: int, previous_num_steps: int | None) -> str:
     """Describes the next step of a resumed run and its learning rate, for a log line.
 
-    previous_num_steps: number of steps that the run had before, if it is known.
+    Args:
+        previous_num_steps: Number of steps that the run had before, if it is known.
     """
     if step >= num_steps:
         return f"all {num_steps} steps are done"

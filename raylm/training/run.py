@@ -41,8 +41,10 @@ def run_training(
 ) -> TrainResult:
     """Trains a model and exports it. An earlier run in the directory changes only after all checks have passed.
 
-    owns_process: whether this is raylm's own process, not the user's program. A single CPU worker then runs right here.
-    replay: the steps to repeat, for `raylm replay`.
+    Args:
+        owns_process: Whether this is raylm's own process, not the user's program. A single CPU worker then runs right
+            here.
+        replay: The steps to repeat, for `raylm replay`.
     """
     with claim_output(loaded.config) as config:
         return _run(replace(loaded, config=config), owns_process=owns_process, replay=replay)

@@ -86,8 +86,11 @@ def is_finished(
 def begin_attempt(
     resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData, resources: Resources
 ) -> WorkerJob:
-    """Records a new attempt in the locked run directory, and returns the workers' job. Raises CheckpointError if the
-    data doesn't match the attempt that it continues."""
+    """Records a new attempt in the locked run directory, and returns the workers' job.
+
+    Raises:
+        CheckpointError: The data doesn't match the attempt that it continues.
+    """
     from raylm.training.passes import warn_about_idle_workers
 
     config = data.resolve_auto(data.config)
@@ -156,7 +159,8 @@ def _check_unchanged(
 ) -> None:
     """Raises CheckpointError if a run does not fit the checkpoint or the recorded rollouts that it would train on.
 
-    data: to name the rows that have changed.
+    Args:
+        data: To name the rows that have changed.
     """
     settings = dump_stored_settings(resolved.config)
     try:

@@ -56,14 +56,16 @@ def train_step(
 ) -> StepOutput:
     """Takes one optimizer step on one global batch. All ranks must call it.
 
-    micro_batches: this rank's part of the global batch.
-    step: number of this step, from 1.
-    heartbeat: see `Run.heartbeat`.
-    scaler: loss scaler for fp16. With it, a gradient that is not finite only skips the update.
-    record_losses: called with the step, the rows of this rank, and their losses (objectives/base.py).
-    remedy: advice in the error.
+    Args:
+        micro_batches: This rank's part of the global batch.
+        step: Number of this step, from 1.
+        heartbeat: See `Run.heartbeat`.
+        scaler: Loss scaler for fp16. With it, a gradient that is not finite only skips the update.
+        record_losses: Called with the step, the rows of this rank, and their losses (objectives/base.py).
+        remedy: Advice in the error.
 
-    Raises TrainingError if the loss or the gradient is not finite; the weights are then not updated.
+    Raises:
+        TrainingError: The loss or the gradient is not finite; the weights are then not updated.
     """
     objective = strategy.module.objective
     # A batch without labels is only a filler. Counting its token would make the total depend on the number of ranks.
@@ -116,9 +118,13 @@ def accumulate_gradients(
     scaler: LossScaler | None = None,
     losses: list[Tensor] | None = None,
 ) -> Tensor:
-    """Adds the gradients of the summed loss divided by `units`. Returns this rank's sums of the loss and the metrics.
+    """Adds the gradients of the summed loss divided by `units`.
 
-    losses: a list that collects each micro-batch's per-example losses.
+    Args:
+        losses: A list that collects each micro-batch's per-example losses.
+
+    Returns:
+        This rank's sums of the loss and the metrics.
     """
     totals = torch.zeros((), device=strategy.device)
     factor = scaler.scale if scaler else 1.0

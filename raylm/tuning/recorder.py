@@ -82,7 +82,10 @@ class TrialRecorder(JsonLoggerCallback):
 
     def on_step_end(self, iteration: int, trials: list[TuneTrial], **info: object) -> None:
         """Stops the trials once the sweep is over. Tune would kill them after 10 s, even while they write a checkpoint.
-        Raises ClusterError if no trial gets its resources."""
+
+        Raises:
+            ClusterError: No trial gets its resources.
+        """
         idle_s = time.monotonic() - self._last_active
         if any(trial.status == TuneTrial.RUNNING for trial in trials):
             self._last_active = time.monotonic()

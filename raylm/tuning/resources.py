@@ -31,7 +31,8 @@ def trains_in_actor(config: TrainConfig) -> bool:
 def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal["auto"]) -> int:
     """Returns the number of logical CPUs for a local Ray: enough for the concurrent trials and their data.
 
-    Raises ClusterError if the workers of one trial need more CPUs than the machine has.
+    Raises:
+        ClusterError: The workers of one trial need more CPUs than the machine has.
     """
     cores = count_cores()
     workers, cpus = _find_largest_trial(configs)
@@ -53,10 +54,13 @@ def plan_resources(
 ) -> tuple[Resources, int]:
     """Returns the resources of the largest trial, and the number of trials that run at a time.
 
-    configs: training configurations of the trials.
-    Raises ClusterError if the matching nodes cannot run a single trial, or not as many at a time as
-    `max_concurrent_trials`. On a cluster that can grow, this is a warning, because the trials wait for nodes. Raises
-    ConfigError if the trials select different nodes.
+    Args:
+        configs: Training configurations of the trials.
+
+    Raises:
+        ClusterError: The matching nodes cannot run a single trial, or not as many at a time as `max_concurrent_trials`.
+            On a cluster that can grow, this is a warning, because the trials wait for nodes.
+        ConfigError: The trials select different nodes.
     """
     cluster = configs[0].cluster
     if any(config.cluster.placement != cluster.placement for config in configs):

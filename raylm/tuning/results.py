@@ -42,18 +42,21 @@ TUNE_FOLDER = "ray"
 class SweepResult(ReadableResult):
     """Results of a sweep. The fields about the best trial are None or empty if no trial reported a finite value.
 
-    metric, mode: the metric by which trials are compared, and `min` or `max`.
-    best: number of the best trial.
-    value, step: the metric and the step of its best report.
-    settings: its hyperparameters, by dotted key.
-    checkpoint: path of its best checkpoint.
-    best_config: path of best.yaml, a training configuration with its hyperparameters.
-    export_dir: folder of its exported model.
-    export_failed: whether `export_best` asked for that model, but it couldn't be written.
-    states: number of trials by state.
-    results: path of results.csv.
-    interrupted: whether a signal stopped the sweep.
-    seconds: wall time of this attempt.
+    Attributes:
+        metric: The metric by which trials are compared.
+        mode: `min` or `max`.
+        states: Number of trials by state.
+        results: Path of results.csv.
+        interrupted: Whether a signal stopped the sweep.
+        seconds: Wall time of this attempt.
+        best: Number of the best trial.
+        value: The metric in its best report.
+        step: The step of that report.
+        settings: Its hyperparameters, by dotted key.
+        checkpoint: Path of its best checkpoint.
+        best_config: Path of best.yaml, a training configuration with its hyperparameters.
+        export_dir: Folder of its exported model.
+        export_failed: Whether `export_best` asked for that model, but it couldn't be written.
 
     Example:
         result = raylm.sweep("sweep.yaml")

@@ -42,8 +42,9 @@ _DATE = "data.date"
 class SweepOutline:
     """Result of a dry run.
 
-    trials: number of trials; None if it depends on time or tokens.
-    first: settings of the first trials. With search.name=optuna, those after the startup trials depend on results.
+    Attributes:
+        trials: Number of trials; None if it depends on time or tokens.
+        first: Settings of the first trials. With search.name=optuna, those after the startup trials depend on results.
     """
 
     sweep_dir: str
@@ -70,8 +71,14 @@ def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
 
 
 def run_sweep(config: SweepConfig, source: str = "") -> SweepResult:
-    """Runs a new sweep. source: the config file, for errors. Raises RaylmError; configuration errors are caught before
-    Ray starts."""
+    """Runs a new sweep.
+
+    Args:
+        source: The config file, for errors.
+
+    Raises:
+        RaylmError: The sweep can't run. Configuration errors are caught before Ray starts.
+    """
     sweep_dir = _locate_new_sweep(config)
     configs, samples = _check(config, sweep_dir, source)
     with lock_file(sweep_dir / MARKER):
@@ -140,9 +147,12 @@ def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult
 def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry_failed: bool = False) -> SweepResult:
     """Resumes a sweep. Trials that already ended are skipped, and the rest continue from their latest checkpoints.
 
-    overrides: new values of settings that may change, such as `budget.trials`.
-    retry_failed: whether failed trials continue too.
-    Raises RaylmError.
+    Args:
+        overrides: New values of settings that may change, such as `budget.trials`.
+        retry_failed: Whether failed trials continue too.
+
+    Raises:
+        RaylmError: The sweep can't be resumed.
     """
     folder, original = _open_sweep(os.fspath(sweep_dir))
     # An object differs from the path of its copy.

@@ -50,8 +50,9 @@ def find_dependencies(alternatives: Sequence[DimensionConfig]) -> set[str]:
 def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, DimensionConfig], JsonValue]) -> Settings:
     """Returns a point of the space.
 
-    base: flat settings that apply if the space gives a setting no value.
-    choose: returns the value for a key and its active dimension.
+    Args:
+        base: Flat settings that apply if the space gives a setting no value.
+        choose: Returns the value for a key and its active dimension.
     """
     settings: Settings = {}
     for key in sort_keys(space):
@@ -62,7 +63,11 @@ def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, Di
 
 def find_active_dimension(alternatives: Sequence[DimensionConfig], values: Mapping[str, Any]) -> DimensionConfig | None:
     """Returns the first dimension whose conditions are met, or None. A suggested range is centered on the `auto`
-    learning rate. Raises ConfigError for an unknown optimizer."""
+    learning rate.
+
+    Raises:
+        ConfigError: The optimizer is unknown.
+    """
     for dimension in alternatives:
         if all(
             values.get(key) in (wanted if isinstance(wanted, list | tuple) else [wanted])
@@ -110,8 +115,11 @@ def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, e
 
 
 def build_grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
-    """Returns all grid points. Later keys vary fastest, and a range's values are evenly spaced on its scale. Raises
-    ConfigError if there are more than MAX_GRID."""
+    """Returns all grid points. Later keys vary fastest, and a range's values are evenly spaced on its scale.
+
+    Raises:
+        ConfigError: There are more than MAX_GRID.
+    """
     points: list[Settings] = [{}]
     for key in sort_keys(space):
         extended_points = []

@@ -45,7 +45,11 @@ Samples = list[tuple[Settings, ResolvedRun]]
 
 def inline_base(config: SweepConfig) -> SweepConfig:
     """Returns the configuration with the base file inlined, since it may change later, and one date pinned for all
-    trials. Raises ConfigError."""
+    trials.
+
+    Raises:
+        ConfigError: The base is unreadable or invalid.
+    """
     return config.model_copy(update={"base": {"data.date": date.today().isoformat(), **read_base(config)}})
 
 
@@ -116,8 +120,12 @@ class TrialConfigs:
         return self.merge(sample_point(self.config.space, base, random.Random(self.config.seed), edges=True))
 
     def merge(self, settings: Mapping[str, Any]) -> TrainConfig:
-        """Returns the base with `set` and these settings, before the sweep adds its own. Raises ConfigError that names
-        the source of the problem: the base, `set`, or the settings of a trial."""
+        """Returns the base with `set` and these settings, before the sweep adds its own.
+
+        Raises:
+            ConfigError: The result is invalid. The message names the source of the problem: the base, `set`, or the
+                settings of a trial.
+        """
         try:
             return load_config(TrainConfig, self._base, {**self.config.set, **settings})
         except ConfigError as error:
@@ -201,11 +209,14 @@ class TrialConfigs:
         return build_grid(self.config.space, self.base_settings)
 
     def check(self) -> Samples:
-        """Runs every check that's possible before Ray starts. Raises RaylmError.
+        """Runs every check that's possible before Ray starts.
 
         Every grid point (or, for other searches, a sample of choices and range endpoints) must be a valid configuration
         that its optimizer supports. A subset that covers every value also goes through the `raylm train` checks, and is
         returned.
+
+        Raises:
+            RaylmError: A check fails.
         """
         if self.config.search.name == "grid":
             points = self.build_grid()
@@ -239,7 +250,11 @@ class TrialConfigs:
 
     def check_trial(self, config: TrainConfig, settings: Mapping[str, Any]) -> ResolvedRun:
         """Resolves a trial and runs the checks that `raylm train` runs before starting Ray. Slow checks aren't repeated
-        for trials that differ only in irrelevant settings. Raises RaylmError with the trial's settings."""
+        for trials that differ only in irrelevant settings.
+
+        Raises:
+            RaylmError: A check fails. The message has the trial's settings.
+        """
         _check_optimizer(config, settings)
         relevant_settings = json.dumps(config.model_dump(mode="json", exclude=_IGNORED_SETTINGS), sort_keys=True)
         with _name_trial_in_errors(settings):

@@ -28,10 +28,11 @@ TuneResult = dict[str, float | str]
 class TrialReport:
     """A trial's metrics at a checkpoint.
 
-    value: the sweep's metric.
-    progress: percent of the trial's steps.
-    tokens: tokens trained on so far, estimated from the average step.
-    time_this_iter_s: seconds since the previous report. Tune adds them up to `time_total_s`.
+    Attributes:
+        value: The sweep's metric.
+        progress: Percent of the trial's steps.
+        tokens: Tokens trained on so far, estimated from the average step.
+        time_this_iter_s: Seconds since the previous report. Tune adds them up to `time_total_s`.
     """
 
     step: int
@@ -51,11 +52,12 @@ class TrialReport:
 class Trial:
     """The content of trial.json.
 
-    state: `stopped` means stopped by the scheduler.
-    reason: why it failed or ended early.
-    fingerprint: digests of the sweep's inputs, such as its training and validation rows.
-    working_dir: where the sweep was started, for relative paths.
-    sweep_s: the sweep's total running time when the file was written.
+    Attributes:
+        state: `stopped` means stopped by the scheduler.
+        reason: Why it failed or ended early.
+        fingerprint: Digests of the sweep's inputs, such as its training and validation rows.
+        working_dir: Where the sweep was started, for relative paths.
+        sweep_s: The sweep's total running time when the file was written.
     """
 
     number: int

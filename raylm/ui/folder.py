@@ -10,9 +10,13 @@ class NotFoundError(RaylmError):
 
 
 def locate(folder: Path, name: str) -> Path:
-    """Returns the path of an existing subfolder. name: relative to `folder`, such as `sweeps/lora`, or `.`.
+    """Returns the path of an existing subfolder.
 
-    Raises NotFoundError, with the same message whether the path does not exist or leads out of the folder.
+    Args:
+        name: Relative to `folder`, such as `sweeps/lora`, or `.`.
+
+    Raises:
+        NotFoundError: The path does not exist or leads out of the folder. Both have the same message.
     """
     try:
         path = (folder / name).resolve()

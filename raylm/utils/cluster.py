@@ -77,12 +77,16 @@ _GRACE_S = 10
 def connect_to_ray(
     address: str | None, *, num_cpus: int | None = None, environment: Mapping[str, str] | None = None
 ) -> Iterator[ModuleType]:
-    """Yields the connected `ray` module. Raises ClusterError if the cluster doesn't respond.
+    """Yields the connected `ray` module.
 
     Reuses an open connection, or connects to `address`, RAY_ADDRESS or this job's cluster. Otherwise, starts Ray
     locally with `num_cpus` logical CPUs (default: one per core) and stops it when the last block using it exits.
 
-    environment: variables for a local Ray instance.
+    Args:
+        environment: Variables for a local Ray instance.
+
+    Raises:
+        ClusterError: The cluster doesn't respond.
     """
     import ray
 
@@ -235,8 +239,9 @@ def _choose_address(address: str | None) -> str | None:
 def _resolve_dashboard_url(address: str) -> str:
     """Returns `HOST:PORT` of the cluster behind the URL of a dashboard, and other addresses unchanged.
 
-    Raises ClusterError unless this machine is a node of that cluster. A port of this machine may be forwarded to
-    another cluster, so the host in the URL does not show that.
+    Raises:
+        ClusterError: This machine isn't a node of that cluster. A port of this machine may be forwarded to another
+            cluster, so the host in the URL does not show that.
     """
     if not address.startswith(("http://", "https://")):
         return address
@@ -253,10 +258,15 @@ def _resolve_dashboard_url(address: str) -> str:
 
 
 def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: Any) -> dict[str, T]:
-    """Calls a function on each of the nodes with the given ids. Returns the results by node id, except for lost nodes.
+    """Calls a function on each of the nodes with the given ids.
 
-    Waits as long as a node is alive, because installing a runtime_env can take minutes. Raises ClusterError if a node
-    fails to install it.
+    Waits as long as a node is alive, because installing a runtime_env can take minutes.
+
+    Returns:
+        The results by node id, except for lost nodes.
+
+    Raises:
+        ClusterError: A node fails to install the runtime_env.
     """
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -283,8 +293,11 @@ def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: 
 
 
 def start_actor(node: str, kind: type, *arguments: Any, **options: int) -> "ActorHandle":
-    """Starts an actor on the given node. It reserves no CPU and exits with this process. options: Ray actor options,
-    such as `max_restarts`."""
+    """Starts an actor on the given node. It reserves no CPU and exits with this process.
+
+    Args:
+        options: Ray actor options, such as `max_restarts`.
+    """
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 

@@ -27,7 +27,8 @@ def has_usable_gpu() -> bool:
 def check_gpu(where: str, alternative: str = "") -> None:
     """Raises ClusterError if PyTorch cannot use the GPU that Ray has given to this process.
 
-    alternative: a sentence that says how to run without a GPU.
+    Args:
+        alternative: A sentence that says how to run without a GPU.
     """
     if has_usable_gpu():
         return
@@ -44,7 +45,11 @@ def check_gpu(where: str, alternative: str = "") -> None:
 def resolve_precision(name: str, device: torch.device, *, loss_scaling: bool = True) -> str:
     """Resolves `training.precision=auto`: bf16 if the device supports it natively, else fp16 on GPUs, else fp32.
 
-    loss_scaling: False if the strategy does not support it, which rules out fp16. Raises ConfigError for fp16 on a CPU.
+    Args:
+        loss_scaling: False if the strategy does not support it, which rules out fp16.
+
+    Raises:
+        ConfigError: For fp16 on a CPU.
     """
     if name == "fp16":
         check_fp16(on_gpu=device.type == "cuda")
@@ -70,8 +75,9 @@ def check_fp16(*, on_gpu: bool) -> None:
 def measure_peak_flops(precision: str, device: torch.device) -> float:
     """Measures the FLOPS of a square matmul, which serves as the peak for MFU.
 
-    Returns the maximum over several sizes and repetitions. On a CPU, the best size depends on the caches and the number
-    of cores, and other processes, such as Ray's at startup, slow down long products.
+    Returns:
+        The maximum over several sizes and repetitions. On a CPU, the best size depends on the caches and the number of
+        cores, and other processes, such as Ray's at startup, slow down long products.
     """
     dtype = DTYPES[precision]
     best = 0.0
@@ -183,8 +189,9 @@ def raise_recompile_limit() -> None:
 def autocast(precision: str, device: torch.device, *, keeps_copies: bool = False) -> AbstractContextManager[None]:
     """Returns the autocast context of a precision. It does nothing for fp32.
 
-    keeps_copies: keep the converted weights until the end of the outermost autocast context. By default, none are kept,
-    because a forward pass uses each weight only once.
+    Args:
+        keeps_copies: Keep the converted weights until the end of the outermost autocast context. By default, none are
+            kept, because a forward pass uses each weight only once.
     """
     if precision == "fp32":
         return nullcontext()

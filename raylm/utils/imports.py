@@ -29,8 +29,14 @@ _CACHED_FUNCTION = type(cache(len))
 
 
 def load_function(path: str, setting: str = "rollout.rewards") -> Callable[..., Any]:
-    """Loads `file.py:name`, `package.module:name` or the object of an ObjectName. setting: for messages. Raises
-    ConfigError."""
+    """Loads `file.py:name`, `package.module:name` or the object of an ObjectName.
+
+    Args:
+        setting: For messages.
+
+    Raises:
+        ConfigError: It can't be loaded.
+    """
     if isinstance(path, ObjectName):
         return path.load()
     if is_object_name(path):
@@ -55,8 +61,12 @@ def load_function(path: str, setting: str = "rollout.rewards") -> Callable[..., 
 
 @dataclass(frozen=True, slots=True)
 class Pickled:
-    """A user's object, pickled for a worker. where: its name in messages. search_path: the driver's `sys.path`, which
-    the user may have extended."""
+    """A user's object, pickled for a worker.
+
+    Attributes:
+        where: Its name in messages.
+        search_path: The driver's `sys.path`, which the user may have extended.
+    """
 
     where: str
     content: bytes = field(repr=False)  # Ray Train logs the arguments of its workers
@@ -95,7 +105,11 @@ class ObjectName(str):
 
     def load(self) -> Any:
         """Returns the original object in the user's process, and a copy elsewhere. In the user's process, cloudpickle
-        would replace class methods with copies that no longer see the user's globals. Raises ConfigError."""
+        would replace class methods with copies that no longer see the user's globals.
+
+        Raises:
+            ConfigError: The object can't be unpickled.
+        """
         return self._pickled.load() if self._original is None else self._original
 
 
@@ -128,8 +142,12 @@ def _find_definition(value: object) -> Any:
 
 
 def pickle_for_workers(value: object, where: str, *, remedy: str) -> Pickled:
-    """Pickles a function or an object together with its code, because other nodes may not have its file. where, remedy:
-    for the ConfigError that is raised if it cannot be pickled."""
+    """Pickles a function or an object together with its code, because other nodes may not have its file.
+
+    Args:
+        where: Its name in the ConfigError that is raised if it cannot be pickled.
+        remedy: The advice in that error.
+    """
     from ray import cloudpickle
 
     search_path = tuple(os.path.abspath(folder) for folder in sys.path)
@@ -184,8 +202,11 @@ def forget_imported_files() -> None:
 
 @cache
 def _import_file(path: str, changed_ns: int) -> ModuleType:
-    """Imports a file so that it can import the files next to it, and its objects can be pickled. changed_ns: time of
-    the last change, because a changed file is imported again."""
+    """Imports a file so that it can import the files next to it, and its objects can be pickled.
+
+    Args:
+        changed_ns: Time of the last change, because a changed file is imported again.
+    """
     from ray import cloudpickle
 
     file = Path(path).resolve()

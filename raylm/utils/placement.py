@@ -54,8 +54,9 @@ class Node:
 class Placement:
     """Where processes may run.
 
-    resources: custom resources of each process.
-    strategy: the placement group strategy, if any.
+    Attributes:
+        resources: Custom resources of each process.
+        strategy: The placement group strategy, if any.
     """
 
     accelerator_type: str | None = None
@@ -94,7 +95,9 @@ class Placement:
     def count_groups(self, nodes: Iterable[Node], resources: Mapping[str, float], group_size: int = 1) -> int:
         """Returns the number of placement groups that the matching nodes can run.
 
-        resources: CPUs and GPUs of each process. group_size: number of processes in a group.
+        Args:
+            resources: CPUs and GPUs of each process.
+            group_size: Number of processes in a group.
         """
         slots = [node.count_slots({**resources, **self.bundle}) for node in self.select(nodes)]
         if self.strategy == "STRICT_PACK":
@@ -123,10 +126,12 @@ class Placement:
 class Demand:
     """Identical processes that must run at the same time.
 
-    noun: what one process is, such as `worker`.
-    resources: CPUs and GPUs of each process, by Ray's names.
-    where, remedy: used in the error if they don't fit.
-    group_size: number of processes in each placement group.
+    Attributes:
+        noun: What one process is, such as `worker`.
+        resources: CPUs and GPUs of each process, by Ray's names.
+        where: What the error names if they don't fit.
+        remedy: The advice in that error.
+        group_size: Number of processes in each placement group.
     """
 
     noun: str
@@ -164,7 +169,9 @@ def should_use_gpus(placement: Placement, nodes: Sequence[Node], *, noun: str, s
     """Returns whether processes default to GPUs: they do if they have an `accelerator_type` or any matching node has a
     GPU. A GPU shortage never causes a CPU fallback. Warns if the user is likely to expect GPUs.
 
-    noun: what one process is. setting: what to set to ask for GPUs.
+    Args:
+        noun: What one process is.
+        setting: What to set to ask for GPUs.
     """
     selected = placement.select(nodes)
     selects_accelerator = not placement.label_selector.get(_ACCELERATOR_LABEL, "!").startswith("!")
@@ -180,9 +187,15 @@ def should_use_gpus(placement: Placement, nodes: Sequence[Node], *, noun: str, s
 def plan_replica_gpus(
     placement: Placement, nodes: Sequence[Node], *, noun: str, count: int, cpus: float, gpus: int
 ) -> bool:
-    """Returns whether inference replicas use GPUs. Raises ClusterError if they don't fit.
+    """Returns whether inference replicas use GPUs.
 
-    noun: what to call a replica in messages. cpus, gpus: per replica; GPUs count only if they're used.
+    Args:
+        noun: What to call a replica in messages.
+        cpus: CPUs per replica.
+        gpus: GPUs per replica, which count only if they're used.
+
+    Raises:
+        ClusterError: They don't fit.
     """
     use_gpu = should_use_gpus(placement, nodes, noun=noun, setting="accelerator_type")
     resources = {"CPU": cpus, "GPU": gpus if use_gpu else 0}

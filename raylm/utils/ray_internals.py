@@ -132,7 +132,13 @@ def list_local_clusters() -> dict[str, str]:
 
 def fetch_session_name(dashboard_url: str) -> str:
     """Returns the name of the cluster behind a dashboard. Ray's client for jobs does not return it, and only a private
-    function finds the token. Raises OSError, and ValueError or KeyError if another program responds."""
+    function finds the token.
+
+    Raises:
+        OSError: The request fails.
+        ValueError: Another program responds.
+        KeyError: Another program responds.
+    """
     from urllib.request import ProxyHandler, Request, build_opener
 
     from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
@@ -144,7 +150,11 @@ def fetch_session_name(dashboard_url: str) -> str:
 
 def remove_placement_group_by_id(group_id: str) -> None:
     """Removes a placement group if it still exists. The public API only finds groups by name, and Ray Train's are
-    unnamed. group_id: hexadecimal."""
+    unnamed.
+
+    Args:
+        group_id: Hexadecimal.
+    """
     from ray._raylet import PlacementGroupID
     from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
 
@@ -268,7 +278,8 @@ def make_torch_config(backend: str, prepare_workers: Callable[[Callable[..., lis
     """Returns a TorchConfig that calls `prepare_workers` before the process group is created. Ray Train runs the
     training function only after that, and its backend is a private class.
 
-    prepare_workers: gets a function that calls a function with arguments on all workers, and returns the results.
+    Args:
+        prepare_workers: Gets a function that calls a function with arguments on all workers, and returns the results.
     """
     from ray.train.torch import TorchConfig
 
@@ -352,9 +363,10 @@ def read_tune_arguments(instance: object) -> dict[str, Any]:
 class DeploymentTarget:
     """The settings Serve uses to start a deployment's replicas.
 
-    init_kwargs: arguments of the constructor.
-    env_vars: variables of the replicas' runtime environment.
-    options: arguments of `Deployment.options` whose change would start or stop replicas.
+    Attributes:
+        init_kwargs: Arguments of the constructor.
+        env_vars: Variables of the replicas' runtime environment.
+        options: Arguments of `Deployment.options` whose change would start or stop replicas.
     """
 
     init_kwargs: Mapping[str, Any]

@@ -59,8 +59,9 @@ def make_job_paths_relative(value: Any) -> Any:
 def check_outlasts_job(output: str | Path, setting: str, *, is_default: bool = False) -> None:
     """Raises RunDirError if Ray would delete an output with the working directory of a job.
 
-    setting: its name in the message.
-    is_default: whether the files are written by default, like evaluation results. If so, it only warns.
+    Args:
+        setting: Its name in the message.
+        is_default: Whether the files are written by default, like evaluation results. If so, it only warns.
     """
     path = os.path.abspath(Path(output).expanduser())
     if "://" in str(output) or not is_in_job_folder(path):

@@ -36,7 +36,11 @@ def bind_port(host: str, port: int) -> socket.socket:
 def shorten_for_socket(folder: str, socket_name: str) -> str:
     """Returns an absolute path to the folder that's short enough for a socket, using a symlink if needed.
 
-    socket_name: the longest path of a socket, relative to the folder. Raises ConfigError if no link can be created.
+    Args:
+        socket_name: The longest path of a socket, relative to the folder.
+
+    Raises:
+        ConfigError: No link can be created.
     """
     folder = os.path.abspath(folder)
     if len(os.fsencode(os.path.join(folder, socket_name))) <= MAX_SOCKET_PATH_BYTES:
@@ -47,7 +51,11 @@ def shorten_for_socket(folder: str, socket_name: str) -> str:
 def create_short_link(folder: str) -> Path:
     """Returns a link to a folder, such as /tmp/raylm-1000/3f9c2a71d0. Only this user can use or replace it.
 
-    folder: an absolute path; it is created if it does not exist. Raises ConfigError.
+    Args:
+        folder: An absolute path; it is created if it does not exist.
+
+    Raises:
+        ConfigError: The link can't be created.
     """
     try:
         os.makedirs(folder, exist_ok=True)

@@ -20,8 +20,9 @@ _FLOAT_TYPES = {"bf16": "bf16", "f16": "fp16", "f32": "fp32"}
 class GgufResult(ReadableResult):
     """A GGUF file.
 
-    kept_ratio: fraction of the fine-tuning update that its weights keep, from 0 (the base model) to 1. None
-        if unknown, for example if raylm didn't export the model.
+    Attributes:
+        kept_ratio: Fraction of the fine-tuning update that its weights keep, from 0 (the base model) to 1. None if
+            unknown, for example if raylm didn't export the model.
 
     Example:
         print(raylm.export_gguf("runs/mine", "mine.gguf").num_bytes)
@@ -36,7 +37,8 @@ class GgufResult(ReadableResult):
 def run_gguf_export(model: str, file: Path, gguf_type: str) -> GgufResult:
     """Writes a run, a folder or a Hub model as a GGUF file. Implements `raylm.export_gguf`.
 
-    gguf_type: one of GGUF_TYPES, or `auto` for the first of bf16, f16 and f32 that keeps the fine-tuning update.
+    Args:
+        gguf_type: One of GGUF_TYPES, or `auto` for the first of bf16, f16 and f32 that keeps the fine-tuning update.
     """
     check_gguf_target(file, "bf16" if gguf_type == "auto" else gguf_type)
     try:
@@ -57,7 +59,8 @@ def _choose_float_type(folder: Path) -> str:
 def _suggest_converter(model: str, file: Path, gguf_type: str) -> str:
     """Returns the commands that write `file` with llama.cpp's converter, which runs in raylm's own environment.
 
-    model: a folder, or the Hub ID of a model that hasn't been downloaded.
+    Args:
+        model: A folder, or the Hub ID of a model that hasn't been downloaded.
     """
     source = [model] if Path(model).is_dir() else ["--remote", model]
     convert = [sys.executable, "llama.cpp/convert_hf_to_gguf.py", *source]

@@ -67,8 +67,9 @@ ARCHITECTURES = {
 class GgufTensor(NamedTuple):
     """A tensor to write.
 
-    storage: its data type in the file.
-    read: returns it as a contiguous fp32 array.
+    Attributes:
+        storage: Its data type in the file.
+        read: Returns it as a contiguous fp32 array.
     """
 
     shape: tuple[int, ...]
@@ -77,10 +78,16 @@ class GgufTensor(NamedTuple):
 
 
 def write_gguf(folder: Path, file: Path, gguf_type: str) -> float | None:
-    """Writes the model in a folder to a new GGUF file. gguf_type: one of GGUF_TYPES. Vectors are stored in fp32.
+    """Writes the model in a folder to a new GGUF file.
 
-    Returns the fraction of the fine-tuning update that the weights in the file keep, or None if it is unknown. Raises
-    ModelError if the model is not supported, or the file exists or cannot be written.
+    Args:
+        gguf_type: One of GGUF_TYPES. Vectors are stored in fp32.
+
+    Returns:
+        The fraction of the fine-tuning update that the weights in the file keep, or None if it is unknown.
+
+    Raises:
+        ModelError: The model is not supported, or the file exists or cannot be written.
     """
     check_gguf_target(file, gguf_type)
     check_not_quantized(folder)
@@ -192,8 +199,12 @@ def check_gguf_architecture(config: ModelConfig) -> None:
 
 
 def check_gguf_target(file: Path, gguf_type: str) -> None:
-    """Raises ModelError if the file exists, its folder is missing or the type is unknown. Raises RunDirError if the
-    file would be deleted with a Ray job."""
+    """Checks that a GGUF file can be written.
+
+    Raises:
+        ModelError: The file exists, its folder is missing or the type is unknown.
+        RunDirError: The file would be deleted with a Ray job.
+    """
     check_outlasts_job(file, "output")
     if gguf_type not in GGUF_TYPES:
         raise ModelError(f"type={gguf_type}", "is not a supported GGUF type.", suggest_name(gguf_type, GGUF_TYPES))
@@ -230,8 +241,14 @@ def _write_hyperparameters(writer: "GGUFWriter", config: "PreTrainedConfig", arc
 def _write_rope(
     writer: "GGUFWriter", config: "PreTrainedConfig", architecture: Architecture, folder: Path
 ) -> dict[str, GgufTensor]:
-    """Writes the rotary positions. Returns a tensor with the factors of Llama 3's scaling. Raises ModelError for other
-    scalings than linear and YaRN."""
+    """Writes the rotary positions.
+
+    Returns:
+        A tensor with the factors of Llama 3's scaling.
+
+    Raises:
+        ModelError: For other scalings than linear and YaRN.
+    """
     import gguf
 
     rope = config.rope_parameters
@@ -270,7 +287,11 @@ def _list_tensors(
     folder: Path, config: "PreTrainedConfig", architecture: Architecture, gguf_type: str, files: ExitStack
 ) -> dict[str, GgufTensor]:
     """Returns the tensors of the file by name, without those that Transformers ignores, because llama.cpp would refuse
-    them. Raises ModelError for weights that the architecture does not have."""
+    them.
+
+    Raises:
+        ModelError: For weights that the architecture does not have.
+    """
     import torch
     from safetensors import safe_open
     from transformers import AutoModelForCausalLM

@@ -13,7 +13,10 @@ logger = logging.getLogger(__name__)
 def upload_model(model: str, repository: str) -> str:
     """Uploads a model to a repository and returns its URL. New repositories are private.
 
-    Implements `raylm.push_to_hub`. Raises RaylmError.
+    Implements `raylm.push_to_hub`.
+
+    Raises:
+        RaylmError: The model can't be found or uploaded.
     """
     from huggingface_hub import HfApi
 

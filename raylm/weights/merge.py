@@ -38,9 +38,10 @@ logger = logging.getLogger(__name__)
 class MergeResult(ReadableResult):
     """The merged model.
 
-    logit_difference: largest logit difference between the saved model and the base model with its adapter.
-    dtype: bf16, fp16 or fp32.
-    kept_ratio: fraction of the adapter's change that the files keep, from 0 to 1. None if it changes nothing.
+    Attributes:
+        logit_difference: Largest logit difference between the saved model and the base model with its adapter.
+        dtype: bf16, fp16 or fp32.
+        kept_ratio: Fraction of the adapter's change that the files keep, from 0 to 1. None if it changes nothing.
 
     Example:
         print(raylm.merge_adapter("runs/mine/adapter", "merged").kept_ratio)
@@ -56,11 +57,14 @@ class MergeResult(ReadableResult):
 def run_merge(location: str | Path, output: Path, base: str | None, dtype: str = "auto") -> MergeResult:
     """Merges an adapter and saves the model, using the adapter's tokenizer if it has one.
 
-    location: the adapter's folder or URI.
-    base: the base model. Default: the model that the adapter names. That model is loaded at the adapter's `revision`.
-    dtype: as `export.dtype`.
+    Args:
+        location: The adapter's folder or URI.
+        base: The base model. Default: the model that the adapter names. That model is loaded at the adapter's
+            `revision`.
+        dtype: As `export.dtype`.
 
-    Raises RaylmError, including when merging changes the logits.
+    Raises:
+        RaylmError: The adapter can't be merged or saved, or merging changes the logits.
     """
     check_output_folder(output)
     load_config(ExportConfig, {"dtype": dtype})
@@ -110,9 +114,12 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
 def _measure_adapter(
     peft_model: "PeftModel", folder: Path, tokenizer: "PreTrainedTokenizerBase", peaks: list[float]
 ) -> Probe:
-    """Returns the log-probabilities of base and adapter before they are merged. peaks: see `record_peaks`.
+    """Returns the log-probabilities of base and adapter before they are merged.
 
     The probe names the adapter's run only if they match its trainer's.
+
+    Args:
+        peaks: See `record_peaks`.
     """
     saved = read_probe(folder)
     if saved and saved.explain_unusable():

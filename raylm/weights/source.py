@@ -20,7 +20,9 @@ logger = logging.getLogger(__name__)
 def resolve_dequantized_folder(model: str, check: Callable[[ModelConfig], None]) -> Path:
     """Returns the result of `resolve_source_folder`, or its bf16 form if it `is_converted`.
 
-    check: raises ModelError if the caller cannot use such a model. It is called before the download and the conversion.
+    Args:
+        check: Raises ModelError if the caller cannot use such a model. It is called before the download and the
+            conversion.
     """
     from raylm.models.weight_files import is_converted, resolve_weights_folder
 
@@ -33,9 +35,12 @@ def resolve_dequantized_folder(model: str, check: Callable[[ModelConfig], None])
 
 
 def resolve_source_folder(model: str) -> Path:
-    """Returns the folder of a run's exported model, or of another model. Downloads Hub models. Raises RaylmError.
+    """Returns the folder of a run's exported model, or of another model. Downloads Hub models.
 
     If the run has a newer checkpoint than its exported model, that is exported first.
+
+    Raises:
+        RaylmError: The model can't be found, downloaded or exported.
     """
     return _fetch_folder(_locate_source(model))
 

@@ -35,8 +35,12 @@ class Hosts:
         self._call("hosts.sh", "up", str(count))
 
     def start_ray(self, *cpus: int, options: str = "", **variables: str) -> None:
-        """Starts a Ray cluster with the given CPUs on h1 (the head), h2, … options: of `ray start` on h1.
-        variables: added to the environment of all workers."""
+        """Starts a Ray cluster with the given CPUs on h1 (the head), h2, …
+
+        Args:
+            options: Options of `ray start` on h1.
+            variables: Added to the environment of all workers.
+        """
         self._call("ray.sh", *map(str, cpus), HEAD_OPTIONS=options, **variables)
 
     def add_node(self, host: str, cpus: int) -> None:

@@ -86,7 +86,11 @@ def halve_gradients(kernel: Callable[..., Any], *args: Any, **options: Any) -> A
 
 def train(rank: int, world_size: int, model: Path, folder: Path, fault: Any, *settings: str) -> dict[str, Any]:
     """Returns the losses of two steps on the CPU and on the pretended GPU, what the checks logged, and whether the last
-    step called the kernel. fault: wraps the kernel."""
+    step called the kernel.
+
+    Args:
+        fault: Wraps the kernel.
+    """
     from tests.gpu.pretended import FLA, GPU, gated_delta_rule, pretended_gpu
 
     def run(name: str, device: torch.device, *more: str) -> list[float]:

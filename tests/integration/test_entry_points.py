@@ -54,8 +54,13 @@ ONLINE = {"objective.name": "grpo", "rollout.num_generations": 4, "rollout.max_t
 
 @dataclass(frozen=True)
 class Configuration:
-    """rows: a key of ROWS, or `images`. settings: for all entry points; FOLDER is that of the files.
-    objects: setting -> the function in USER_CODE that it gets as an object, from a new notebook each time."""
+    """A kind of run.
+
+    Attributes:
+        rows: A key of ROWS, or `images`.
+        settings: For all entry points; FOLDER is that of the files.
+        objects: Setting -> the function in USER_CODE that it gets as an object, from a new notebook each time.
+    """
 
     rows: str
     settings: dict[str, Any] = field(default_factory=dict)

@@ -15,8 +15,9 @@ def write_gguf(
 ) -> dict[str, np.ndarray]:
     """Writes a one-layer Llama and returns its tensors.
 
-    model: `llama` for SentencePiece, `gpt2` for a byte-level tokenizer, which merges a and b. settings: further keys of
-    `tokenizer.ggml`.
+    Args:
+        model: `llama` for SentencePiece, `gpt2` for a byte-level tokenizer, which merges a and b.
+        settings: Further keys of `tokenizer.ggml`.
     """
     from gguf import GGUFWriter
 

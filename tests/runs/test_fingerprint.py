@@ -200,8 +200,11 @@ def fingerprint_server(settings: dict[str, Any]) -> Any:
 
 
 def change(file: Path, *, everywhere: bool) -> None:
-    """Changes a file as little as possible. It keeps its size and, unless it is an adapter, its time. everywhere:
-    whether all weights change, as in a training, or only the last number of one."""
+    """Changes a file as little as possible. It keeps its size and, unless it is an adapter, its time.
+
+    Args:
+        everywhere: Whether all weights change, as in a training, or only the last number of one.
+    """
     before = file.stat()
     if file.suffix == ".safetensors":
         tensors = {name: tensor.clone() for name, tensor in load_file(file).items()}

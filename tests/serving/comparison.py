@@ -16,9 +16,14 @@ _DECIMALS = 3  # of a log-probability
 class Answer:
     """A normalized response.
 
-    media: content type. body: normalized JSON, or text. events, texts: only for streams. events: kinds of the events of
-    each choice in order, without repetitions, because a busy server sends several tokens in one event. texts: joined
-    text of each choice.
+    Only streams have `events` and `texts`.
+
+    Attributes:
+        media: Content type.
+        body: Normalized JSON, or text.
+        events: Kinds of the events of each choice in order, without repetitions, because a busy server sends several
+            tokens in one event.
+        texts: Joined text of each choice.
     """
 
     status: int

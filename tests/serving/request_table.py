@@ -29,10 +29,12 @@ SCHEMA: dict[str, Any] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """One request. body: a JSON value, or bytes sent as they are. text: the text of the completion, where that is
-    forced.
+    """One request.
 
-    stream_too: the request is sent streamed as well, and the joined text must be that of the whole answer.
+    Attributes:
+        body: A JSON value, or bytes sent as they are.
+        stream_too: The request is sent streamed as well, and the joined text must be that of the whole answer.
+        text: The text of the completion, where that is forced.
     """
 
     path: str

@@ -53,8 +53,14 @@ ABOUT_PICTURE = "What color is this?"
 
 @dataclass(frozen=True)
 class Model:
-    """run: a key of COMPLETIONS. folder: the files that a server must match. settings: of the server; FOLDER is that of
-    all runs. adapter: the part of its name after the colon."""
+    """A model to serve.
+
+    Attributes:
+        run: A key of COMPLETIONS.
+        folder: The files that a server must match.
+        settings: Of the server; FOLDER is that of all runs.
+        adapter: The part of its name after the colon.
+    """
 
     run: str
     folder: str

@@ -41,8 +41,11 @@ OPTIONS: dict[str, Any] = {
 
 def classes(begun: Path) -> tuple[type, type, type]:
     """Returns a gateway, an engine for it, and a replica that clients reach directly. They are defined in a function,
-    because workers cannot import tests/. begun: folder that gets a file for each request whose tokens have reached
-    admission control."""
+    because workers cannot import tests/.
+
+    Args:
+        begun: Folder that gets a file for each request whose tokens have reached admission control.
+    """
 
     def report_usage(inner: Any) -> Any:
         async def outer(scope: Any, receive: Any, send: Any) -> None:

@@ -54,9 +54,12 @@ MAMBA: dict[str, Any] = {
 
 @dataclass(frozen=True, kw_only=True)
 class Family:
-    """A tiny model. models: names for the documentation. settings: of its configuration.
+    """A tiny model.
 
-    features: for each special feature, the settings or the parameters (parts of their names) that switch it off.
+    Attributes:
+        models: Names for the documentation.
+        settings: Of its configuration.
+        features: For each special feature, the settings or the parameters (parts of their names) that switch it off.
     """
 
     models: str

@@ -65,8 +65,9 @@ _OTHER_FAULTS = {
 def plant_fault(fault: str, attention: str) -> AbstractContextManager[Any]:
     """Within the block, runs that start have a fault in `segments` or `varlen`.
 
-    fault: a key of FAULTS, `small`, `shared` for a fault that only prefix trees have, `window` for one that only
-    sliding windows have, or empty for none.
+    Args:
+        fault: A key of FAULTS, `small`, `shared` for a fault that only prefix trees have, `window` for one that only
+            sliding windows have, or empty for none.
     """
     if not fault:
         return nullcontext()

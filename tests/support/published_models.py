@@ -123,10 +123,11 @@ _GEMMA_AUDIO_TOWER: Settings = {
 class Form:
     """How a family is published.
 
-    settings: of the text model, in addition to those of all forms.
-    edits: functions that change the tensors and the content of config.json that transformers has written.
-    tower: settings of the vision tower. These models are published with fused experts.
-    is_one_file: otherwise, the first of two files has the tensors outside of the blocks, which are all bf16.
+    Attributes:
+        settings: Of the text model, in addition to those of all forms.
+        edits: Functions that change the tensors and the content of config.json that transformers has written.
+        tower: Settings of the vision tower. These models are published with fused experts.
+        is_one_file: Otherwise, the first of two files has the tensors outside of the blocks, which are all bf16.
     """
 
     model_type: str
@@ -281,9 +282,12 @@ NEWER_FORMS = {
 
 
 def build_published(name: str, folder: Path, **changes: Any) -> Path:
-    """Writes the model of `FORMS[name]` into a folder, and returns the folder. changes: to the text model's settings.
+    """Writes the model of `FORMS[name]` into a folder, and returns the folder.
 
     Tests that do not change the files use the fixture `published`.
+
+    Args:
+        changes: To the text model's settings.
     """
     form = (FORMS | NEWER_FORMS)[name]
     with torch.random.fork_rng(devices=[]):
@@ -359,7 +363,8 @@ def store_as(folder: Path, pattern: str, dtype: torch.dtype = torch.float32) -> 
 def compare_with_base(base: Path, export: Path, trained: str = "^$") -> dict[str, list[str]]:
     """Returns the keys of the tensors in which an export differs from its base, by the kind of difference.
 
-    trained: pattern of the keys whose values may differ. The output layer of a tied model must equal its embedding.
+    Args:
+        trained: Pattern of the keys whose values may differ. The output layer of a tied model must equal its embedding.
     """
     stored = read_tensors(base)
     written = read_tensors(export)

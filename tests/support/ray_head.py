@@ -24,8 +24,13 @@ _AGENT_PORTS = ("dashboard-agent-listen-port", "dashboard-agent-grpc-port", "run
 
 @dataclass(frozen=True)
 class HeadNode:
-    """address: `HOST:PORT` for drivers. dashboard_url: for `ray job submit`. environment: for clients, with the
-    token."""
+    """A running head node.
+
+    Attributes:
+        address: `HOST:PORT` for drivers.
+        dashboard_url: For `ray job submit`.
+        environment: For clients, with the token.
+    """
 
     address: str
     dashboard_url: str

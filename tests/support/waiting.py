@@ -12,8 +12,10 @@ T = TypeVar("T")
 def wait_until(condition: Callable[[], T | None], what: str, *, timeout_s: float = 300, interval_s: float = 0.1) -> T:
     """Calls `condition` until its result is true, and returns the result. Fails the test after `timeout_s`.
 
-    what: the condition in words, for the error. The limit only ends a test that hangs, so it is long enough for a busy
-    machine.
+    The limit only ends a test that hangs, so it is long enough for a busy machine.
+
+    Args:
+        what: The condition in words, for the error.
     """
     deadline = time.monotonic() + timeout_s
     while not (result := condition()):

@@ -147,8 +147,11 @@ def run_in_process(
     is_trial: bool = False,
     attempts: tuple[Attempt, ...] = (),
 ) -> list[dict[str, Any]]:
-    """Runs a worker and then the export in this process, and returns the lines of metrics.jsonl. stop_after: number of
-    steps after which it is killed."""
+    """Runs a worker and then the export in this process, and returns the lines of metrics.jsonl.
+
+    Args:
+        stop_after: Number of steps after which it is killed.
+    """
     from raylm.runs.metrics import read_metrics
 
     table = rows.to_table()

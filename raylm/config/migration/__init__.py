@@ -26,7 +26,8 @@ def refuse_other_tool(tree: Mapping[str, object], where: str) -> None:
 
     The message gives raylm's equivalent for each key, or lists it as unrecognized.
 
-    where: source of the tree, for the message.
+    Args:
+        where: Source of the tree, for the message.
     """
     tool = _detect_tool(tree)
     if tool is None:

@@ -21,10 +21,11 @@ if TYPE_CHECKING:
 class RolloutInputs:
     """Per-label inputs to a policy gradient loss, in label order. All are (loss_tokens,) fp32.
 
-    log_probs: log-probability under the policy that generated the rollout.
-    advantages: advantage of the rollout.
-    weights: weight in the loss.
-    reference: log-probability under the reference model, or None without a KL term.
+    Attributes:
+        log_probs: Log-probability under the policy that generated the rollout.
+        advantages: Advantage of the rollout.
+        weights: Weight in the loss.
+        reference: Log-probability under the reference model, or None without a KL term.
     """
 
     log_probs: Tensor
@@ -110,7 +111,8 @@ class PackedBatch:
 def collate(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray], *, as_tree: bool = False) -> PackedBatch:
     """Creates a batch from sequences, each (n,), and their masks, which are True for tokens with loss.
 
-    as_tree: whether to compute shared prefixes once. The model must support it (`LossModule.shares_prefixes`).
+    Args:
+        as_tree: Whether to compute shared prefixes once. The model must support it (`LossModule.shares_prefixes`).
     """
     if not input_ids:
         return make_empty_batch()

@@ -32,7 +32,10 @@ def pack_rounds(sizes: np.ndarray, costs: np.ndarray, *, capacity: int, world_si
 def pack_best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
     """Packs sequences with best-fit decreasing: the longest first, each into the fullest bin with enough space.
 
-    Returns the indices of the sequences in each bin, in ascending order. A longer sequence gets a bin to itself.
+    A longer sequence gets a bin to itself.
+
+    Returns:
+        The indices of the sequences in each bin, in ascending order.
     """
     bins: list[list[int]] = []
     free_space: list[tuple[int, int]] = []  # (free tokens, index of the bin), sorted

@@ -88,7 +88,11 @@ class BatchReader:
     def load_pixels(self, images: list[str]) -> dict[str, Tensor]:
         """Returns the model inputs for a batch's images, or an empty dict if there are none.
 
-        images: URIs as `load_image` accepts them. Raises DataError if an image cannot be read or has changed.
+        Args:
+            images: URIs as `load_image` accepts them.
+
+        Raises:
+            DataError: An image cannot be read or has changed.
         """
         if not images:
             return {}

@@ -21,9 +21,10 @@ FetchWindow = Callable[[int], TokenTable]
 class StepRows(NamedTuple):
     """A step's stored rows, across all ranks. `gather_sequences` returns their tokens.
 
-    rows: (n,) indices in the table.
-    step: counted from 0.
-    epoch: index of the epoch, or of the evaluation set.
+    Attributes:
+        rows: (n,) indices in the table.
+        step: Counted from 0.
+        epoch: Index of the epoch, or of the evaluation set.
     """
 
     table: TokenTable
@@ -64,9 +65,10 @@ class StepReader:
     ) -> None:
         """Reads nothing yet.
 
-        table: the first window.
-        fetch: for the other windows.
-        start: a window that begins at or before the first step to read. Defaults to the start of the run.
+        Args:
+            table: The first window.
+            fetch: Fetches the other windows.
+            start: A window that begins at or before the first step to read. Defaults to the start of the run.
         """
         self.order = order
         self._table = table

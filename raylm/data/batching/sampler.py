@@ -21,8 +21,9 @@ from raylm.data.tokenization.table import SourceWeights, TokenTable
 class WindowStart(NamedTuple):
     """Where a window begins in a run. Checkpoints store it, so a resumed run can skip earlier windows.
 
-    window: the window's number within the epoch.
-    position: how many examples precede it in the run, counting each epoch's last step as full.
+    Attributes:
+        window: The window's number within the epoch.
+        position: How many examples precede it in the run, counting each epoch's last step as full.
     """
 
     epoch: int = 0

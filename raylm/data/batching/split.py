@@ -24,9 +24,10 @@ _FIXED_SHARE = 0.1
 class HeldOutRows:
     """The rule that keeps rows out of training.
 
-    limit: rows with a lower hash are held out.
-    instructions: uint64, the hashes of fixed instructions. A row's first other prefix decides, or all rows with the
-        instruction would be on one side.
+    Attributes:
+        limit: Rows with a lower hash are held out.
+        instructions: uint64, the hashes of fixed instructions. A row's first other prefix decides, or all rows with the
+            instruction would be on one side.
     """
 
     limit: int
@@ -53,8 +54,10 @@ def select_held_out(
 
     If a side would be empty, the limit moves just far enough to give it one prompt.
 
-    first, later: the windows. Later ones are read only while a side is empty.
-    sample: the rows in which to look for fixed instructions, if not `first`.
+    Args:
+        first: The first window.
+        later: The other windows, which are read only while a side is empty.
+        sample: The rows in which to look for fixed instructions, if not `first`.
     """
     rule = HeldOutRows(int(ratio * _NUM_HASHES), _find_fixed_instructions(sample or first, ratio))
     evaluated = first

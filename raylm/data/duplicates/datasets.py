@@ -36,9 +36,10 @@ _PIECES_WITHOUT_RAY = 16
 class SignedRows:
     """Rows with their signatures.
 
-    keys: (rows,) int64 of `make_row_keys`, ascending.
-    digests: (rows,) uint64, see `RowText.digest`.
-    signatures: see minhash.py.
+    Attributes:
+        keys: (rows,) int64 of `make_row_keys`, ascending.
+        digests: (rows,) uint64, see `RowText.digest`.
+        signatures: See minhash.py.
     """
 
     keys: np.ndarray
@@ -55,9 +56,14 @@ class SignedRows:
 def open_texts(
     files: Sequence[SourceFile], config: DataConfig, *, address: str | None = None
 ) -> Iterator["DatasetTexts"]:
-    """Yields the rows that training would read from the files. Raises DataError and ClusterError.
+    """Yields the rows that training would read from the files.
 
-    address: the Ray cluster, used only for large datasets.
+    Args:
+        address: The Ray cluster, used only for large datasets.
+
+    Raises:
+        DataError: The data can't be read or used.
+        ClusterError: The cluster is unreachable or lacks resources.
     """
     with (
         tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,

@@ -38,8 +38,11 @@ def compute_signatures(texts: Sequence[RowText], shared: SharedText) -> np.ndarr
 def find_matches(signatures: np.ndarray, originals: np.ndarray | None = None) -> np.ndarray:
     """Returns (rows,) int64: for each row the index of an original that it nearly repeats, or NO_MATCH.
 
-    signatures, originals: from `compute_signatures`. Without originals, each row is compared with the rows before it.
     Rows are compared if any of their 32 four-byte bands match, which catches 99% of pairs at MIN_SIMILARITY.
+
+    Args:
+        signatures: From `compute_signatures`.
+        originals: The signatures to compare them with. Without originals, each row is compared with the rows before it.
     """
     is_within = originals is None
     if originals is None:

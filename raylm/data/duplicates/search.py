@@ -35,10 +35,11 @@ class DuplicateExample:
 class NearDuplicates:
     """The rows that nearly repeat a training row.
 
-    num_rows: number of rows that were checked.
-    ids: the near duplicates' ids, ascending.
-    problem: why the rows were not checked. Empty if they were.
-    exact_ids: ids of the evaluation rows that equal a training row, including its completion.
+    Attributes:
+        num_rows: Number of rows that were checked.
+        ids: The near duplicates' ids, ascending.
+        problem: Why the rows were not checked. Empty if they were.
+        exact_ids: Ids of the evaluation rows that equal a training row, including its completion.
     """
 
     num_rows: int = 0
@@ -69,9 +70,14 @@ class DuplicateSearch:
     """Holds the signatures of all training rows. Methods raise DataError if a file has changed."""
 
     def __init__(self, texts: DatasetTexts, tasks: Iterable[Sequence[ComparedRow]] = ()) -> None:
-        """Reads all rows. Raises DataError and ClusterError.
+        """Reads all rows.
 
-        tasks: the questions of the tasks that will be searched for. The text of their templates is not compared.
+        Args:
+            tasks: The questions of the tasks that will be searched for. The text of their templates is not compared.
+
+        Raises:
+            DataError: The data can't be read or used.
+            ClusterError: The cluster is unreachable or lacks resources.
         """
         samples = texts.read_samples()
         self._texts = texts
@@ -82,7 +88,8 @@ class DuplicateSearch:
     def find_within(self, keys: np.ndarray | None = None) -> NearDuplicates:
         """Returns the rows that nearly repeat an earlier row. Their ids are their keys (datasets.py).
 
-        keys: the rows that are compared. Default: all.
+        Args:
+            keys: The rows that are compared. Default: all.
         """
         signed = self._select(keys)
         matches = find_matches(signed.signatures)

@@ -24,14 +24,18 @@ def count_near_duplicates(
     *,
     address: str | None,
 ) -> dict[str, NearDuplicates]:
-    """Returns the near duplicates of TRAIN, of the evaluation rows and of each task. Raises DataError for data.train.
+    """Returns the near duplicates of TRAIN, of the evaluation rows and of each task.
 
     Rows that cannot be read, and a cluster that cannot be reached, give a result with a `problem`.
 
-    files: the data.train files.
-    table: their usable rows. None for the prompts of online training: all are compared, and none is held out.
-    tasks: name -> questions, or the error of reading them.
-    address: `cluster.address`.
+    Args:
+        files: The data.train files.
+        table: Their usable rows. None for the prompts of online training: all are compared, and none is held out.
+        tasks: Name -> questions, or the error of reading them.
+        address: `cluster.address`.
+
+    Raises:
+        DataError: data.train can't be read.
     """
     others = {f"task {name}": questions for name, questions in tasks.items()}
     try:

@@ -23,12 +23,13 @@ from raylm.data.sources.resolve import SourceFile
 class RowText:
     """The texts of a row.
 
-    prompt: all user messages, or all of a plain text.
-    completion: all other turns, with their tool calls. It is compared only in place of a prompt that is empty or fixed
-    (words.py).
-    images: absolute paths or URLs of the row's images. Rows with different images never match.
-    is_tokens: whether the row has only token ids. The texts then have these as words.
-    system: the system prompt. It is compared only in place of a fixed prompt, and only if it is not fixed too.
+    Attributes:
+        prompt: All user messages, or all of a plain text.
+        completion: All other turns, with their tool calls. It is compared only in place of a prompt that is empty or
+            fixed (words.py).
+        images: Absolute paths or URLs of the row's images. Rows with different images never match.
+        is_tokens: Whether the row has only token ids. The texts then have these as words.
+        system: The system prompt. It is compared only in place of a fixed prompt, and only if it is not fixed too.
     """
 
     prompt: str

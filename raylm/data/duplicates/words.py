@@ -38,12 +38,14 @@ _FACTOR = np.uint64(0x9E3779B97F4A7C15)
 class SharedText:
     """Text shared by many rows in a dataset.
 
-    universal: uint64, shingles of nearly all different prompts. Their words are never compared.
-    frequent: uint64, shingles of more than a tenth of them. Their words are not compared if they are a long instruction
-    with an input.
-    fixed_prompts: (prompt, images) of more than a tenth of the rows, such as "Write a poem". These rows are compared by
-    their completions, as `data.eval_ratio` splits them, or by their system prompt if that has their input.
-    fixed_systems: the system prompts that several rows have.
+    Attributes:
+        universal: uint64, shingles of nearly all different prompts. Their words are never compared.
+        frequent: uint64, shingles of more than a tenth of them. Their words are not compared if they are a long
+            instruction with an input.
+        fixed_prompts: (prompt, images) of more than a tenth of the rows, such as "Write a poem". These rows are
+            compared by their completions, as `data.eval_ratio` splits them, or by their system prompt if that has their
+            input.
+        fixed_systems: The system prompts that several rows have.
     """
 
     universal: np.ndarray
@@ -83,9 +85,10 @@ class RowHashes:
 def find_shared_text(datasets: Iterable[Sequence[RowText]], tasks: Iterable[Sequence[RowText]] = ()) -> SharedText:
     """Returns the text shared by many rows of any one dataset, plus the tasks' templates.
 
-    datasets: the training rows of each, or a sample of them. Evaluation rows must not be among them: several copies of
-    one training row would look like an instruction, and none would be found.
-    tasks: the questions of each. Only text that nearly all of them have counts.
+    Args:
+        datasets: The training rows of each, or a sample of them. Evaluation rows must not be among them: several copies
+            of one training row would look like an instruction, and none would be found.
+        tasks: The questions of each. Only text that nearly all of them have counts.
     """
     universal = [_find_shingles(_sample(questions), _UNIVERSAL) for questions in tasks]
     frequent = list(universal)

@@ -52,8 +52,9 @@ _LABEL = "label"
 def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str, str | tuple[str, ...]]:
     """Returns the likely `columns` of a dataset, without keys that already have the right name.
 
-    rows: raw examples from the files.
-    prompt_use: set if the rows are used as prompts, and need no completion.
+    Args:
+        rows: Raw examples from the files.
+        prompt_use: Set if the rows are used as prompts, and need no completion.
     """
     values = _find_longest_values(rows)
     media = [name for name in values if is_media(name, values[name])]

@@ -101,11 +101,12 @@ _MAX_END_CHARACTERS = 32
 class ColumnName:
     """The meaning of a column's name.
 
-    part: a part of a conversation, or OTHER.
-    is_clear: whether every text in the column is content.
-    is_metadata: whether a short text is never content.
-    is_short_metadata: whether a short text is content only in some layouts, like a title.
-    stem: the words without numbers and letters, as in `answer_1` and `answer_b`.
+    Attributes:
+        part: A part of a conversation, or OTHER.
+        is_clear: Whether every text in the column is content.
+        is_metadata: Whether a short text is never content.
+        is_short_metadata: Whether a short text is content only in some layouts, like a title.
+        stem: The words without numbers and letters, as in `answer_1` and `answer_b`.
     """
 
     part: str
@@ -133,9 +134,10 @@ class UsedTexts:
 class PromptUse:
     """How a row's columns are used when it's read as a prompt.
 
-    reward_columns: columns that reward functions name as arguments; None if an environment or an agent gets all.
-    has_kwargs: whether a reward function gets the other columns too. Most do not read them, so this is no reason to
-    omit a part of the prompt.
+    Attributes:
+        reward_columns: Columns that reward functions name as arguments; None if an environment or an agent gets all.
+        has_kwargs: Whether a reward function gets the other columns too. Most do not read them, so this is no reason to
+            omit a part of the prompt.
     """
 
     reward_columns: frozenset[str] | None = None
@@ -285,7 +287,8 @@ def is_messages(value: JsonValue) -> bool:
 def format_completion(value: JsonValue, key: str) -> JsonValue:
     """Serializes a number, object or list as JSON. Null and messages are returned unchanged.
 
-    Raises RowProblem for an object that only wraps the real completion.
+    Raises:
+        RowProblem: For an object that only wraps the real completion.
     """
     objects = [item for item in (value if isinstance(value, list) else [value]) if isinstance(item, dict)]
     if value is None or any(map(_is_meant_as_message, objects)):

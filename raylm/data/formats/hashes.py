@@ -17,9 +17,10 @@ from raylm.data.formats.transcripts import parse_transcript
 class SplitHashes(NamedTuple):
     """A row's 64-bit hashes.
 
-    prompt: covers everything before the last assistant turn. Plain text and token ids are all prompt.
-    prefixes: cover ever longer parts of the row, from the conversation's opening prompt to the whole row. The first
-        leaves out the system prompt, which can change during a conversation, say with the time or retrieved text.
+    Attributes:
+        prompt: Covers everything before the last assistant turn. Plain text and token ids are all prompt.
+        prefixes: Cover ever longer parts of the row, from the conversation's opening prompt to the whole row. The first
+            leaves out the system prompt, which can change during a conversation, say with the time or retrieved text.
     """
 
     prompt: int = 0

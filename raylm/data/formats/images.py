@@ -48,9 +48,12 @@ _TRANSPOSED = (5, 6, 7, 8)
 def place_images(messages: Sequence[Message], images: Sequence[JsonValue]) -> list[Message]:
     """Returns messages with an IMAGE_MARK for each image, and its reference in `images`.
 
-    images: images of the row, for the positions without a reference of their own. Positions are content parts of type
-    `image`, or else `<image>` in texts. If there are none, the images precede the first user message. Raises RowProblem
-    if the numbers differ.
+    Args:
+        images: Images of the row, for the positions without a reference of their own. Positions are content parts of
+            type `image`, or else `<image>` in texts. If there are none, the images precede the first user message.
+
+    Raises:
+        RowProblem: The numbers of images and positions differ.
     """
     placed = [message.copy() for message in messages]
     if not any(IMAGE_MARK in message["content"] for message in placed):
@@ -79,9 +82,12 @@ class ImageTokenExpander:
     def __init__(
         self, load_processor: Callable[[], "ProcessorMixin | PreTrainedTokenizerBase"] | None, *, allow_paths: bool
     ) -> None:
-        """load_processor: returns the processor of the model, or its tokenizer if it accepts only text. Called for the
-        first row with images. None to reject these rows.
-        allow_paths: `data.allow_image_paths`.
+        """Loads no processor yet.
+
+        Args:
+            load_processor: Returns the processor of the model, or its tokenizer if it accepts only text. Called for the
+                first row with images. None to reject these rows.
+            allow_paths: `data.allow_image_paths`.
         """
         self._allow_paths = allow_paths
         self._load_processor = load_processor
@@ -107,7 +113,10 @@ class ImageTokenExpander:
 
     def check_marks(self, value: str | Sequence[Any] | Mapping[str, Any], unused_columns: Sequence[str]) -> None:
         """Raises RowProblem if the model accepts images and a parsed row contains `<image>` but has no images.
-        unused_columns: searched for a likely image column to suggest."""
+
+        Args:
+            unused_columns: Searched for a likely image column to suggest.
+        """
         if PLACEHOLDER in str(value) and self._accepts_images:
             (column,) = get_close_matches("image_path", unused_columns, 1, 0.45) or ["NAME"]
             remedy = f"If they are in the column {column}, add `images: {column}` to the dataset's `columns`."
@@ -128,8 +137,11 @@ class ImageTokenExpander:
     ) -> list[list[Segment]]:
         """Returns the sequences of a conversation with a segment for each image, which carries no loss.
 
-        dataset: path of the dataset file, to which the paths of images are relative. Raises RowProblem if an image
-        cannot be used, or if the template did not write one position for each image.
+        Args:
+            dataset: Path of the dataset file, to which the paths of images are relative.
+
+        Raises:
+            RowProblem: An image cannot be used, or the template did not write one position for each image.
         """
         self.num_conversations += 1
         images = [
@@ -207,9 +219,12 @@ def as_content_parts(message: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def inspect_image(location: str) -> tuple[tuple[int, int], str]:
-    """Returns an image's width and height, plus its location with a digest for `load_image`. Raises RowProblem.
+    """Returns an image's width and height, plus its location with a digest for `load_image`.
 
     A damaged file can have a valid header, so the image is decoded (JPEGs at one-eighth size).
+
+    Raises:
+        RowProblem: The image can't be read.
     """
     with _name_image_in_errors(location):
         data = _read(location)
@@ -223,8 +238,14 @@ def inspect_image(location: str) -> tuple[tuple[int, int], str]:
 
 
 def load_image(pinned_location: str) -> "Image.Image":
-    """Returns a PIL RGB image for the model's processor. pinned_location: from `inspect_image`. Raises RowProblem if
-    the image can't be read or has changed."""
+    """Returns a PIL RGB image for the model's processor.
+
+    Args:
+        pinned_location: From `inspect_image`.
+
+    Raises:
+        RowProblem: The image can't be read or has changed.
+    """
     digest, _, location = pinned_location.partition(" ")
     with _name_image_in_errors(location):
         data = _read(location)

@@ -73,23 +73,25 @@ RowValue = str | tuple[str, str] | tuple[list[int], list[int]] | Mapping[str, An
 class ParsedRow:
     """A parsed row.
 
-    kind, value: one of the following. `text`, `text_pair`, `tokens` and `fields` return the value with its exact type.
-    - `text`: a string
-    - `text2text`: (input, output)
-    - `tokens`: (input_ids, labels)
-    - `conversation`: a Conversation
-    - `image_text`: a Conversation whose messages have `images`
-    - `preference`: {"prompt", "chosen", "rejected"} as messages, and optionally "margin"
-    - `kto`: {"prompt", "completion"} as messages, and "label"
-    - `ranked`: {"input", "outputs": [text]}
-    - `scored`: {"input", "outputs": [(score, text)]}
-
-    ignored_keys: unused keys of its messages.
-    ignored_columns: unused keys of the row itself.
-    empty: column of a prompt or completion without text, such as an empty cell of a CSV file.
-    content_columns: the `ignored_columns` that look like content (data/formats/content.py).
-    has_text_prompt: whether its prompt is a text and not messages, so that it may already have a chat template.
-    may_be_chat: whether it's a `text2text` row that nobody declared as such. A chat template makes it one chat turn.
+    Attributes:
+        kind: Decides what `value` is:
+            - `text`: a string
+            - `text2text`: (input, output)
+            - `tokens`: (input_ids, labels)
+            - `conversation`: a Conversation
+            - `image_text`: a Conversation whose messages have `images`
+            - `preference`: {"prompt", "chosen", "rejected"} as messages, and optionally "margin"
+            - `kto`: {"prompt", "completion"} as messages, and "label"
+            - `ranked`: {"input", "outputs": [text]}
+            - `scored`: {"input", "outputs": [(score, text)]}
+        value: The content. `text`, `text_pair`, `tokens` and `fields` return it with its exact type.
+        ignored_keys: Unused keys of its messages.
+        ignored_columns: Unused keys of the row itself.
+        empty: Column of a prompt or completion without text, such as an empty cell of a CSV file.
+        content_columns: The `ignored_columns` that look like content (data/formats/content.py).
+        has_text_prompt: Whether its prompt is a text and not messages, so that it may already have a chat template.
+        may_be_chat: Whether it's a `text2text` row that nobody declared as such. A chat template makes it one chat
+            turn.
     """
 
     kind: str
@@ -180,8 +182,14 @@ class _TrackedRow(dict[str, Any]):
 def parse_row(
     instance: JsonValue | Mapping[str, Any], format_name: str, role_map: RoleMap, columns: Columns
 ) -> ParsedRow:
-    """Parses a row. format_name: a key of FORMATS, or `auto`. Raises RowProblem, or its subclass LayoutProblem if
-    changing `columns` might help."""
+    """Parses a row.
+
+    Args:
+        format_name: A key of FORMATS, or `auto`.
+
+    Raises:
+        RowProblem: The row is malformed. It's a LayoutProblem if changing `columns` might help.
+    """
     renamed = rename_columns(instance, columns)
     name = detect_format(renamed) if format_name == "auto" else format_name
     spec = FORMATS[name]
@@ -276,7 +284,11 @@ def _collect_used_texts(row: ParsedRow) -> UsedTexts:
 def _attach_images(row: ParsedRow, images: Sequence[JsonValue] | None) -> ParsedRow:
     """Returns a conversation or preference with the images of its row, and rows without images unchanged.
 
-    images: value of the key `images`, or None. Raises RowProblem for other rows with images.
+    Args:
+        images: Value of the key `images`, or None.
+
+    Raises:
+        RowProblem: Another kind of row has images.
     """
     if images is None and not row.has_images:
         return row
@@ -303,9 +315,12 @@ def choose_format(setting: str, declared_format: str, columns: Columns) -> str:
 
 
 def detect_format(instance: Mapping[str, Any]) -> str:
-    """Returns the name of the first format whose keys a row has. Raises LayoutProblem.
+    """Returns the name of the first format whose keys a row has.
 
     LMFlow's lists of outputs have the same keys as `text2text`.
+
+    Raises:
+        LayoutProblem: No format matches.
     """
     if name := _match_keys(tuple(instance)):
         outputs = instance.get("output")

@@ -23,8 +23,9 @@ _PAIR_KINDS = ("preference", "ranked", "scored")
 class RowConversations:
     """The one or two conversations of a training row.
 
-    kind: a key of ROW_KINDS.
-    value: the margin of a preference pair; for KTO, 1 for a good and -1 for a bad completion.
+    Attributes:
+        kind: A key of ROW_KINDS.
+        value: The margin of a preference pair; for KTO, 1 for a good and -1 for a bad completion.
     """
 
     rows: tuple[ParsedRow, ...]
@@ -40,7 +41,8 @@ class RowConversations:
 def split_completions(row: ParsedRow) -> list[ParsedRow]:
     """Returns one conversation or text per completion in a row, such as the two sides of a preference pair.
 
-    Raises RowProblem if a conversation does not end with an assistant turn.
+    Raises:
+        RowProblem: A conversation does not end with an assistant turn.
     """
     if row.kind not in ("conversation", "kto", *_PAIR_KINDS):
         return [row]

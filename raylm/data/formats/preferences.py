@@ -32,7 +32,11 @@ RoleMap = Mapping[str, str]
 
 def parse_preference(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, Any]:
     """Parses chosen and rejected completions, given as text, messages or full conversations. The prompt is either
-    explicit or their shared opening messages. Raises RowProblem."""
+    explicit or their shared opening messages.
+
+    Raises:
+        RowProblem: The row is malformed.
+    """
     if "chosen" in instance:
         chosen = instance["chosen"]
     else:  # ms-swift
@@ -114,8 +118,11 @@ def parse_scored(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, An
 
 
 def parse_prompt(instance: Mapping[str, Any], role_map: RoleMap) -> list[Message]:
-    """Returns a row's prompt without the system prompt. Empty if it's embedded in the completions. Raises
-    RowProblem."""
+    """Returns a row's prompt without the system prompt. Empty if it's embedded in the completions.
+
+    Raises:
+        RowProblem: The row is malformed.
+    """
     if instance.get("conversations"):
         return parse_messages(get_messages("conversations", instance), role_map)
     if instance.get("prompt") or isinstance(instance.get("prompt"), list):
@@ -230,8 +237,11 @@ def _continue_prompt(prompt: list[Message], messages: list[Message]) -> list[Mes
 def _build_prompt_fields(
     prompt: list[Message], instance: Mapping[str, Any], request: JsonValue = None
 ) -> dict[str, Any]:
-    """Returns the prompt with the system prompt, tools and template variables of the row. request: a value of the row
-    that can have these too, if it is an object."""
+    """Returns the prompt with the system prompt, tools and template variables of the row.
+
+    Args:
+        request: A value of the row that can have these too, if it is an object.
+    """
     prompt_objects = [value for key, value in instance.items() if key == "prompt"]  # `get` would mark it as used
     fallback = next((value for value in (request, *prompt_objects) if isinstance(value, dict)), {})
     keys = ("system", "tools", "functions", "chat_template_kwargs")

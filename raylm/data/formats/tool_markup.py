@@ -55,8 +55,12 @@ _JSON_TYPES = {
 
 
 def parse_tool_markup(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a parsed row's value without tool markup in its texts. Tags are only text in a row that has neither
-    tools nor results. Raises RowProblem."""
+    """Returns a parsed row's value without tool markup in its texts. Tags are only text in a row that has neither tools
+    nor results.
+
+    Raises:
+        RowProblem: The row is malformed.
+    """
     parsed = dict(fields)
     prompt_key = "messages" if "messages" in fields else "prompt"
     messages = fields[prompt_key]
@@ -100,7 +104,10 @@ def replace_system(messages: Sequence[Message], text: str) -> list[Message]:
 def parse_tool_turns(messages: Sequence[Message]) -> list[Message]:
     """Returns the messages with written calls as `tool_calls`, and one unwrapped message per result.
 
-    Calls and results are linked by ids, as in a client's request. Raises UnusedRow if a call can't be read.
+    Calls and results are linked by ids, as in a client's request.
+
+    Raises:
+        UnusedRow: A call can't be read.
     """
     parsed: list[Message] = []
     unanswered: list[Message] = []

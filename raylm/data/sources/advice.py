@@ -49,9 +49,11 @@ _SEE_FORMATS = "`raylm data templates` lists the formats."
 class UnusedContent:
     """Content columns that a file's detected format doesn't use.
 
-    index, line: position of the first row with such content.
-    num_rows: number of rows with content in one of the columns, among those that were read.
-    prompt_use: set if the rows are used as prompts.
+    Attributes:
+        index: Index of the first row with such content.
+        line: That row's line.
+        num_rows: Number of rows with content in one of the columns, among those that were read.
+        prompt_use: Set if the rows are used as prompts.
     """
 
     file: SourceFile

@@ -44,8 +44,9 @@ class Copy:
 class CopyFolder:
     """A folder for copies. Any user files in it are left alone.
 
-    path: the local folder, absolute.
-    uri: the folder in object storage, if the copies belong there.
+    Attributes:
+        path: The local folder, absolute.
+        uri: The folder in object storage, if the copies belong there.
     """
 
     path: Path
@@ -80,7 +81,11 @@ class CopyFolder:
 
     def delete_copies(self, *, unless_named_in: str = "") -> None:
         """Deletes all copies except the ones named in a text, such as a configuration. Also cleans up files staged by
-        killed processes. Raises DataError."""
+        killed processes.
+
+        Raises:
+            DataError: The copies can't be deleted.
+        """
         for name in _list_names(self._location):
             if name.startswith(f".{_WORK}."):
                 with self._open_staging():
@@ -167,11 +172,14 @@ def copy_for_results(
     """Yields the configuration with copies in a hidden folder next to `output`, for a command that resumes.
 
     Each call reads the objects, because nothing else shows whether it is the same call. The command then compares the
-    copy with the one behind its stored results. If the block succeeds, other copies are deleted. Raises
-    DataError.
+    copy with the one behind its stored results. If the block succeeds, other copies are deleted.
 
-    overwrite: whether the command starts from scratch.
-    is_shared: whether calls with other data have the same output, so that their copies are kept.
+    Args:
+        overwrite: Whether the command starts from scratch.
+        is_shared: Whether calls with other data have the same output, so that their copies are kept.
+
+    Raises:
+        DataError: An object can't be copied.
     """
     if not loaded.objects:
         yield loaded.config

@@ -89,8 +89,10 @@ class CopyWriter:
     def stage_rows(self, data_object: DataObject, max_rows: int | None) -> list[Chunk]:
         """Reads an object once, and stages its first `max_rows` rows.
 
-        Raises DataError if it has no rows, if a value has no JSON form, or if the user's code fails. Raises OSError or
-        StorageError if the folder can't be written.
+        Raises:
+            DataError: It has no rows, a value has no JSON form, or the user's code fails.
+            OSError: The folder can't be written.
+            StorageError: The folder can't be written.
         """
         chunks: list[Chunk] = []
         for chunk in self._read_object(data_object, max_rows):

@@ -42,8 +42,9 @@ _DECOMPRESSED_BUFFER_BYTES = 2**20
 class Listing:
     """The files at a dataset's path.
 
-    where: the path, for messages.
-    paths: each file's absolute path or URL, by name. A folder's names are relative to it, and include its README.
+    Attributes:
+        where: The path, for messages.
+        paths: Each file's absolute path or URL, by name. A folder's names are relative to it, and include its README.
     """
 
     where: str
@@ -72,8 +73,13 @@ def expand_path(path: str, suffixes: tuple[str, ...], setting: str, *, revision:
     """Expands a file, folder or pattern into a list of files. Folders are searched recursively for the given suffixes,
     and the results are sorted.
 
-    revision: branch, tag or commit of a Hub dataset.
-    Hidden files are omitted. Raises DataError, which mentions the setting, if there are no files.
+    Hidden files are omitted.
+
+    Args:
+        revision: Branch, tag or commit of a Hub dataset.
+
+    Raises:
+        DataError: There are no files. The message mentions the setting.
     """
     scheme = get_scheme(path)
     if scheme in WEB_SCHEMES:
@@ -174,8 +180,13 @@ def _is_dataset_file(relative: str, suffixes: tuple[str, ...]) -> bool:
 
 
 def open_bytes(path: str) -> io.BufferedReader:
-    """Opens a file as a stream of uncompressed bytes. Raises OSError, DataError, or RowProblem for a Git LFS
-    pointer."""
+    """Opens a file as a stream of uncompressed bytes.
+
+    Raises:
+        OSError: The file can't be read.
+        DataError: Its location can't be used.
+        RowProblem: For a Git LFS pointer.
+    """
     import pyarrow as pa
 
     stream = io.BufferedReader(open_object(path), BUFFER_BYTES)
@@ -205,10 +216,13 @@ def get_file_size(path: str) -> int | None:
 
 
 def fingerprint_file(path: str) -> str:
-    """Returns a string that changes when the file changes. Raises DataError.
+    """Returns a string that changes when the file changes.
 
     For local files it consists of size, modification time, and a digest of the beginning and end; for others see
     `read_version`. Ray unpacks the files of a job with a new time, so a checksum of all bytes takes its place there.
+
+    Raises:
+        DataError: The file can't be read.
     """
     if get_scheme(path):
         with as_data_error(path, "read"):

@@ -56,9 +56,10 @@ _REMOTE_FOOTER_COST = 1 / 8
 class _IndexTask:
     """A part of the work that finds the pieces.
 
-    files: indices of the files. Only `data.max_rows` needs several, because it counts the rows of a dataset.
-    cost: estimated time, where 1 is a task that is not worth the start of a process.
-    byte_range: the part of a file of JSON Lines. None for other files.
+    Attributes:
+        files: Indices of the files. Only `data.max_rows` needs several, because it counts the rows of a dataset.
+        cost: Estimated time, where 1 is a task that is not worth the start of a process.
+        byte_range: The part of a file of JSON Lines. None for other files.
     """
 
     files: tuple[int, ...]
@@ -79,7 +80,8 @@ class _GroupPlan:
 class PieceSource:
     """A set of dataset files, and where their copied rows are stored.
 
-    scratch: folder for the copies that are not cached. It must exist as long as pieces are read.
+    Attributes:
+        scratch: Folder for the copies that are not cached. It must exist as long as pieces are read.
     """
 
     files: tuple[SourceFile, ...]
@@ -117,8 +119,11 @@ class PieceSource:
         return True
 
     def read_pieces(self, pieces: Sequence[DataPiece]) -> Iterator[PieceContent]:
-        """Yields the contents of pieces, given in file order. Raises DataError if a file can't be read or has
-        changed."""
+        """Yields the contents of pieces, given in file order.
+
+        Raises:
+            DataError: A file can't be read or has changed.
+        """
         for group in group_reads(pieces):
             piece = group[0]
             if piece.row_group is not None:
@@ -130,9 +135,13 @@ class PieceSource:
                 yield PieceContent(piece, self._read_copy(piece))
 
     def read_rows(self, pieces: Sequence[DataPiece], keys: np.ndarray) -> pa.Table:
-        """Returns the rows with these keys (`make_row_keys`) as RAW_SCHEMA, in file order. Raises DataError.
+        """Returns the rows with these keys (`make_row_keys`) as RAW_SCHEMA, in file order.
 
-        pieces: the result of `list_pieces`.
+        Args:
+            pieces: The result of `list_pieces`.
+
+        Raises:
+            DataError: The data can't be read or used.
         """
         starts = make_row_keys([piece.file for piece in pieces], [piece.first_index for piece in pieces])
         needed = [pieces[index] for index in np.unique(np.searchsorted(starts, keys, side="right") - 1)]

@@ -34,9 +34,16 @@ if TYPE_CHECKING:
 
 
 def encode_object(value: object, columns: Columns, working_dir: str) -> Iterator[str]:
-    """Yields each row of an object as a line of JSON. Raises RowProblem, and whatever the user's functions raise.
+    """Yields each row of an object as a line of JSON.
 
-    columns: the dataset's `columns`. working_dir: the folder that image paths are relative to.
+    Errors from the user's functions pass through.
+
+    Args:
+        columns: The dataset's `columns`.
+        working_dir: The folder that image paths are relative to.
+
+    Raises:
+        RowProblem: A row can't be encoded.
     """
     image_columns = get_mapped_columns({key: columns[key] for key in IMAGE_KEYS if key in columns})
     image_columns |= set(IMAGE_KEYS) - get_mapped_columns(columns)

@@ -26,10 +26,11 @@ from raylm.errors import ConfigError
 class DataObject:
     """A dataset that is a Python object.
 
-    setting: its dotted key, such as `data.train`.
-    index: its position among the datasets of this setting.
-    value: the object.
-    columns: the `columns` of the dataset.
+    Attributes:
+        setting: Its dotted key, such as `data.train`.
+        index: Its position among the datasets of this setting.
+        value: The object.
+        columns: The `columns` of the dataset.
     """
 
     setting: str
@@ -94,7 +95,10 @@ def load_with_objects(
     *overrides: Overrides,
 ) -> LoadedConfig[ConfigT]:
     """Like `load_config`, but accepts Python objects as datasets. It doesn't read their rows or modify the arguments.
-    Raises ConfigError."""
+
+    Raises:
+        ConfigError: A setting is invalid.
+    """
     finder = _ObjectFinder(config_class)
     if isinstance(source, Mapping):
         source = finder.replace_objects(source)

@@ -61,8 +61,9 @@ def is_read_in_place(path: str) -> bool:
 class ParquetSource:
     """A Parquet file of a run.
 
-    number: its index among the run's files.
-    version: changes whenever the file is written. It only decides when the file is identified again.
+    Attributes:
+        number: Its index among the run's files.
+        version: Changes whenever the file is written. It only decides when the file is identified again.
     """
 
     number: int
@@ -81,9 +82,14 @@ class ParquetSource:
             max_rows -= len(rows)
 
     def read(self, pieces: Sequence[DataPiece]) -> Iterator[bytes]:
-        """Yields the content of each piece. Raises DataError if the file can't be read or has changed.
+        """Yields the content of each piece.
 
-        pieces: in file order, all starting in one row group. Arrow can't seek within it, so it's decoded in one pass.
+        Args:
+            pieces: In file order, all starting in one row group. Arrow can't seek within it, so it's decoded in one
+                pass.
+
+        Raises:
+            DataError: The file can't be read or has changed.
         """
         first = pieces[0]
         assert first.row_group is not None

@@ -79,18 +79,23 @@ def digest_pieces(pieces: Iterable[DataPiece]) -> str:
 def is_small(pieces: Sequence[DataPiece], max_bytes: int) -> bool:
     """Returns whether the pieces are small enough to handle in this process instead of in Ray Data tasks.
 
-    max_bytes: the size at which processing takes as long as starting the tasks.
+    Args:
+        max_bytes: The size at which processing takes as long as starting the tasks.
     """
     return len(pieces) <= 1 or sum(piece.num_bytes for piece in pieces) <= max_bytes
 
 
 def scan_range(file: int, path: str, start: int, stop: int, piece_bytes: int) -> Iterator[DataPiece]:
-    """Yields the pieces of uncompressed JSON Lines that begin in a range of bytes. Parses no row. Raises DataError.
+    """Yields the pieces of uncompressed JSON Lines that begin in a range of bytes. Parses no row.
 
     A line belongs to the piece in whose `piece_bytes` it begins, so the result does not depend on the ranges. Rows and
     lines are counted from the beginning of the range. Pieces of blank lines have no rows.
 
-    start: a multiple of `piece_bytes`.
+    Args:
+        start: A multiple of `piece_bytes`.
+
+    Raises:
+        DataError: The data can't be read or used.
     """
     with open_in_place(path, format_path(path)) as unbuffered:
         stream = io.BufferedReader(cast(io.RawIOBase, unbuffered), min(piece_bytes, BUFFER_BYTES))

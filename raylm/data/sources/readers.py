@@ -49,11 +49,12 @@ _VISIBLE = re.compile(r"\S")
 class RawRow:
     """A row of a file.
 
-    index: from 0; -1 for a problem of the whole file.
-    line: from 1; 0 for files without lines. In a CSV file, it's the row number that a spreadsheet shows.
-    text: the row as JSON; None if there is a problem.
-    format: format of the rows according to the file, or "".
-    unread: whether the disk or the network failed, so that reading the file again may succeed.
+    Attributes:
+        index: From 0; -1 for a problem of the whole file.
+        line: From 1; 0 for files without lines. In a CSV file, it's the row number that a spreadsheet shows.
+        text: The row as JSON; None if there is a problem.
+        format: Format of the rows according to the file, or "".
+        unread: Whether the disk or the network failed, so that reading the file again may succeed.
     """
 
     index: int
@@ -133,7 +134,9 @@ def _read_lines(path: str) -> Iterator[RawRow]:
 def split_lines(stream: BinaryIO, *, first_index: int = 0, first_line: int = 1) -> Iterator[RawRow]:
     """Yields each line that is not blank. Only a line feed ends a line.
 
-    first_index, first_line: position of the stream in its file.
+    Args:
+        first_index: Index of the stream's first row in its file.
+        first_line: Number of the stream's first line in its file.
     """
     index = first_index
     for line in itertools.count(first_line):

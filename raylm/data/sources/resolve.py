@@ -34,9 +34,12 @@ _MAX_SEARCHED_ROWS = 20_000
 class SourceFile:
     """One file in a dataset.
 
-    source: index of the dataset in the configuration.
-    format, columns, weight: settings of the dataset.
-    dataset: all its settings, for advice; None for rows that are not read from a file.
+    Attributes:
+        source: Index of the dataset in the configuration.
+        format: The dataset's `format` setting.
+        columns: Its `columns` setting.
+        weight: Its `weight` setting.
+        dataset: All its settings, for advice; None for rows that are not read from a file.
     """
 
     path: str
@@ -61,12 +64,15 @@ class SourceFile:
 def list_files(
     sources: Sequence[SourceConfig], setting: str = "data.train and data.eval", *, for_training: bool = True
 ) -> list[SourceFile]:
-    """Returns the files of all datasets, in order. setting: name of the setting, for messages.
+    """Returns the files of all datasets, in order.
 
-    for_training: False accepts a folder that holds only a test or validation split without an explicit `split`.
+    Args:
+        setting: Name of the setting, for messages.
+        for_training: False accepts a folder that holds only a test or validation split without an explicit `split`.
 
-    Raises DataError for files that are missing, unreadable or listed twice, for a setting that would have no effect,
-    and for a column in a list of `columns` that no row has.
+    Raises:
+        DataError: For files that are missing, unreadable or listed twice, for a setting that would have no effect, and
+            for a column in a list of `columns` that no row has.
     """
     files: list[SourceFile] = []
     for number, source in enumerate(sources):

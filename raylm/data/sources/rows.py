@@ -27,10 +27,12 @@ from raylm.errors import DataError
 class FileRow:
     """A parsed row, or the reason it can't be used.
 
-    index, line: see RawRow.
-    row: None if the row has a problem.
-    is_malformed: False if the row is valid but cannot be used, such as one for which `raylm generate` has failed.
-    has_wrong_layout: whether the problem is a LayoutProblem.
+    Attributes:
+        index: See RawRow.
+        line: See RawRow.
+        row: None if the row has a problem.
+        is_malformed: False if the row is valid but cannot be used, such as one for which `raylm generate` has failed.
+        has_wrong_layout: Whether the problem is a LayoutProblem.
     """
 
     file: SourceFile
@@ -106,7 +108,11 @@ def check_first_rows(
     files: Sequence[SourceFile], role_map: Mapping[str, str], objective: ObjectiveConfig, *, on_bad_row: str
 ) -> None:
     """Checks the start of each dataset's first local file, to catch unknown formats, unused content and rows meant for
-    a different objective before the run starts. Raises DataError."""
+    a different objective before the run starts.
+
+    Raises:
+        DataError: The data can't be read or used.
+    """
     for file in select_first_local_files(files):
         first_rows = read_first_rows(file, role_map)
         if not first_rows:
@@ -123,9 +129,12 @@ def check_first_rows(
 
 
 def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapping[str, str]) -> ParsedRow:
-    """Parses the JSON text of a row. declared_format: format according to the file itself.
+    """Parses the JSON text of a row.
 
     The result has `content_columns` only if its format is a guess. See `as_row_problem` for its errors.
+
+    Args:
+        declared_format: Format according to the file itself.
     """
     format_name = choose_format(file.format, declared_format, file.columns)
     instance = load_json(text)
@@ -147,7 +156,9 @@ def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
     """Returns a row of `raylm generate` as a conversation, or as a text with its continuation. Other rows are returned
     unchanged.
 
-    Raises UnusedRow if it has no finished completion, and RowProblem if it has several.
+    Raises:
+        UnusedRow: It has no finished completion.
+        RowProblem: It has several.
     """
     if "error_kind" in row and row.get("completion", "") is None:
         raise UnusedRow("no_completion", f"has no completion: {row.get('error')}")
@@ -167,10 +178,13 @@ def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
 
 
 def _build_assistant_turn(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the completion in a row of `raylm generate` as a message. Raises UnusedRow if it has only thinking.
+    """Returns the completion in a row of `raylm generate` as a message.
 
     Thinking in <think> tags stays in the text, as in other datasets, so that templates without thinking can train it.
     Other markers belong to one family of models, and the template writes its own.
+
+    Raises:
+        UnusedRow: It has only thinking.
     """
     if not isinstance(row.get("final_answer"), str):
         return {"role": "assistant", "content": row["completion"]}

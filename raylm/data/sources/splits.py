@@ -34,8 +34,9 @@ _JSON_TYPES = {".jsonl": ".json", ".ndjson": ".json"}
 class Layout:
     """How a folder's files are divided. Names are relative to the folder.
 
-    splits: the files of each split; empty if the folder has no splits.
-    others: data files that belong to no split.
+    Attributes:
+        splits: The files of each split; empty if the folder has no splits.
+        others: Data files that belong to no split.
     """
 
     splits: dict[str, list[str]]

@@ -17,8 +17,10 @@ _SAMPLE_LINE_CHARS = 2**16
 def read_sheet(text: TextIO, separators: str) -> Iterator[tuple[int, dict[str, str] | RowProblem]]:
     """Yields the number of each non-empty row, with its cells by column name or its problem.
 
-    Rows are numbered as in a spreadsheet, where a line break inside a cell doesn't start a new row. Raises RowProblem
-    if the file can't be parsed.
+    Rows are numbered as in a spreadsheet, where a line break inside a cell doesn't start a new row.
+
+    Raises:
+        RowProblem: The file can't be parsed.
     """
     first_lines = list(islice(text, _SAMPLE_LINES))
     separator = max(separators, key=lambda candidate: _rate_sample(_parse_sample(first_lines, candidate)))

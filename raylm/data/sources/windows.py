@@ -29,7 +29,8 @@ _GOLDEN_STEP = np.uint64(0x9E3779B97F4A7C15)
 class PiecePart:
     """The rows that a window takes from a piece: the slice `start:stop` of an order of its rows.
 
-    is_spread: whether that order spreads every slice over the whole piece. Otherwise, it's the file's order.
+    Attributes:
+        is_spread: Whether that order spreads every slice over the whole piece. Otherwise, it's the file's order.
     """
 
     piece: DataPiece
@@ -50,9 +51,10 @@ def assign_windows(
 ) -> list[list[PiecePart]]:
     """Returns the parts of each window, in file order. Each row is in one window, and there is at least one window.
 
-    pieces: in file order.
-    window_bytes: None for a single window.
-    shuffle: if false, the windows are consecutive parts of the files.
+    Args:
+        pieces: In file order.
+        window_bytes: None for a single window.
+        shuffle: If false, the windows are consecutive parts of the files.
     """
     count = math.ceil(_count_bytes(pieces) / window_bytes) if window_bytes else 1
     windows: list[list[PiecePart]] = [[] for _ in range(count)]
@@ -105,8 +107,9 @@ def _group_by_dataset(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) 
 def _list_strata(datasets: Sequence[list[DataPiece]], num_windows: int, *, spare_bytes: int) -> list[list[DataPiece]]:
     """Returns the strata of all datasets, in file order.
 
-    spare_bytes: what a window may read in addition to its own rows. The datasets share it equally, and what a small
-    one doesn't need goes to the larger ones.
+    Args:
+        spare_bytes: What a window may read in addition to its own rows. The datasets share it equally, and what a small
+            one doesn't need goes to the larger ones.
     """
     strata = []
     for rank, pieces in enumerate(sorted(datasets, key=_count_bytes)):

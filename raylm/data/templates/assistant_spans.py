@@ -42,7 +42,8 @@ PROBE_TOOL: dict[str, Any] = {
 class AssistantSpans:
     """The text of a sequence, and its assistant turns.
 
-    spans: (start, end, index of the message) of each trained assistant turn. Positions are in characters.
+    Attributes:
+        spans: (start, end, index of the message) of each trained assistant turn. Positions are in characters.
     """
 
     text: str
@@ -53,9 +54,10 @@ class AssistantSpans:
 class TurnEnding:
     """How an assistant turn ends.
 
-    token: the control token that ends it.
-    extra, appended: the model's output is the rendering of the turn as the last message, without `extra` and with
-    `appended`.
+    Attributes:
+        token: The control token that ends it.
+        extra: Text that the turn has when it's rendered as the last message, but that the model doesn't write.
+        appended: Text that the model writes, but that this rendering lacks.
     """
 
     token: str
@@ -157,7 +159,8 @@ class AssistantTurnRenderer:
         """Determines the end of assistant turns, by comparing the text after a turn at the end of a conversation and
         within one.
 
-        Raises RowProblem if the template drops the turn.
+        Raises:
+            RowProblem: The template drops the turn.
         """
         _, mark, at_end = self._render(messages, tools).rpartition(_MARK)
         if not mark:
@@ -241,9 +244,10 @@ class AssistantTurnRenderer:
         """Returns where the assistant turn starts in its rendering, and how much of the prompt's header precedes it
         there.
 
-        header: the generation prompt.
-        history: rendering of the conversation before the turn, without a header.
-        limit: position of the turn's own text.
+        Args:
+            header: The generation prompt.
+            history: Rendering of the conversation before the turn, without a header.
+            limit: Position of the turn's own text.
         """
         if not header:  # Mistral Nemo
             return limit, 0

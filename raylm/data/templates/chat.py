@@ -36,13 +36,16 @@ class ChatTemplate:
         *,
         is_fallback: bool = False,
     ) -> None:
-        """tokenizer: a fast tokenizer.
-        name: name of the template, for messages.
-        jinja: source of the template; None for the tokenizer's own.
-        options: variables of the template, such as `enable_thinking`.
-        suggest: returns the remedy for a conversation that the template does not support. Its argument is the result
-        of `mark_texts` and the options, as JSON.
-        is_fallback: whether raylm chose it because the model has none. It then applies only to conversations.
+        """Prepares a template for a tokenizer.
+
+        Args:
+            tokenizer: A fast tokenizer.
+            name: Name of the template, for messages.
+            jinja: Source of the template; None for the tokenizer's own.
+            options: Variables of the template, such as `enable_thinking`.
+            suggest: Returns the remedy for a conversation that the template does not support. Its argument is the
+                result of `mark_texts` and the options, as JSON.
+            is_fallback: Whether raylm chose it because the model has none. It then applies only to conversations.
         """
         self.name = name
         self.is_fallback = is_fallback
@@ -61,7 +64,8 @@ class ChatTemplate:
     def render(self, conversation: Mapping[str, Any]) -> Rendering:
         """Returns the sequences that train the assistant turns of a conversation.
 
-        Raises RowProblem if the template rejects the conversation, or drops a message, thinking or a tool call.
+        Raises:
+            RowProblem: The template rejects the conversation, or drops a message, thinking or a tool call.
         """
         messages = conversation["messages"]
         tools = conversation.get("tools")

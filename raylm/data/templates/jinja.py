@@ -19,8 +19,12 @@ class JinjaRenderer:
     def __init__(
         self, get_source: Callable[[list[Tool] | None], str], special_tokens: Mapping[str, str], name: str
     ) -> None:
-        """get_source: returns the template for a list of tools, or for None. name: name of the template, for
-        messages."""
+        """Prepares a template for rendering.
+
+        Args:
+            get_source: Returns the template for a list of tools, or for None.
+            name: Name of the template, for messages.
+        """
         from transformers.utils.chat_template_utils import (
             _compile_jinja_template,  # there is no public function for the sandbox
         )
@@ -41,9 +45,13 @@ class JinjaRenderer:
     ) -> str:
         """Renders a conversation. With `add_generation_prompt`, returns the prompt for the next assistant turn.
 
-        options: variables of the template, such as `enable_thinking`, and the date that its function `strftime_now`
-        shows, such as 2026-12-24 (default: today). Raises RowProblem if the template rejects the conversation, fails,
-        or violates the sandbox, and ModelError if it is not valid Jinja.
+        Args:
+            options: Variables of the template, such as `enable_thinking`, and the date that its function `strftime_now`
+                shows, such as 2026-12-24 (default: today).
+
+        Raises:
+            RowProblem: The template rejects the conversation, fails, or violates the sandbox.
+            ModelError: It is not valid Jinja.
         """
         served = [_convert_for_template(message) for message in messages]
         if messages and messages[-1].get("reasoning"):  # vLLM sets this key only for the last message

@@ -97,8 +97,12 @@ def get_preset(name: str) -> Preset:
 
 
 def read_template(setting: str) -> Preset:
-    """Loads a template from a preset name, a YAML file or a line with `{input_text}`. Raises ConfigError and
-    DataError."""
+    """Loads a template from a preset name, a YAML file or a line with `{input_text}`.
+
+    Raises:
+        ConfigError: The file or the line is invalid.
+        DataError: There is no such preset.
+    """
     if "{input_text}" in setting:
         return load_config(Preset, {"prompt": setting})
     if setting.endswith((".yaml", ".yml")):

@@ -21,10 +21,12 @@ if TYPE_CHECKING:
 class ReasoningMarkers:
     """The text that a model writes around its thinking and its answer, stripped of whitespace.
 
-    opening, closing: before and after the thinking.
-    separator: all text between thinking and answer, if it is more than `closing`, such as the header of a channel.
-    answer_start: before an answer without thinking.
-    answer_end: after an answer, before the token that ends the turn.
+    Attributes:
+        opening: Before the thinking.
+        closing: After the thinking.
+        separator: All text between thinking and answer, if it is more than `closing`, such as the header of a channel.
+        answer_start: Before an answer without thinking.
+        answer_end: After an answer, before the token that ends the turn.
     """
 
     opening: str
@@ -38,9 +40,10 @@ class ReasoningMarkers:
 class ParsedCompletion:
     """A completion and its parts.
 
-    text: the full completion with its markers, including an opening marker that ends the prompt.
-    reasoning: the thinking without markers; None if there is none.
-    answer: the final answer, which is the text after the thinking; empty if the thinking never ends.
+    Attributes:
+        text: The full completion with its markers, including an opening marker that ends the prompt.
+        reasoning: The thinking without markers; None if there is none.
+        answer: The final answer, which is the text after the thinking; empty if the thinking never ends.
     """
 
     text: str
@@ -84,8 +87,11 @@ _PROMPT_END_TOKENS = 64
 def split_reasoning(text: str, markers: Sequence[ReasoningMarkers] = ()) -> ParsedCompletion:
     """Splits a completion into thinking and answer. Text without markers is returned unchanged as the answer.
 
-    markers: the model's own markers (`resolve.find_reasoning_markers`), if known. The answer follows the last closing
-    marker, even if the opening marker is missing. An opening marker in the middle of a line is ignored.
+    The answer follows the last closing marker, even if the opening marker is missing. An opening marker in the middle
+    of a line is ignored.
+
+    Args:
+        markers: The model's own markers (`resolve.find_reasoning_markers`), if known.
     """
     selected = _select_markers(text, markers)
     if selected is None:
@@ -106,9 +112,11 @@ def split_reasoning(text: str, markers: Sequence[ReasoningMarkers] = ()) -> Pars
 def parse_server_completion(content: str, reasoning: str | None, *, is_truncated: bool) -> ParsedCompletion:
     """Parses a server's response without knowing its prompt or template.
 
-    reasoning: the thinking, if the server returned it separately. It gets wrapped in <think> tags. Thinking in
-    `content` gets an opening marker if it lacks one, since the prompt probably ended with it.
-    is_truncated: whether the completion hit its length limit. If so, empty content means the thinking never finished.
+    Args:
+        reasoning: The thinking, if the server returned it separately. It gets wrapped in <think> tags. Thinking in
+            `content` gets an opening marker if it lacks one, since the prompt probably ended with it.
+        is_truncated: Whether the completion hit its length limit. If so, empty content means the thinking never
+            finished.
     """
     if reasoning and is_truncated and not content:
         return ParsedCompletion(f"<think>\n{reasoning.strip()}", reasoning, "")
@@ -175,7 +183,9 @@ class CompletionReader:
     ) -> ParsedCompletion:
         """Returns the completion of a prompt.
 
-        text: the decoded `token_ids`, with or without control tokens. stop: the stop string at which `text` was cut.
+        Args:
+            text: The decoded `token_ids`, with or without control tokens.
+            stop: The stop string at which `text` was cut.
         """
         prompt_end = self._decode(prompt_ids[-_PROMPT_END_TOKENS:])
         opened = _find_opened_markers(prompt_end, self._markers)

@@ -35,9 +35,10 @@ def find_markers(
 ) -> ReasoningMarkers | None:
     """Returns the markers of a template, or None if it shows no thinking.
 
-    options: variables of the template. Thinking is also enabled for the search, because rows can enable it.
-    control_tokens: the control tokens of the tokenizer.
-    end_token: the control token that ends an assistant turn.
+    Args:
+        options: Variables of the template. Thinking is also enabled for the search, because rows can enable it.
+        control_tokens: The control tokens of the tokenizer.
+        end_token: The control token that ends an assistant turn.
     """
     tags = re.compile("|".join([*map(re.escape, control_tokens), _TAG]))
     probes = [_Probe(render, variables, tags, end_token) for variables in (options, {**options, **_ENABLE_THINKING})]

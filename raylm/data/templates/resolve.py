@@ -36,7 +36,10 @@ _PLAIN_CHAT = {"messages": [{"role": role, "content": "text"} for role in ("user
 
 def _suggest_preset(tokenizer: "PreTrainedTokenizerBase", marked: str) -> str:
     """Returns advice to use the preset that supports a conversation and is closest to the model's own template.
-    marked: messages and tools as JSON."""
+
+    Args:
+        marked: Messages and tools as JSON.
+    """
     messages, tools, _ = json.loads(marked)
     own_text = ""
     if tokenizer.chat_template:
@@ -64,10 +67,16 @@ def _find_missing_tokens(preset: Preset, tokenizer: "PreTrainedTokenizerBase") -
 def load_chat_template(
     setting: str, tokenizer: "PreTrainedTokenizerBase", name: str, options: Mapping[str, Any] = MappingProxyType({})
 ) -> ChatTemplate:
-    """Returns the chat template for a `data.template` setting. name: name of the model, for messages. options: as
-    `data.chat_template_kwargs`.
+    """Returns the chat template for a `data.template` setting.
 
-    Raises ConfigError and DataError if the template is invalid or unknown, ModelError if it does not fit the tokenizer.
+    Args:
+        name: Name of the model, for messages.
+        options: As `data.chat_template_kwargs`.
+
+    Raises:
+        ConfigError: The template is invalid or unknown.
+        DataError: The template is invalid or unknown.
+        ModelError: It does not fit the tokenizer.
     """
     unknown = _find_unknown_variables(setting, tokenizer, name, options)  # `enable-thinking` would break an export
     options = {key: value for key, value in options.items() if key not in unknown}
@@ -138,7 +147,11 @@ def build_prompt_renderer(
     tokenizer: "PreTrainedTokenizerBase", options: Mapping[str, Any] = MappingProxyType({})
 ) -> Callable[[Sequence[Mapping[str, Any]], str], str | None] | None:
     """Returns a function that renders messages and a date (2026-12-24) with the tokenizer's own template, or None if
-    there is no template. The function returns None for rejected messages. options: like `data.chat_template_kwargs`."""
+    there is no template. The function returns None for rejected messages.
+
+    Args:
+        options: Like `data.chat_template_kwargs`.
+    """
     if not tokenizer.chat_template:
         return None
     template = load_chat_template(AUTO, tokenizer, tokenizer.name_or_path, options)

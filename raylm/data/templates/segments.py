@@ -7,10 +7,11 @@ from dataclasses import dataclass
 class Segment:
     """A segment of rendered text.
 
-    loss: whether the model is trained to produce it.
-    literal: whether it is the name of a control token in a message, which is tokenized as ordinary text.
-    turn: index of the message if it belongs to an assistant turn, else -1.
-    image: location of the image whose tokens these are (data/formats/images.py), else empty.
+    Attributes:
+        loss: Whether the model is trained to produce it.
+        literal: Whether it is the name of a control token in a message, which is tokenized as ordinary text.
+        turn: Index of the message if it belongs to an assistant turn, else -1.
+        image: Location of the image whose tokens these are (data/formats/images.py), else empty.
     """
 
     text: str
@@ -24,7 +25,8 @@ class Segment:
 class Rendering:
     """A row's training sequences, each a list of segments.
 
-    dropped: description of a part that is not trained, such as one that the template drops; empty if there is none.
+    Attributes:
+        dropped: Description of a part that is not trained, such as one that the template drops; empty if there is none.
     """
 
     sequences: list[list[Segment]]

@@ -34,10 +34,11 @@ if TYPE_CHECKING:
 class TokenSequence:
     """A tokenized sequence.
 
-    input_ids: (n,) int32.
-    loss_mask: (n,) bool, True where the token is a target of the loss.
-    images: URIs of its images, in order (data/formats/images.py).
-    is_joined: whether a completion shares a token with its prompt. That token carries no loss.
+    Attributes:
+        input_ids: (n,) int32.
+        loss_mask: (n,) bool, True where the token is a target of the loss.
+        images: URIs of its images, in order (data/formats/images.py).
+        is_joined: Whether a completion shares a token with its prompt. That token carries no loss.
     """
 
     input_ids: np.ndarray
@@ -63,8 +64,11 @@ class Encoder:
     def encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
         """Returns each row's tokens, or a RowProblem if it can't be encoded.
 
-        rows: the segments of each rendering. No special tokens are added, because a rendering contains them. The first
-        token of a row never carries loss, because nothing predicts it.
+        No special tokens are added, because a rendering contains them. The first token of a row never carries loss,
+        because nothing predicts it.
+
+        Args:
+            rows: The segments of each rendering.
         """
         try:
             return self._encode(rows)
@@ -135,9 +139,11 @@ class Encoder:
     ) -> tuple[np.ndarray, np.ndarray]:
         """Returns which tokens carry loss, and which carry none because they join a prompt with a completion.
 
-        starts, ends: positions of the tokens in the text, in the units of `measure`.
-
         For a control token that includes the spaces next to it, its first character decides.
+
+        Args:
+            starts: Where each token starts in the text, in the units of `measure`.
+            ends: Where each token ends.
         """
         sizes = np.array([measure(segment.text) for segment in segments], np.int64)
         in_completion = np.repeat(np.array([segment.loss for segment in segments], bool), sizes)
@@ -250,7 +256,11 @@ def _compute_byte_lengths(tokenizer: "PreTrainedTokenizerBase") -> np.ndarray | 
 
 def _is_byte_level(pre_tokenizer: dict[str, Any] | None) -> bool:
     """Returns whether a pre-tokenizer is ByteLevel without an added space, alone or in a sequence of steps that remove
-    nothing. pre_tokenizer: its entry in tokenizer.json."""
+    nothing.
+
+    Args:
+        pre_tokenizer: Its entry in tokenizer.json.
+    """
     if not pre_tokenizer:
         return False
     steps = pre_tokenizer["pretokenizers"] if pre_tokenizer["type"] == "Sequence" else [pre_tokenizer]

@@ -37,9 +37,10 @@ class PromptOptions:
 class TokenizerSettings:
     """Everything a process needs to tokenize a set of files.
 
-    tokenizer: the tokenizer of `source`. Loading it would import PyTorch, which takes three times as long as unpickling
-    it. None for remote code, which other processes must load themselves.
-    prompts: set if the rows are read as prompts.
+    Attributes:
+        tokenizer: The tokenizer of `source`. Loading it would import PyTorch, which takes three times as long as
+            unpickling it. None for remote code, which other processes must load themselves.
+        prompts: Set if the rows are read as prompts.
     """
 
     files: tuple[SourceFile, ...]
@@ -68,9 +69,10 @@ class TokenizerSettings:
 class PieceTokens:
     """The tokens of a whole piece, or only of the part that a window needs.
 
-    encoded: TOKENS_SCHEMA or PROMPTS_SCHEMA, from `encode_table`.
-    may_cache: False if they depend on something that can change while the piece stays the same: on image files, or on
-    the path of the dataset, which the advice for a rejected row repeats.
+    Attributes:
+        encoded: TOKENS_SCHEMA or PROMPTS_SCHEMA, from `encode_table`.
+        may_cache: False if they depend on something that can change while the piece stays the same: on image files, or
+            on the path of the dataset, which the advice for a rejected row repeats.
     """
 
     part: PiecePart

@@ -31,10 +31,11 @@ class PromptEncoder:
     ) -> None:
         """Raises DataError and ModelError if the template is not supported.
 
-        tokenizer: a fast tokenizer.
-        name: name of the model, for messages.
-        template: as `data.template`, or `none` for plain text only.
-        options: as `data.chat_template_kwargs`.
+        Args:
+            tokenizer: A fast tokenizer.
+            name: Name of the model, for messages.
+            template: As `data.template`, or `none` for plain text only.
+            options: As `data.chat_template_kwargs`.
         """
         self._template = None if template == PLAIN else load_chat_template(template, tokenizer, name, options)
         self.uses_fallback_template = self._template is not None and self._template.is_fallback
@@ -49,7 +50,8 @@ class PromptEncoder:
     def encode_conversation(self, conversation: Mapping[str, Any]) -> list[int]:
         """Returns the token ids of the prompt for the next assistant turn. Control tokens in messages stay text.
 
-        Raises RowProblem if the template rejects the conversation, or the tokenizer cannot keep the names as text.
+        Raises:
+            RowProblem: The template rejects the conversation, or the tokenizer cannot keep the names as text.
         """
         escaped, replaced = self._escaper.replace_tokens(dict(conversation))
         return self._encode(self.render_conversation(escaped), replaced)
@@ -65,10 +67,12 @@ class PromptEncoder:
         return self._template is not None and self._template.is_rendered_prompt(text)
 
     def encode_text(self, text: str) -> list[int]:
-        """Returns the token ids of plain text to continue, with the start token that the tokenizer adds. Raises
-        RowProblem.
+        """Returns the token ids of plain text to continue, with the start token that the tokenizer adds.
 
         A space at the end that belongs to the first token of the completion is omitted, as in training.
+
+        Raises:
+            RowProblem: The text can't be encoded.
         """
         escaped, replaced = self._escaper.replace_tokens(text)
         if text.endswith(" ") and text.strip():

@@ -46,11 +46,16 @@ class PromptReader:
         max_tokens: int,
         use: PromptUse = NO_REWARDS,
     ) -> None:
-        """tokenizer: the tokenizer of `source`, if it is already loaded.
-        max_tokens: maximum length of a prompt.
-        use: the columns that the user's code receives.
+        """Prepares the chat templates.
 
-        Raises DataError and ModelError if a template is not supported.
+        Args:
+            tokenizer: The tokenizer of `source`, if it is already loaded.
+            max_tokens: Maximum length of a prompt.
+            use: The columns that the user's code receives.
+
+        Raises:
+            DataError: A template is not supported.
+            ModelError: A template is not supported.
         """
         if tokenizer is None:
             tokenizer = source.load()
@@ -138,9 +143,10 @@ def serialize_reward_arguments(
 ) -> str:
     """Returns the arguments of reward functions as JSON text (PROMPTS_SCHEMA).
 
-    row: the dataset row.
-    messages: the input of the model.
-    options: `tools` and `chat_template_kwargs`.
+    Args:
+        row: The dataset row.
+        messages: The input of the model.
+        options: `tools` and `chat_template_kwargs`.
     """
     is_chat = isinstance(row.get("prompt"), list) or not {"messages", "conversations"}.isdisjoint(row)
     prompt = messages if is_chat else messages[-1]["content"]

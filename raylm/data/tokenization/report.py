@@ -75,8 +75,10 @@ class RejectedRow:
 class SourceReport:
     """Counts for one dataset.
 
-    tokens, dropped_tokens: per epoch, so a weight of 2 counts them twice. Truncated and rejected rows drop tokens.
-    rejected: reason -> number of rows.
+    Attributes:
+        tokens: Tokens per epoch, so a weight of 2 counts them twice.
+        dropped_tokens: Tokens that truncated and rejected rows lose, counted the same way.
+        rejected: Reason -> number of rows.
     """
 
     path: str
@@ -122,15 +124,16 @@ class SourceReport:
 class DataReport:
     """Row counts for one or more windows.
 
-    used: number of rows that are used.
-    rejected: the rows that are not used. A sum of reports has only each dataset's first row of each reason.
-    rejected_by_reason: reason -> number of rows, in order of first appearance.
-    sequences: more than `used` if rows are split.
-    for_evaluation: used rows that `data.eval_ratio` holds out.
-    omitted: parts of used rows that are not trained, such as an unknown key of messages -> number of rows.
-    kinds: used sequences by kind (ROW_KINDS).
-    unused_content: the columns of each file that its detected format does not use.
-    uses_fallback_template: whether a used row is a conversation for a model without a chat template.
+    Attributes:
+        used: Number of rows that are used.
+        rejected: The rows that are not used. A sum of reports has only each dataset's first row of each reason.
+        rejected_by_reason: Reason -> number of rows, in order of first appearance.
+        sequences: More than `used` if rows are split.
+        for_evaluation: Used rows that `data.eval_ratio` holds out.
+        omitted: Parts of used rows that are not trained, such as an unknown key of messages -> number of rows.
+        kinds: Used sequences by kind (ROW_KINDS).
+        unused_content: The columns of each file that its detected format does not use.
+        uses_fallback_template: Whether a used row is a conversation for a model without a chat template.
     """
 
     used: int
@@ -186,7 +189,8 @@ class DataReport:
         """Raises DataError for unused content, for the first malformed row, if a dataset has too many rejected rows,
         or if no row is left. Warns about whatever else isn't trained on.
 
-        is_partial: whether the datasets have more rows than were read.
+        Args:
+            is_partial: Whether the datasets have more rows than were read.
         """
         self.check_unused_content()
         self.check_malformed(on_bad_row)
@@ -300,12 +304,16 @@ def make_table(
     *,
     whole_blocks: Sequence[pa.Table] = (),
 ) -> tuple[TokenTable, DataReport]:
-    """Returns the datasets' usable sequences and row counts. Raises DataError if a file couldn't be read.
+    """Returns the datasets' usable sequences and row counts.
 
-    blocks: tokenized rows in file order. Counts and estimates need only the columns of HEAD_SCHEMA.
-    prompts: set if the rows are used as prompts.
-    whole_blocks: the tables of which `blocks` are parts. Unused content is searched in them, because a few rows do not
-    show how often a column has content.
+    Args:
+        blocks: Tokenized rows in file order. Counts and estimates need only the columns of HEAD_SCHEMA.
+        prompts: Set if the rows are used as prompts.
+        whole_blocks: The tables of which `blocks` are parts. Unused content is searched in them, because a few rows do
+            not show how often a column has content.
+
+    Raises:
+        DataError: A file couldn't be read.
     """
     rows = pa.concat_tables(blocks or [TOKENS_SCHEMA.empty_table()])
     stored_names = [name for name in rows.column_names if name in _STORED_HEAD or name not in HEAD_SCHEMA.names]

@@ -52,8 +52,11 @@ class RowRenderer:
         template: ChatTemplate | None,
         images: ImageTokenExpander,
     ) -> None:
-        """files: the list that each method's `file` argument indexes.
-        template: None if the model has none, so that only plain text can be used.
+        """Prepares to render the rows of these files.
+
+        Args:
+            files: The list that each method's `file` argument indexes.
+            template: None if the model has none, so that only plain text can be used.
         """
         self._config = config
         self._files = files
@@ -99,9 +102,12 @@ class RowRenderer:
         return self._is_fallback and row.conversations.rows[0].kind in ("conversation", "image_text")
 
     def render(self, row: ParsedRow, file: int) -> Rendering:
-        """Returns the training sequences for a conversation or text, with loss flags. Raises RowProblem.
+        """Returns the training sequences for a conversation or text, with loss flags.
 
         There are several if the template rewrites earlier turns.
+
+        Raises:
+            RowProblem: The row can't be rendered.
         """
         if row.kind != "tokens" and not row.has_images:
             self._images.check_marks(row.value, row.ignored_columns)

@@ -87,9 +87,10 @@ _NO_TOKENS = TokenSequence(np.zeros(0, np.int32), np.zeros(0, bool))
 class _TokenizedRow:
     """The sequences of a row after truncation.
 
-    omitted: parts of the row that are not trained.
-    first_length: length of the first of two sequences that are stored as one; 0 for single sequences.
-    has_split_turns: whether the sequences are turns of one conversation, rather than pieces of a long text.
+    Attributes:
+        omitted: Parts of the row that are not trained.
+        first_length: Length of the first of two sequences that are stored as one; 0 for single sequences.
+        has_split_turns: Whether the sequences are turns of one conversation, rather than pieces of a long text.
     """
 
     sequences: list[TokenSequence]
@@ -110,9 +111,12 @@ class RowTokenizer:
         template: ChatTemplate | None,
         load_processor: "Callable[[], ProcessorMixin] | None" = None,
     ) -> None:
-        """files: the list that a row's `file` indexes.
-        template: None if the model has none, so that only plain text can be used.
-        load_processor: loads the processor of a vision-language model. Without it, rows with images are rejected.
+        """Prepares to tokenize the rows of these files.
+
+        Args:
+            files: The list that a row's `file` indexes.
+            template: None if the model has none, so that only plain text can be used.
+            load_processor: Loads the processor of a vision-language model. Without it, rows with images are rejected.
         """
         self._config = config
         self._max_seq_len = AUTO_SEQ_LEN if config.max_seq_len == "auto" else config.max_seq_len
@@ -297,7 +301,8 @@ class RowTokenizer:
     ) -> list[TokenSequence]:
         """Removes the first exchanges of a conversation, as few as necessary, but keeps the system prompt.
 
-        trained_turns: indices of the messages that are trained. The conversation ends with the last of them.
+        Args:
+            trained_turns: Indices of the messages that are trained. The conversation ends with the last of them.
         """
         messages = []
         for position, message in enumerate(conversation["messages"][: max(trained_turns) + 1]):

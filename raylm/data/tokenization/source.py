@@ -34,8 +34,11 @@ class TokenizerSource:
         return load_tokenizer(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
 
     def load_processor(self) -> "ProcessorMixin | PreTrainedTokenizerBase":
-        """Returns a vision-language model's processor, or any other model's tokenizer. Raises ModelError if raylm can't
-        pass images to the model."""
+        """Returns a vision-language model's processor, or any other model's tokenizer.
+
+        Raises:
+            ModelError: raylm can't pass images to the model.
+        """
         model_type = read_config_json(self.folder, self.revision).get("model_type")
         if model_type in _UNSUPPORTED_VISION_TYPES:
             problem = f"raylm cannot train or score {model_type} models on images."
@@ -52,12 +55,17 @@ def build_row_tokenizer(
     text_only: bool = False,
     allow_fallback: bool = True,
 ) -> RowTokenizer:
-    """Returns a RowTokenizer for these files. Raises DataError and ModelError for an unsupported template.
+    """Returns a RowTokenizer for these files.
 
-    tokenizer: the tokenizer of `source`, if it is already loaded.
-    text_only: whether to reject rows with images.
-    allow_fallback: whether a model without a chat template gets the plain-text one. A trained reward model must not,
-    because its scores mean nothing in a format that it hasn't seen.
+    Args:
+        tokenizer: The tokenizer of `source`, if it is already loaded.
+        text_only: Whether to reject rows with images.
+        allow_fallback: Whether a model without a chat template gets the plain-text one. A trained reward model must
+            not, because its scores mean nothing in a format that it hasn't seen.
+
+    Raises:
+        DataError: The template is unsupported.
+        ModelError: The template is unsupported.
     """
     if tokenizer is None:
         tokenizer = source.load()

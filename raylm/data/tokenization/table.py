@@ -19,9 +19,10 @@ its digest."""
 class SourceWeights:
     """How often an epoch uses each sequence.
 
-    sources: (n,) index of the dataset of each sequence.
-    by_source: (number of datasets,) uses per epoch.
-    rows_before: (number of datasets,) rows in earlier windows. None if there are no earlier windows.
+    Attributes:
+        sources: (n,) index of the dataset of each sequence.
+        by_source: (number of datasets,) uses per epoch.
+        rows_before: (number of datasets,) rows in earlier windows. None if there are no earlier windows.
     """
 
     sources: np.ndarray
@@ -33,13 +34,15 @@ class SourceWeights:
 class TokenTable:
     """Usable sequences, with one value per sequence in each column. Reads from Ray's object store are zero-copy.
 
-    lengths: int32, number of tokens.
-    unit_lengths: int32, the tokens of each example. Usually that's the length, but a conversation's turns are one
-        example: the first has the size of their prefix tree, and the others have 0.
-    rows: index of the dataset row, ascending from 0. A row that was split has several sequences.
-    digests, prompts: uint64, equal for equal tokens and for equal prompts (HEAD_SCHEMA).
-    weights: dataset of each sequence, and how often an epoch uses it.
-    stored: the other columns that training needs, such as the tokens (TOKENS_SCHEMA), each in one chunk.
+    Attributes:
+        lengths: int32, number of tokens.
+        unit_lengths: int32, the tokens of each example. Usually that's the length, but a conversation's turns are
+            one example: the first has the size of their prefix tree, and the others have 0.
+        rows: Index of the dataset row, ascending from 0. A row that was split has several sequences.
+        digests: uint64, equal for equal tokens.
+        prompts: uint64, equal for equal prompts (HEAD_SCHEMA).
+        weights: Dataset of each sequence, and how often an epoch uses it.
+        stored: The other columns that training needs, such as the tokens (TOKENS_SCHEMA), each in one chunk.
     """
 
     lengths: np.ndarray
@@ -121,11 +124,14 @@ class Sequences:
     """Sequences with their tokens. A stored row has two sequences if the dataset has pairs
     (data/formats/preference_pairs.py).
 
-    input_ids, loss_masks: (n,) int32 and bool for each sequence.
-    rows: (rows,) ROW_ORIGIN.
-    digests: (rows,) uint64 for rows of two sequences; empty for single sequences.
-    margins_or_labels: (rows,) float32 for rows of two sequences: the margin of a pair, or the label of KTO (1 or -1).
-    images: URIs of the images of all sequences, in order.
+    Attributes:
+        input_ids: (n,) int32 for each sequence.
+        loss_masks: (n,) bool for each sequence.
+        rows: (rows,) ROW_ORIGIN.
+        digests: (rows,) uint64 for rows of two sequences; empty for single sequences.
+        margins_or_labels: (rows,) float32 for rows of two sequences: the margin of a pair, or the label of KTO (1 or
+            -1).
+        images: URIs of the images of all sequences, in order.
     """
 
     input_ids: list[np.ndarray]

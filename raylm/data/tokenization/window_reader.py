@@ -63,9 +63,10 @@ class _PartTokens(NamedTuple):
 class WindowedDataset:
     """Datasets divided into windows. It holds no tokens and can be sent to another process.
 
-    pieces: in the order of the files.
-    keys: for each file, the part of the names in the cache that does not depend on the piece.
-    cache: for tokens. None if they are not cached.
+    Attributes:
+        pieces: In the order of the files.
+        keys: For each file, the part of the names in the cache that does not depend on the piece.
+        cache: For tokens. None if they are not cached.
     """
 
     sources: tuple[SourceConfig, ...]
@@ -92,12 +93,18 @@ def open_dataset(
     prompts: PromptOptions | None = None,
     in_one_window: bool = False,
 ) -> WindowedDataset:
-    """Lists the pieces of datasets, and divides them into windows. Tokenizes nothing. Raises DataError and ModelError.
+    """Lists the pieces of datasets, and divides them into windows. Tokenizes nothing.
 
-    files: the files in `sources`.
-    scratch: see PieceSource.
-    prompts: set if the rows are read as prompts. They are not cached, because their tokens name the path of the file.
-    in_one_window: whether to ignore `data.window_bytes`.
+    Args:
+        files: The files in `sources`.
+        scratch: See PieceSource.
+        prompts: Set if the rows are read as prompts. They are not cached, because their tokens name the path of the
+            file.
+        in_one_window: Whether to ignore `data.window_bytes`.
+
+    Raises:
+        DataError: The data can't be read or used.
+        ModelError: The tokenizer or its template can't be used.
     """
     root = resolve_cache_root(config.cache)
     config = config.model_copy(update={"cache": root or False})  # for processes with another working directory
@@ -131,9 +138,13 @@ def tokenize_files(
 ) -> tuple[TokenTable, DataReport]:
     """Returns whole datasets as a single window, in file order. This is how evaluation reads its rows.
 
-    Bad rows are listed in the report. Raises DataError if a file cannot be read.
+    Bad rows are listed in the report.
 
-    files: the files of the datasets, if they are already listed.
+    Args:
+        files: The files of the datasets, if they are already listed.
+
+    Raises:
+        DataError: A file cannot be read.
     """
     files = files or list_files(sources)
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch:
@@ -154,10 +165,13 @@ class WindowReader:
         is_background: bool = False,
         wrong_kinds: Mapping[str, str] | None = None,
     ) -> None:
-        """name: shown in Ray's dashboard, followed by the window number.
-        is_background: whether workers train at the same time.
-        wrong_kinds: kind of rows (ROW_KINDS) -> why the run cannot use it. After the first window, these rows are
-        malformed, so that a run that has started can skip them.
+        """Reads nothing yet.
+
+        Args:
+            name: Shown in Ray's dashboard, followed by the window number.
+            is_background: Whether workers train at the same time.
+            wrong_kinds: Kind of rows (ROW_KINDS) -> why the run cannot use it. After the first window, these rows are
+                malformed, so that a run that has started can skip them.
         """
         self._dataset = dataset
         self._name = name
@@ -171,7 +185,10 @@ class WindowReader:
     def read(self, number: int) -> tuple[TokenTable, DataReport]:
         """Returns a window's usable sequences in file order, along with its row counts.
 
-        Bad rows are listed in the report. Raises DataError if a file cannot be read or has changed.
+        Bad rows are listed in the report.
+
+        Raises:
+            DataError: A file cannot be read or has changed.
         """
         dataset = self._dataset
         parts = dataset.windows[number]

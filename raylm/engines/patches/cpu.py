@@ -48,7 +48,12 @@ def expand_batch_to_tokens(
 ) -> torch.Tensor:
     """Repeats each value of `x` for each token of its request, with `replace_to` in place of `replace_from`.
 
-    x: (requests,), any type. cu_num_tokens: (requests,), cumulative numbers of tokens. Returns (num_tokens,).
+    Args:
+        x: (requests,), any type.
+        cu_num_tokens: (requests,), cumulative numbers of tokens.
+
+    Returns:
+        The repeated values, (num_tokens,).
     """
     counts = torch.diff(cu_num_tokens, prepend=cu_num_tokens.new_zeros(1)).long()
     return torch.where(x == replace_from, replace_to, x).repeat_interleave(counts, output_size=num_tokens)

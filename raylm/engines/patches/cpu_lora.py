@@ -28,7 +28,8 @@ class CpuLoraWorkerExtension:
 def zero_base_rows(kernel: Kernel, get_adapter_indices: Callable[..., torch.Tensor]) -> Kernel:
     """Returns the kernel of the first LoRA product, with zeros in rows without an adapter.
 
-    get_adapter_indices: returns the adapter index of each row, from the kernel's arguments after the output.
+    Args:
+        get_adapter_indices: Returns the adapter index of each row, from the kernel's arguments after the output.
     """
 
     def run_kernel(

@@ -41,10 +41,12 @@ logger = logging.getLogger(__name__)
 class AttentionSpec:
     """Requirements of an attention implementation.
 
-    not_on_cpu: why it does not train on CPUs; empty if it does.
-    is_flash: whether it uses the kernels of flash-attention, which support only bf16 and fp16.
-    package, module: names of the package and the module with its kernels; empty if they are part of PyTorch.
-    capability: minimum compute capability of the GPU.
+    Attributes:
+        not_on_cpu: Why it does not train on CPUs; empty if it does.
+        is_flash: Whether it uses the kernels of flash-attention, which support only bf16 and fp16.
+        package: The package with its kernels; empty if they are part of PyTorch.
+        module: The name under which that package is imported.
+        capability: Minimum compute capability of the GPU.
     """
 
     not_on_cpu: str = ""
@@ -58,10 +60,11 @@ class AttentionSpec:
 class AttentionTraits:
     """Properties of the model and the run that decide which implementations work.
 
-    unsupported: implementations that the model's class does not support.
-    head_dim: size of the largest attention head.
-    dropout: dropout of attention probabilities.
-    precision: precision of a training step.
+    Attributes:
+        unsupported: Implementations that the model's class does not support.
+        head_dim: Size of the largest attention head.
+        dropout: Dropout of attention probabilities.
+        precision: Precision of a training step.
     """
 
     unsupported: frozenset[str] = frozenset()
@@ -109,7 +112,8 @@ def check_attention(name: str, *, on_gpu: bool) -> None:
 def resolve_attention(name: str, device: torch.device, traits: AttentionTraits | None = None) -> str:
     """Returns Transformers' name for the implementation that `model.attention` selects.
 
-    Raises ModelError if the implementation cannot run.
+    Raises:
+        ModelError: The implementation cannot run.
     """
     traits = traits or AttentionTraits()
     if name == "auto":
@@ -178,8 +182,9 @@ def build_packed_arguments(
 
     sdpa, eager and flex_attention need none: they build a mask from position_ids, which restart at 0 in each sequence.
 
-    seq_lengths: (s,) int64, on the CPU.
-    group: process group for sequence parallelism, whose other ranks have the other tokens.
+    Args:
+        seq_lengths: (s,) int64, on the CPU.
+        group: Process group for sequence parallelism, whose other ranks have the other tokens.
     """
     if implementation in MASKED:
         return {}
@@ -222,14 +227,20 @@ def segments_attention(
 ) -> tuple[Tensor, None]:
     """Computes causal attention separately for each of the packed sequences, with the interface of Transformers.
 
-    query: (1, heads, tokens, head_dim).
-    key, value: (1, kv_heads, keys, head_dim).
-    cu_seq_lens_q: (s + 1,) boundaries of the sequences. None: all tokens are one sequence.
-    cu_seq_lens_k: (s + 1,) their boundaries among the keys, if some have more keys than queries (prefixes.py).
-    s_aux: (heads,) attention sinks (GPT-OSS), the score of an additional key without a value.
-    softcap: the scores are softcap x tanh(scores / softcap) (Gemma 2).
+    Args:
+        query: (1, heads, tokens, head_dim).
+        key: (1, kv_heads, keys, head_dim).
+        value: (1, kv_heads, keys, head_dim).
+        cu_seq_lens_q: (s + 1,) boundaries of the sequences. None: all tokens are one sequence.
+        cu_seq_lens_k: (s + 1,) their boundaries among the keys, if some have more keys than queries (prefixes.py).
+        s_aux: (heads,) attention sinks (GPT-OSS), the score of an additional key without a value.
+        softcap: The scores are softcap x tanh(scores / softcap) (Gemma 2).
 
-    Returns (1, tokens, heads, head_dim). Raises ModelError for masks, bidirectional attention and unknown arguments.
+    Returns:
+        The attention output, (1, tokens, heads, head_dim).
+
+    Raises:
+        ModelError: For masks, bidirectional attention and unknown arguments.
     """
     _check_arguments("segments", module, query, attention_mask, is_causal, kwargs)
     lengths = [query.shape[2]] if cu_seq_lens_q is None else cu_seq_lens_q.diff().tolist()
@@ -343,8 +354,11 @@ def varlen_attention(
 
     Soft-capping, attention sinks and dropout are not supported.
 
-    cu_seq_lens_q, cu_seq_lens_k: on the GPU, int32.
-    max_length_q, max_length_k: upper bounds for the numbers of queries and keys of a sequence.
+    Args:
+        cu_seq_lens_q: Boundaries among the queries, int32 on the GPU.
+        cu_seq_lens_k: Boundaries among the keys, int32 on the GPU.
+        max_length_q: Upper bound for a sequence's number of queries.
+        max_length_k: Upper bound for its number of keys.
     """
     from torch.nn.attention.varlen import varlen_attn
 

@@ -40,9 +40,10 @@ _MAX_KERNEL_HEAD_DIM = 256
 class _Recurrence:
     """One of Transformers' functions that scan over tokens.
 
-    inputs: positions or keywords of the arguments that have a token dimension.
-    dim: that dimension, in those arguments and in the output.
-    kernel: name of the equivalent function in `fla.ops`, if there is one.
+    Attributes:
+        inputs: Positions or keywords of the arguments that have a token dimension.
+        dim: That dimension, in those arguments and in the output.
+        kernel: Name of the equivalent function in `fla.ops`, if there is one.
     """
 
     inputs: tuple[int | str, ...]
@@ -73,9 +74,11 @@ REFERENCE_ONLY = (
 class _Boundaries:
     """The sequences of a micro-batch.
 
-    seq_index: (tokens,) int64, the sequence of each token.
-    cu_seqlens, cu_seqlens_cpu: (sequences + 1,) int64. With the CPU copy, kernels don't have to wait for the GPU.
-    allows_kernels: whether flash-linear-attention may be used.
+    Attributes:
+        seq_index: (tokens,) int64, the sequence of each token.
+        cu_seqlens: (sequences + 1,) int64.
+        cu_seqlens_cpu: A copy on the CPU, so that kernels don't have to wait for the GPU.
+        allows_kernels: Whether flash-linear-attention may be used.
     """
 
     lengths: list[int]
@@ -144,8 +147,9 @@ def set_boundaries(
 ) -> None:
     """Tells mixers which sequences are packed into the next micro-batch.
 
-    seq_lengths: (sequences,), on the CPU.
-    allows_kernels: whether flash-linear-attention may be used on a GPU.
+    Args:
+        seq_lengths: (sequences,), on the CPU.
+        allows_kernels: Whether flash-linear-attention may be used on a GPU.
     """
     lengths = seq_lengths.long()
     cu_seqlens = nn.functional.pad(lengths.cumsum(0), (1, 0))
@@ -183,8 +187,10 @@ def _replace_functions(file: ModuleType) -> None:
 def _convolve(installed: Callable[..., Tensor], states: Tensor, weight: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     """Runs a causal convolution with enough zeros between the sequences that no window spans two of them.
 
-    installed: Transformers' function, which calls the package causal-conv1d if it's there.
-    states: (1, channels, tokens). weight: (channels, width).
+    Args:
+        installed: Transformers' function, which calls the package causal-conv1d if it's there.
+        states: (1, channels, tokens).
+        weight: (channels, width).
     """
     convolve = installed if states.is_cuda else inspect.unwrap(installed)
     mixer = _running.get()
@@ -203,7 +209,8 @@ def _convolve(installed: Callable[..., Tensor], states: Tensor, weight: Tensor, 
 def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Runs a recurrence whose state starts at zero in each sequence.
 
-    installed: Transformers' function, which calls a package's kernel if it's there.
+    Args:
+        installed: Transformers' function, which calls a package's kernel if it's there.
     """
     scan = installed if args[0].is_cuda else inspect.unwrap(installed)
     if recurrence.kernel:

@@ -37,11 +37,15 @@ def attend_by_heads(
 ) -> tuple[Tensor, None]:
     """Calls an attention function on all tokens and a subset of the heads.
 
-    attention: `segments_attention`, which documents the other arguments.
-    group: process group of the ranks that split the packed sequence.
-    query, key, value: (1, heads, local tokens, head_dim).
+    Args:
+        attention: `segments_attention`, which documents the other arguments.
+        group: Process group of the ranks that split the packed sequence.
+        query: (1, heads, local tokens, head_dim).
+        key: (1, heads, local tokens, head_dim).
+        value: (1, heads, local tokens, head_dim).
 
-    Returns (1, local tokens, heads, head_dim).
+    Returns:
+        The attention output, (1, local tokens, heads, head_dim).
     """
     world_size = dist.get_world_size(group)
     rank = dist.get_rank(group)

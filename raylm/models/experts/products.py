@@ -46,11 +46,15 @@ def use_grouped_products(model: nn.Module) -> None:
 
 
 def multiply_grouped(rows: Tensor, matrices: Tensor, ends: Tensor) -> Tensor:
-    """Multiplies each group of rows by its own matrix. Returns (rows, out_features) in the data type of `rows`.
+    """Multiplies each group of rows by its own matrix.
 
-    rows: (rows, in_features), sorted by group.
-    matrices: (groups, in_features, out_features), in any floating-point type.
-    ends: (groups,) int32. Cumulative row count at the end of each group.
+    Args:
+        rows: (rows, in_features), sorted by group.
+        matrices: (groups, in_features, out_features), in any floating-point type.
+        ends: (groups,) int32. Cumulative row count at the end of each group.
+
+    Returns:
+        The products, (rows, out_features) in the data type of `rows`.
     """
     # It has no public form, and chooses between PyTorch's kernel and a loop for older GPUs and for torch.compile.
     from transformers.integrations.moe import _grouped_mm
@@ -85,9 +89,11 @@ def _compute_experts(
 ) -> Tensor:
     """Returns for each token the weighted sum of the outputs of its experts.
 
-    hidden_states, result: (tokens, hidden_size).
-    top_k_index, top_k_weights: (tokens, experts per token).
-    updates: of adapters, by the name of the parameter.
+    Args:
+        hidden_states: (tokens, hidden_size), like the result.
+        top_k_index: (tokens, experts per token).
+        top_k_weights: (tokens, experts per token).
+        updates: The adapters' updates, by the name of the parameter.
     """
     device = hidden_states.device
     expert_ids, order = top_k_index.flatten().sort(stable=True)

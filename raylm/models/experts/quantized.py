@@ -36,14 +36,18 @@ _LLAMA_4_EXPERTS = "Llama4TextExperts"
 class Nf4Matrices(nn.Module):
     """One frozen matrix of each expert of a layer. It replaces their parameter, and multiplies like `multiply_grouped`.
 
-    shape: (experts, out_features, in_features). As in a linear layer, blocks run along the input.
-    weight: the original parameter. After `quantize`: (experts, blocks, BLOCK_SIZE / 2) uint8.
-    scales: None. After `quantize`: (experts, blocks).
+    Attributes:
+        shape: (experts, out_features, in_features). As in a linear layer, blocks run along the input.
+        weight: The original parameter. After `quantize`: (experts, blocks, BLOCK_SIZE / 2) uint8.
+        scales: None. After `quantize`: (experts, blocks).
     """
 
     def __init__(self, weight: nn.Parameter, *, is_transposed: bool, kept_experts: slice = slice(None)) -> None:
-        """is_transposed: whether `weight` is (experts, in_features, out_features).
-        kept_experts: those that this rank keeps. The others are never read, and their values are undefined.
+        """Wraps the weight without quantizing it yet.
+
+        Args:
+            is_transposed: Whether `weight` is (experts, in_features, out_features).
+            kept_experts: Those that this rank keeps. The others are never read, and their values are undefined.
         """
         super().__init__()
         self.shape = weight.mT.shape if is_transposed else weight.shape
@@ -102,7 +106,9 @@ def replace_with_nf4_experts(blocks: nn.Module, kept_rows: Callable[[torch.Size]
     """Replaces the frozen matrices of the experts in decoder blocks by `Nf4Matrices`, with the same weights.
 
     Call it after adding adapters. `quantize_weights` quantizes them later.
-    kept_rows: the argument `rows` with which `load_for_sharding` has loaded the model.
+
+    Args:
+        kept_rows: The argument `rows` with which `load_for_sharding` has loaded the model.
     """
     for experts, name in list_expert_matrices(blocks):
         weight = getattr(experts, name)

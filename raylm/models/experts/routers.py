@@ -91,9 +91,12 @@ def prepare_routers(model: nn.Module) -> list[nn.Module]:
 
 @contextmanager
 def record_calls(routers: Sequence[nn.Module]) -> Iterator[list[RouterCall]]:
-    """Yields a list to which the calls of routers are appended within the block. routers: from `prepare_routers`.
+    """Yields a list to which the calls of routers are appended within the block.
 
     Nothing is computed here, so a block with gradient checkpointing can be recomputed after the context has ended.
+
+    Args:
+        routers: From `prepare_routers`.
     """
     calls: list[RouterCall] = []
 

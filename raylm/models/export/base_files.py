@@ -36,8 +36,9 @@ logger = logging.getLogger(__name__)
 class BaseFiles:
     """The files a model was loaded from, as they are at export time.
 
-    tensors: by their keys. Empty if the files cannot be read any more.
-    omission_reason: why the tensors of `layout.unused_keys` are not copied. None if they are.
+    Attributes:
+        tensors: By their keys. Empty if the files cannot be read any more.
+        omission_reason: Why the tensors of `layout.unused_keys` are not copied. None if they are.
     """
 
     layout: FileLayout
@@ -72,7 +73,10 @@ def read_base_files(model: "PreTrainedModel") -> BaseFiles:
 def repeat_tied_weights(weights: Iterable[tuple[str, Tensor]], base: BaseFiles) -> Iterator[tuple[str, Tensor]]:
     """Yields the weights, and then tied weights again under each further name that the base stores.
 
-    A copy from the base would be stale after training. weights: by the names of the modules.
+    A copy from the base would be stale after training.
+
+    Args:
+        weights: By the names of the modules.
     """
     remaining = dict(base.layout.tied_names)
     tied_weights = {}
@@ -90,7 +94,8 @@ def match_base_tensors(
 ) -> Iterator[tuple[str, Tensor]]:
     """Yields the tensors of a model's files, and then the unused ones of its base as they are stored, one at a time.
 
-    dtype: the main dtype. If it matches the base's, each tensor keeps its base dtype unless that would round it.
+    Args:
+        dtype: The main dtype. If it matches the base's, each tensor keeps its base dtype unless that would round it.
     """
     has_base_dtype = dtype == find_main_dtype(base.tensors)
     for key, tensor in tensors:

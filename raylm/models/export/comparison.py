@@ -35,8 +35,9 @@ _MIN_ROUNDING = 0.004
 class Comparison:
     """Whether log-probabilities match the expected weights.
 
-    difference: root mean square of the differences in nats. None if nothing was compared.
-    text: the reason for the verdict.
+    Attributes:
+        difference: Root mean square of the differences in nats. None if nothing was compared.
+        text: The reason for the verdict.
     """
 
     verdict: Verdict
@@ -97,8 +98,9 @@ def compare_with_files(
 ) -> Comparison:
     """Decides whether an engine's log-probabilities match a folder's.
 
-    expected: `probe.written`, or `probe.base` for an adapter's base model.
-    is_fp32: whether the engine computes in fp32.
+    Args:
+        expected: `probe.written`, or `probe.base` for an adapter's base model.
+        is_fp32: Whether the engine computes in fp32.
     """
     difference = compute_rms_distance(log_probs, expected)
     if not np.isfinite(difference):

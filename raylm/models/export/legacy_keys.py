@@ -32,8 +32,9 @@ def add_tokenizer_keys(written: JsonObject) -> None:
 def add_config_keys(written: JsonObject, base: Mapping[str, Any], hf_config: "PreTrainedConfig | None") -> None:
     """Adds older keys to the content of config.json, with the values of the written model.
 
-    base: content of config.json of the model that was loaded; may be empty.
-    hf_config: the Transformers configuration that was written, or None if the file is a copy.
+    Args:
+        base: Content of config.json of the model that was loaded; may be empty.
+        hf_config: The Transformers configuration that was written, or None if the file is a copy.
     """
     _add_rope(written)
     if hf_config is not None:

@@ -21,7 +21,8 @@ def compute_probe_log_probs(
 ) -> list[float]:
     """Returns the log-probability of every token after each prompt's first, in nats, computed in fp32.
 
-    hooks: context managers of this module, which change or observe the forward pass.
+    Args:
+        hooks: Context managers of this module, which change or observe the forward pass.
     """
     ids, mask = pad_token_ids(prompts)
     with torch.no_grad(), torch.compiler.set_stance("force_eager"), run_in_fp32(model), ExitStack() as stack:
@@ -37,7 +38,8 @@ def replace_weights(
 ) -> AbstractContextManager[None]:
     """Returns a context in which a model computes with other weights. One decoder block at a time is in memory.
 
-    read_weight: returns a weight by its name, on any device. A tied weight has the first of its names.
+    Args:
+        read_weight: Returns a weight by its name, on any device. A tied weight has the first of its names.
     """
     names = {weight: name for name, weight in model.named_parameters()}
     stored = {weight: weight.data for weight in names}  # before a hook converts them

@@ -53,8 +53,9 @@ Render = Callable[[Messages, str], str | None]
 class Encoding:
     """The token ids of a text or of messages, as they were tokenized in training.
 
-    ids: all of them, or those before the date if the chat template shows it.
-    ids_after_date: None without a date.
+    Attributes:
+        ids: All of them, or those before the date if the chat template shows it.
+        ids_after_date: None without a date.
     """
 
     prompt: str | Messages
@@ -189,8 +190,9 @@ def add_tokenizer_encodings(
 ) -> Probe:
     """Returns the probe with what identifies a tokenizer and its chat template.
 
-    render: None without a chat template.
-    vocab_size: number of tokens in the model's embedding.
+    Args:
+        render: None without a chat template.
+        vocab_size: Number of tokens in the model's embedding.
     """
     encodings = _encode(tokenizer, render, vocab_size)
     system = find_default_system(tokenizer.get_chat_template()) if tokenizer.chat_template else None

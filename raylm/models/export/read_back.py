@@ -60,12 +60,13 @@ _ADAPTER_WEIGHT = re.compile(r"\.(lora_|trainable_tokens_delta|modules_to_save\.
 class TrainedModel:
     """A trained model to export, and the values that the export is compared with.
 
-    model: has the configuration and the structure to write.
-    weights: yields the trained weights, see `write_model`.
-    base: the weights of the base model, by name.
-    probe: has the log-probabilities of the trainer and of the base model.
-    peak: largest magnitude of an activation on the probe.
-    advance: reports progress, in fractions of a forward pass.
+    Attributes:
+        model: Has the configuration and the structure to write.
+        weights: Yields the trained weights, see `write_model`.
+        base: The weights of the base model, by name.
+        probe: Has the log-probabilities of the trainer and of the base model.
+        peak: Largest magnitude of an activation on the probe.
+        advance: Reports progress, in fractions of a forward pass.
     """
 
     model: "PreTrainedModel"
@@ -98,11 +99,12 @@ def export_and_read_back(
     """Writes a model and its verify.json. Logs the kept share of the fine-tuning update and how its tensors differ from
     the base model's.
 
-    may_widen: write the smallest wider dtype if `dtype` keeps less than MIN_KEPT_RATIO.
-    setting: the option that selects the dtype, without its value, for messages.
-
     For the other arguments and for errors, see `export_model`. Also raises ModelError, and does not replace `target`,
     if Transformers cannot load the written files.
+
+    Args:
+        may_widen: Write the smallest wider dtype if `dtype` keeps less than MIN_KEPT_RATIO.
+        setting: The option that selects the dtype, without its value, for messages.
     """
     requested = next(name for name, known in DTYPES.items() if known == dtype)
     fractions = _predict_fractions(trained, requested)
@@ -136,9 +138,10 @@ def export_and_read_back(
 def read_back_adapter(trained: TrainedModel, base: "PreTrainedModel", folder: Path, name: str) -> Probe:
     """Writes and returns the verify.json of an adapter folder, and logs the kept fraction of the fine-tuning update.
 
-    trained: its `model` has the adapter's layers.
-    base: the model without the adapter.
-    name: for messages.
+    Args:
+        trained: Its `model` has the adapter's layers.
+        base: The model without the adapter.
+        name: For messages.
     """
     probe = trained.probe.drop_default_system_chats()
     with warn_if_unreadable(name):
@@ -174,10 +177,11 @@ def attach_adapter(base: "PreTrainedModel", folder: Path) -> "PeftModel":
 def read_back_derived(source: Path, folder: Path, model: "PreTrainedModel") -> float | None:
     """Writes the verify.json of a quantized or converted model that was made from the export `source`.
 
-    model: loaded from the files in `folder`, on the CPU.
-
     Logs and returns the fraction of the fine-tuning update that it keeps: 1 is all of it, 0 is the base model. Returns
     None and logs the reason if the fraction is unknown.
+
+    Args:
+        model: Loaded from the files in `folder`, on the CPU.
     """
     (folder / PROBE_FILE).unlink(missing_ok=True)
     probe = read_probe(source)
@@ -195,8 +199,9 @@ def read_back_derived(source: Path, folder: Path, model: "PreTrainedModel") -> f
 def load_memory_mapped(config: ModelConfig, scratch: Path | None, *, scores: bool = False) -> "PreTrainedModel":
     """Loads a memory-mapped model for the CPU.
 
-    scratch: folder for temporary files with the fused experts. With None, the weights of experts are undefined.
-    scores: load a reward model.
+    Args:
+        scratch: Folder for temporary files with the fused experts. With None, the weights of experts are undefined.
+        scores: Load a reward model.
     """
     config = config.model_copy(update={"attention": "auto"})  # the setting of a run may need a GPU
     return load_for_sharding(

@@ -39,10 +39,12 @@ def export_model(
 
     If the base model has no sampling settings, the export gets DEFAULT_SAMPLING.
 
-    end_tokens: special tokens that end assistant turns in training. Generation stops at these and the base model's.
-    weights: used instead of the model's own; see `write_model`.
+    Args:
+        end_tokens: Special tokens that end assistant turns in training. Generation stops at these and the base model's.
+        weights: Used instead of the model's own; see `write_model`.
 
-    Raises ModelError if a weight becomes infinite in `dtype`.
+    Raises:
+        ModelError: A weight becomes infinite in `dtype`.
     """
     _set_for_inference(model, tokenizer, end_tokens)
     with write_model_folder(target, model.config) as scratch:
@@ -89,8 +91,9 @@ def save_tokenizer(tokenizer: "PreTrainedTokenizerBase", model: "PreTrainedModel
 def check_savable(name: str, *writers: Callable[[Path], tuple[str, ...] | None]) -> None:
     """Raises ModelError if a configuration or tokenizer can be loaded but not saved.
 
-    name: the model, for the message.
-    writers: the `save_pretrained` methods to test.
+    Args:
+        name: The model, for the message.
+        writers: The `save_pretrained` methods to test.
     """
     with tempfile.TemporaryDirectory() as folder:
         for write in writers:

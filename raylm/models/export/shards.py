@@ -36,7 +36,11 @@ def write_model(
 ) -> None:
     """Writes a model using the given weights, cast to `dtype`, in its base model's file layout (base_files.py).
 
-    weights: see `convert_to_stored_tensors`. Raises ModelError if one of them becomes infinite in `dtype`.
+    Args:
+        weights: See `convert_to_stored_tensors`.
+
+    Raises:
+        ModelError: One of them becomes infinite in `dtype`.
     """
     unwrapped = unwrap_model(model)
     size = sum(parameter.numel() for parameter in unwrapped.parameters()) * dtype.itemsize
@@ -63,7 +67,10 @@ def _set_config_dtype(hf_config: "PreTrainedConfig", dtype: torch.dtype) -> None
 def write_shards(tensors: Iterable[tuple[str, Tensor]], folder: Path, *, num_bytes: int) -> None:
     """Writes safetensors files and their index, with the names that Transformers uses.
 
-    num_bytes: approximate size of all tensors. Keeps only the tensors of one file in memory.
+    Keeps only the tensors of one file in memory.
+
+    Args:
+        num_bytes: Approximate size of all tensors.
     """
     from safetensors.torch import save_file
 
@@ -106,7 +113,9 @@ def convert_to_stored_tensors(
     """Converts weights to their on-disk names and shapes, and casts them to `dtype` (fp32 for `get_fp32_names`).
 
     Transformers fuses the experts of some models when it loads them. They are split again, one decoder block at a time.
-    weights: with the names of the modules, and the weights of a block in sequence.
+
+    Args:
+        weights: With the names of the modules, and the weights of a block in sequence.
     """
     unwrapped = unwrap_model(model)
     blocks = get_decoder_blocks(model)
@@ -157,7 +166,9 @@ def iterate_merged_tensors(peft_model: "PeftModel", device: torch.device | None 
     """Merges the adapters and the trainable tokens of a PEFT model, and yields one weight at a time.
 
     Uses the base model's names. Modules in `modules_to_save` replace the originals.
-    device: where weights are merged, by default where they are. Weights without an adapter aren't moved.
+
+    Args:
+        device: Where weights are merged, by default where they are. Weights without an adapter aren't moved.
     """
     from peft.tuners.tuners_utils import BaseTunerLayer
 

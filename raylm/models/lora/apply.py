@@ -28,9 +28,11 @@ logger = logging.getLogger(__name__)
 def add_lora(model: "PreTrainedModel", config: LoraConfig, *, seed: int, vision_tower: bool = False) -> "PeftModel":
     """Adds LoRA adapters to linear modules and experts. Only they and the trainable tokens require gradients.
 
-    vision_tower: whether modules outside the text decoder of a vision-language model get adapters too.
+    Args:
+        vision_tower: Whether modules outside the text decoder of a vision-language model get adapters too.
 
-    Raises ModelError if a name in `config` matches no suitable module.
+    Raises:
+        ModelError: A name in `config` matches no suitable module.
     """
     import peft
     from peft.tuners.lora import LoraLayer
@@ -89,8 +91,12 @@ def add_lora(model: "PreTrainedModel", config: LoraConfig, *, seed: int, vision_
 def check_lora(model: "PreTrainedModel", config: LoraConfig, *, vision_tower: bool = False) -> None:
     """Raises ModelError if a name in `config` has no effect, or names a module that cannot be trained.
 
-    The model needs no weights. vision_tower: see add_lora. Names from an adapter (`lora.adapter`) may have no effect:
-    `load_peft_adapter` compares its weights with the model.
+    The model needs no weights.
+
+    Names from an adapter (`lora.adapter`) may have no effect: `load_peft_adapter` compares its weights with the model.
+
+    Args:
+        vision_tower: See add_lora.
     """
     _check_heads(model, config)
     _check_token_indices(model, config)

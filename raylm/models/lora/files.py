@@ -84,7 +84,11 @@ def read_adapter_config(stream: BinaryIO, where: str) -> dict[str, Any]:
 def read_shapes(stream: BinaryIO, where: str, *, num_bytes: int | None = None) -> dict[str, Shape]:
     """Reads the names and shapes of tensors from the header of a safetensors file.
 
-    num_bytes: size of the file, if it is known, to detect incomplete files. Raises ModelError.
+    Args:
+        num_bytes: Size of the file, if it is known, to detect incomplete files.
+
+    Raises:
+        ModelError: The file is damaged or incomplete.
     """
     try:
         return {name: entry.shape for name, entry in parse_header(stream, file_bytes=num_bytes).items()}
@@ -117,8 +121,14 @@ def read_adapter(folder: AnyPath, where: str) -> tuple[dict[str, Any], dict[str,
 
 
 def check_adapter_folder(folder: str, model: str) -> int:
-    """Checks that vLLM can serve an adapter with `model`, a folder or Hub ID. Returns its rank. Raises
-    ModelError."""
+    """Checks that vLLM can serve an adapter with `model`, a folder or Hub ID.
+
+    Returns:
+        Its rank.
+
+    Raises:
+        ModelError: vLLM can't serve it.
+    """
     check_not_merged(folder, model)
     config, shapes = read_adapter(locate_adapter(folder), folder)
     return check_servable(config, shapes, folder, linear=read_linear_shapes(model))
@@ -127,7 +137,8 @@ def check_adapter_folder(folder: str, model: str) -> int:
 def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
     """Takes the `lora` settings from the adapter that training continues from.
 
-    Raises ModelError if raylm cannot train the adapter, or if a setting contradicts it.
+    Raises:
+        ModelError: raylm cannot train the adapter, or a setting contradicts it.
     """
     assert config.adapter is not None
     folder = locate_adapter(config.adapter)
@@ -210,10 +221,18 @@ def check_servable(
     linear: Mapping[str, Shape] | None,
     max_rank: int | None = None,
 ) -> int:
-    """Checks that vLLM can serve an adapter. Returns its rank. Raises ModelError.
+    """Checks that vLLM can serve an adapter.
 
-    linear: result of `read_linear_shapes` for the base model. None: names and shapes are not checked, with a warning.
-    max_rank: `max_lora_rank` of the running server, or None.
+    Args:
+        linear: Result of `read_linear_shapes` for the base model. None: names and shapes are not checked, with a
+            warning.
+        max_rank: `max_lora_rank` of the running server, or None.
+
+    Returns:
+        Its rank.
+
+    Raises:
+        ModelError: vLLM can't serve it.
     """
     _check_features(config, where)
     all_pairs = _pair_matrices(tensors, where)
@@ -251,7 +270,9 @@ def check_not_merged(folder: str, model: str) -> None:
 def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: str) -> None:
     """Warns if an adapter covers a module in only some decoder blocks, which suggests it's for a smaller model.
 
-    adapted, linear: names of the modules with an adapter, and of all linear ones.
+    Args:
+        adapted: Names of the modules with an adapter.
+        linear: Names of all linear modules.
     """
     kinds = {re.sub(r"\.\d+\.", ".", name) for name in adapted}
     missing = [name for name in linear if name not in adapted and re.sub(r"\.\d+\.", ".", name) in kinds]
@@ -276,9 +297,12 @@ def check_cpu_lora_support(model: str) -> None:
 def read_linear_shapes(model: str) -> dict[str, Shape] | None:
     """Returns (out_features, in_features) of the linear modules of a text decoder by name, without the output layer.
 
-    model: folder or Hub ID. Modules whose weights have another name in the model's files have both names: adapters
-    from older versions of Transformers use the second one, and vLLM knows both. Experts are included if the files have
-    a matrix for each. Returns None if Transformers cannot build the model from the configuration.
+    Modules whose weights have another name in the model's files have both names: adapters from older versions of
+    Transformers use the second one, and vLLM knows both. Experts are included if the files have a matrix for each.
+    Returns None if Transformers cannot build the model from the configuration.
+
+    Args:
+        model: Folder or Hub ID.
     """
     import torch
     from transformers.core_model_loading import revert_weight_conversion

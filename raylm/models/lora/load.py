@@ -50,9 +50,13 @@ def read_peft_config(folder: Path) -> "PeftConfig":
 def load_peft_adapter(
     model: "PreTrainedModel", folder: Path, peft_config: "PeftConfig", *, trainable: bool = False
 ) -> "PeftModel":
-    """Loads an adapter into a model. Returns the PEFT model. On the meta device, checks only names and shapes.
+    """Loads an adapter into a model. On the meta device, checks only names and shapes.
 
-    Raises ModelError if a tensor of the adapter matches no module of the model, or one is missing.
+    Returns:
+        The PEFT model.
+
+    Raises:
+        ModelError: A tensor of the adapter matches no module of the model, or one is missing.
     """
     from peft import get_peft_model
     from peft.tuners.tuners_utils import BaseTunerLayer
@@ -85,7 +89,10 @@ def load_peft_adapter(
 def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel":
     """Loads the adapter of `lora.adapter` into a model. Only the parameters of the adapter require gradients.
 
-    On the meta device, checks only names and shapes. Raises ModelError if the adapter belongs to another model.
+    On the meta device, checks only names and shapes.
+
+    Raises:
+        ModelError: The adapter belongs to another model.
     """
     assert config.adapter is not None
     check_not_merged(config.adapter, model.name_or_path)
@@ -127,10 +134,12 @@ def load_base_with_adapter(
 ) -> "PeftModel":
     """Loads a base model in fp32 on the CPU, and an adapter into it. Does not merge them.
 
-    tokenizer: the one in the adapter folder, if any. If the adapter was trained with another vocabulary size, the base
-    model is resized.
+    Args:
+        tokenizer: The one in the adapter folder, if any. If the adapter was trained with another vocabulary size, the
+            base model is resized.
 
-    Raises ModelError if the adapter lacks the embeddings of new tokens, or belongs to another model.
+    Raises:
+        ModelError: The adapter lacks the embeddings of new tokens, or belongs to another model.
     """
     peft_config = read_peft_config(folder)
     if peft_config.is_prompt_learning:
@@ -150,7 +159,11 @@ def attach_adapter(model: "PreTrainedModel", folder: Path, tokenizer: "PreTraine
 def merge_and_verify(peft_model: "PeftModel", name: str) -> "PreTrainedModel":
     """Merges an adapter into its base in place, and returns the model.
 
-    Raises ModelError if merging changes the logits. name: the adapter, for messages.
+    Args:
+        name: The adapter, for messages.
+
+    Raises:
+        ModelError: Merging changes the logits.
     """
     choices = ExpertChoices()  # merging changes the rounding, which could send a token to other experts
     with choices.reuse(prepare_routers(peft_model)):
@@ -185,10 +198,13 @@ def compute_sample_logits(model: "PreTrainedModel | PeftModel") -> torch.Tensor:
 def _resize_for_adapter(
     model: "PreTrainedModel", folder: Path, peft_config: "PeftConfig", tokenizer: "PreTrainedTokenizerBase | None"
 ) -> None:
-    """Gives a model an adapter's vocabulary size. Raises ModelError if neither has the weights of a token in use.
+    """Gives a model an adapter's vocabulary size.
 
     If LoRA targets only the embedding or only the output layer, PEFT doesn't save the other one, even if it has grown.
     That's harmless for a pad token. It gets the mean of the old rows, so its logit is never the largest.
+
+    Raises:
+        ModelError: Neither has the weights of a token in use.
     """
     layers = list_embedding_layers(model)
     old_size = model.get_input_embeddings().weight.shape[0]

@@ -31,8 +31,10 @@ if TYPE_CHECKING:
 class LoraTargets:
     """The parts of a model that get adapters.
 
-    parameter_names: full names of the parameters that `target_parameters` matches.
-    The others are PEFT's settings of the same names.
+    Attributes that aren't listed here are PEFT's settings of the same names.
+
+    Attributes:
+        parameter_names: Full names of the parameters that `target_parameters` matches.
     """
 
     parameter_names: frozenset[str]
@@ -46,10 +48,12 @@ class LoraTargets:
 def select_targets(model: "PreTrainedModel", config: LoraConfig, *, vision_tower: bool = False) -> LoraTargets:
     """Returns what gets adapters. The model needs no weights.
 
-    vision_tower: whether modules outside the text decoder of a vision-language model get adapters too, except
-        those for audio.
+    Args:
+        vision_tower: Whether modules outside the text decoder of a vision-language model get adapters too, except those
+            for audio.
 
-    Raises ModelError if a name in `config` has no effect, or if the model does not support the settings.
+    Raises:
+        ModelError: A name in `config` has no effect, or the model does not support the settings.
     """
     outside = build_audio_pattern(model) if vision_tower else build_non_decoder_pattern(model)
     excluded = {get_head(model), *find_indexers(model).modules()}

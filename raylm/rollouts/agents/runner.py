@@ -89,7 +89,8 @@ class AgentInfo:
 def inspect_agent(config: RolloutConfig) -> AgentInfo:
     """Imports the agent or environment in a separate process, with a placeholder OPENAI_BASE_URL.
 
-    Raises ConfigError if the agent cannot be loaded, or if its command does not exist.
+    Raises:
+        ConfigError: The agent cannot be loaded, or its command does not exist.
     """
     setting = "rollout.agent" if config.agent else "rollout.environment"
     if config.is_command:
@@ -121,9 +122,10 @@ class AgentRunner:
         """Runs the agent for a dataset row, and returns when all its processes have ended. If the call is canceled,
         or if this process ends, the agent is stopped as after a timeout.
 
-        row: the prompt and its columns as JSON (data/tokenization/prompts.py).
-        base_url: URL of an OpenAI-compatible server.
-        seeds: None draws new ones.
+        Args:
+            row: The prompt and its columns as JSON (data/tokenization/prompts.py).
+            base_url: URL of an OpenAI-compatible server.
+            seeds: None draws new ones.
         """
         seeds = seeds or Seeds(secrets.randbits(SEED_BITS), secrets.randbits(SEED_BITS))
         async with self._slots:

@@ -41,10 +41,11 @@ _LIMIT_KEYS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 class RolloutSequence(NamedTuple):
     """A sequence that can be trained on.
 
-    prompt_ids: the first prompt.
-    token_ids: all tokens after it: completions, and the messages between them.
-    log_probs: of each of `token_ids`, in nats.
-    weights_steps: for each of `token_ids`, the step of the weights that sampled it, or -1 if it was not sampled.
+    Attributes:
+        prompt_ids: The first prompt.
+        token_ids: All tokens after it: completions, and the messages between them.
+        log_probs: Log-probability of each of `token_ids`, in nats.
+        weights_steps: For each of `token_ids`, the step of the weights that sampled it, or -1 if it was not sampled.
     """
 
     prompt_ids: list[int]
@@ -93,8 +94,9 @@ class ConversationRecorder:
     ) -> None:
         """Starts an empty record.
 
-        make_params: maps a request's SamplingParams and position in the conversation to the parameters to use.
-        max_tokens: `rollout.max_tokens`.
+        Args:
+            make_params: Maps a request's SamplingParams and position in the conversation to the parameters to use.
+            max_tokens: `rollout.max_tokens`.
         """
         self._max_tokens = max_tokens
         self._agent_limits: list[int] = []

@@ -87,7 +87,8 @@ def supervise(
 ) -> SupervisedResult[T]:
     """Calls `work` in a child process. Returns when all descendants of this process have ended.
 
-    caller: the work is stopped if the other side closes this socket.
+    Args:
+        caller: The work is stopped if the other side closes this socket.
     """
     _set_process_option(_PR_SET_CHILD_SUBREAPER, 1)
     reader, writer = Pipe(duplex=False)
@@ -284,8 +285,12 @@ class _Supervisor(Generic[T]):
             self._problems.append(f"did not finish its cleanup within {limit_s:g} s")
 
     def _receive(self, deadline: float) -> SupervisedResult[T] | _CallStart | _CallEnd:
-        """Returns the next message that is not a problem. Raises EOFError if the child has ended, and TimeoutError at
-        the deadline, or once when the caller has gone."""
+        """Returns the next message that is not a problem.
+
+        Raises:
+            EOFError: The child has ended.
+            TimeoutError: The deadline has passed, or the caller has gone (raised only once).
+        """
         while True:
             remaining_s = deadline - time.monotonic()
             ready = wait(self._sources, min(max(remaining_s, 0), _POLL_S))

@@ -41,15 +41,16 @@ def parse_checkpoint_step(path: AnyPath) -> int:
 class CheckpointMeta:
     """Content of checkpoint.json.
 
-    step: number of optimizer steps done.
-    eval_loss: nats per token, None if the step was not evaluated.
-    files: name -> `bytes`, `header_bytes` and `header_sha256`, in rank order. A header has its tensors' checksums.
-    shapes: name of a tensor -> its full shape.
-    score: the best checkpoint has the lowest one.
-    metric: the score's name, see `Attempt.score_name`.
-    version: version of raylm.
-    attempts: the attempts that produced it, in order, including any from the run this one started from.
-    window_start: where the next step's data begins, or an earlier window (`WindowStart`).
+    Attributes:
+        step: Number of optimizer steps done.
+        eval_loss: Nats per token, None if the step was not evaluated.
+        files: Name -> `bytes`, `header_bytes` and `header_sha256`, in rank order. A header has its tensors' checksums.
+        shapes: Name of a tensor -> its full shape.
+        score: The best checkpoint has the lowest one.
+        metric: The score's name, see `Attempt.score_name`.
+        version: Version of raylm.
+        attempts: The attempts that produced it, in order, including any from the run this one started from.
+        window_start: Where the next step's data begins, or an earlier window (`WindowStart`).
     """
 
     step: int

@@ -116,7 +116,10 @@ class ShardReader:
     def read(self, key: str, start: int, count: int, *, buffer_bytes: int = CHUNK_BYTES) -> Tensor:
         """Returns `count` elements of a tensor from `start` on, (count,).
 
-        In object storage, it reads ahead by up to `buffer_bytes` per section. Raises CheckpointError for damaged data.
+        In object storage, it reads ahead by up to `buffer_bytes` per section.
+
+        Raises:
+            CheckpointError: For damaged data.
         """
         entry = self._entries[key]
         first_block, skipped_bytes = divmod(start * entry.dtype.itemsize, _CHECKED_BYTES)

@@ -24,10 +24,11 @@ EMA = "ema"
 class Piece:
     """Consecutive elements of a tensor in row-major order.
 
-    values: the elements, in any shape.
-    start: index of the first element.
-    shape: shape of the full tensor.
-    is_constant: whether `values` never change, so that they can be written during training without a copy.
+    Attributes:
+        values: The elements, in any shape.
+        start: Index of the first element.
+        shape: Shape of the full tensor.
+        is_constant: Whether `values` never change, so that they can be written during training without a copy.
     """
 
     values: Tensor
@@ -46,8 +47,9 @@ def select_rank_pieces(state: Mapping[str, Tensor], *, rank: int, world_size: in
 def assign_owners(sizes: Mapping[str, int], world_size: int) -> dict[str, int]:
     """Returns each tensor's owner, greedily picking the least loaded rank.
 
-    sizes: by name. In the order of the model, the parameters of each block are distributed to all ranks, so the work is
-    balanced even if LISA trains only a few blocks.
+    Args:
+        sizes: By name. In the order of the model, the parameters of each block are distributed to all ranks, so the
+            work is balanced even if LISA trains only a few blocks.
     """
     loads = [0] * world_size
     owners = {}
@@ -100,9 +102,13 @@ def restore_state(
     read: ReadTensor = read_full,
     only: str | None = None,
 ) -> None:
-    """Restores weights and optimizer state. only: restores only optimizer tensors with this key.
+    """Restores weights and optimizer state.
 
-    Raises CheckpointError if the state belongs to another model.
+    Args:
+        only: Restores only optimizer tensors with this key.
+
+    Raises:
+        CheckpointError: The state belongs to another model.
     """
     restore_weights(trainable, state, read=read)
     slots = list_optimizer_slots(state)

@@ -65,13 +65,14 @@ class CheckpointWriter:
     ) -> None:
         """Deletes the incomplete checkpoints in `root`, on rank 0.
 
-        token: a new random string, the same on all ranks.
-        asynchronous: whether `save` returns before the checkpoint is written.
-        durable: whether checkpoints must survive this process, and have checksums.
-        keep_last: number of checkpoints to keep, None for all.
-        keep_best: whether the best checkpoint is kept in addition.
-        store_history: called before this rank's shard counts, so a checkpoint is never ahead of the stored metrics.
-        step_file: gets the step of each complete checkpoint.
+        Args:
+            token: A new random string, the same on all ranks.
+            asynchronous: Whether `save` returns before the checkpoint is written.
+            durable: Whether checkpoints must survive this process, and have checksums.
+            keep_last: Number of checkpoints to keep, None for all.
+            keep_best: Whether the best checkpoint is kept in addition.
+            store_history: Called before this rank's shard counts, so a checkpoint is never ahead of the stored metrics.
+            step_file: Gets the step of each complete checkpoint.
         """
         self._step_file = step_file
         self._store_history = store_history
@@ -96,7 +97,11 @@ class CheckpointWriter:
     def save(self, pieces: "Mapping[str, Piece]", meta: CheckpointMeta, *, last: bool = False) -> None:
         """Waits for the previous write, then starts writing a checkpoint.
 
-        last: True if the pieces won't change before they're written, so they need no copy. Raises CheckpointError.
+        Args:
+            last: True if the pieces won't change before they're written, so they need no copy.
+
+        Raises:
+            CheckpointError: A checkpoint can't be written.
         """
         self.wait()
         self._started_at = time.monotonic()

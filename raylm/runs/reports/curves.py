@@ -75,8 +75,10 @@ def build_panels(
 ) -> list[Panel]:
     """Returns the charts for one or more runs. Each task score and custom metric gets its own chart.
 
-    runs: name of a run -> its metrics.
-    first, last: the range of steps to show.
+    Args:
+        runs: Name of a run -> its metrics.
+        first: The first step to show.
+        last: The last step to show.
     """
     names = list(dict.fromkeys(name for series in runs.values() for name in series))
     metrics = {title: [name for name in names if re.fullmatch(pattern, name)] for title, pattern in _PANELS.items()}

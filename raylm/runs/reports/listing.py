@@ -86,7 +86,11 @@ _DEPENDENT_SECTIONS = ("lora", "lisa", "fsdp", "deepspeed", "rollout")
 
 def summarize_runs(folder: AnyPath, *, sort: str = "date") -> list[RunSummary]:
     """Returns all runs in a folder and its subfolders, sorted by one of SORT_KEYS in ascending order. Runs without that
-    value, or with NaN, come last. Raises RunDirError if there are no runs."""
+    value, or with NaN, come last.
+
+    Raises:
+        RunDirError: There are no runs.
+    """
     if not folder.is_dir():
         raise RunDirError(str(folder), "there is no such folder.", "Pass a folder that contains runs.")
     runs = _find_runs(folder)
@@ -113,7 +117,12 @@ def _find_runs(folder: AnyPath) -> list[AnyPath]:
 
 def find_origin(model: AnyPath, folder: AnyPath) -> tuple[AnyPath, int]:
     """Returns the run directory and step that produced an exported model or adapter, even if the run has moved within
-    `folder`. Raises ModelError and RunDirError."""
+    `folder`.
+
+    Raises:
+        ModelError: The model doesn't name its run.
+        RunDirError: The run can't be found.
+    """
     probe = read_probe(model)
     if probe is None or not probe.started:
         raise ModelError(str(model), "doesn't record which run produced it.", "Pass a folder written by `raylm train`.")

@@ -25,8 +25,9 @@ _MIN_TREND_STEPS = 50
 class _Change:
     """A metric early and late in a run.
 
-    source: what the two values were measured on.
-    is_noisy: whether they come from just a few training batches.
+    Attributes:
+        source: What the two values were measured on.
+        is_noisy: Whether they come from just a few training batches.
     """
 
     before: float

@@ -20,9 +20,10 @@ LAST_PHASES = (Phase.DONE, Phase.STOPPED)
 class RunState:
     """Whether a run is in progress, or how it ended.
 
-    name: running, done, stopped, failed, interrupted or unfinished. Web UI jobs have additional states.
-    phase: the current phase, or the last phase if the process has exited.
-    reason: why it failed or stopped.
+    Attributes:
+        name: `running`, `done`, `stopped`, `failed`, `interrupted` or `unfinished`. Web UI jobs have additional states.
+        phase: The current phase, or the last phase if the process has exited.
+        reason: Why it failed or stopped.
     """
 
     name: str
@@ -34,10 +35,11 @@ class RunState:
 class RunOverview:
     """The header of a run's page.
 
-    latest: the newest value of each metric.
-    initial_eval_loss: the validation loss before training, once there is a later one to compare it with.
-    num_steps: None before the workers start.
-    remaining_s: None unless it is taking steps.
+    Attributes:
+        latest: The newest value of each metric.
+        initial_eval_loss: The validation loss before training, once there is a later one to compare it with.
+        num_steps: None before the workers start.
+        remaining_s: None unless it is taking steps.
     """
 
     state: RunState

@@ -46,7 +46,11 @@ class _Sample:
 def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
     """Writes report.html into a run directory. The run may have failed or still be running.
 
-    Returns the report's path. Raises RunDirError if the folder is not a run directory.
+    Returns:
+        The report's path.
+
+    Raises:
+        RunDirError: The folder is not a run directory.
     """
     details = render_run_details(run_dir, uri=uri)
     config = _load_settings(run_dir)
@@ -65,8 +69,12 @@ def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
 def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None = None) -> str:
     """Returns the HTML of sample completions, outliers, settings, data, checkpoints and hosts.
 
-    uri: see `RunDir.uri`.
-    linked_name: the name of the run in `raylm ui`, where steps are buttons. Raises RunDirError.
+    Args:
+        linked_name: The name of the run in `raylm ui`, where steps are buttons.
+        uri: See `RunDir.uri`.
+
+    Raises:
+        RunDirError: The run directory can't be used.
     """
     run = RunDir(run_dir, uri=uri)
     if not (uri or (run_dir / MARKER).is_file()) or not (run_dir / CONFIG_FILE).is_file():

@@ -32,8 +32,9 @@ _kept: dict[str, "LocalModel"] = {}
 class Chat:
     """A model that's ready to reply.
 
-    title: the model's name, and its server if it has one.
-    system: system prompt for conversations that have none.
+    Attributes:
+        title: The model's name, and its server if it has one.
+        system: System prompt for conversations that have none.
     """
 
     title: str
@@ -42,7 +43,11 @@ class Chat:
 
     def stream(self, messages: Messages) -> Generator[str, None, None]:
         """Yields the parts of the reply to the last message, without the model's thinking. Closing the generator stops
-        the model. Raises RaylmError if the model can't take the conversation."""
+        the model.
+
+        Raises:
+            RaylmError: The model can't take the conversation.
+        """
         if self.system and messages[0].get("role") not in ("system", "developer"):
             messages = [{"role": "system", "content": self.system}, *messages]
         return self._generate(messages)
@@ -51,7 +56,11 @@ class Chat:
 @contextmanager
 def open_chat(config: ChatConfig) -> Iterator[Chat]:
     """Loads a model or connects to its server. A server that it starts ends with the block, while a model in this
-    process stays loaded for the next chat. Raises RaylmError."""
+    process stays loaded for the next chat.
+
+    Raises:
+        RaylmError: The model can't be loaded, or its server can't be reached.
+    """
     system = config.system
     if not config.is_url:
         name = format_path(config.model)

@@ -104,7 +104,10 @@ class EngineReplica(Replica):
 async def forward_response(handle: "DeploymentHandle", request: ForwardedRequest, send: Send) -> None:
     """Forwards the engine's response. If the caller is cancelled, the engine's request is cancelled too.
 
-    handle: an `EngineReplica` handle with `stream=True`. Raises Ray's errors if the engine's replica is lost.
+    Raises Ray's errors if the engine's replica is lost.
+
+    Args:
+        handle: An `EngineReplica` handle with `stream=True`.
     """
     responses = handle.handle.remote(request)
     try:

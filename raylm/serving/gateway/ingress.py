@@ -77,8 +77,9 @@ class RoutedEngine(NamedTuple):
 class Gateway:
     """Holds the engine handles for the lifetime of a Serve replica.
 
-    admission: its limits apply to all engines together, because there is only one gateway.
-    cors: see `GatewayApp`.
+    Args:
+        admission: Its limits apply to all engines together, because there is only one gateway.
+        cors: See `GatewayApp`.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
@@ -135,8 +136,9 @@ async def are_engines_up(routes: Sequence[EngineRoute]) -> bool:
 class GatewayApp:
     """Forwards requests to the engines, and responds to requests that concern all of them.
 
-    cors: arguments of Starlette's CORSMiddleware. It handles only preflights; other responses have the headers of their
-      engine.
+    Args:
+        cors: Arguments of Starlette's CORSMiddleware. It handles only preflights; other responses have the headers of
+            their engine.
     """
 
     def __init__(self, engines: list[RoutedEngine], cors: Mapping[str, Any]) -> None:

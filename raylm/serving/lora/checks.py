@@ -41,8 +41,9 @@ _CONFLICTING_ENGINE_KEYS = {
 class ResolvedAdapters:
     """The result of checking a model's adapters.
 
-    settings: the ModelArgs settings that depend on the adapters.
-    accepted: name -> `digest_probe` of each adapter that can be served, except for runs.
+    Attributes:
+        settings: The ModelArgs settings that depend on the adapters.
+        accepted: Name -> `digest_probe` of each adapter that can be served, except for runs.
     """
 
     settings: dict[str, int | None]
@@ -62,10 +63,15 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     """Checks the adapters and sets `max_lora_rank`, so that all replicas reserve memory for the same rank.
 
     An unservable `adapter` is an error. In `adapters`, it's skipped with a warning, unless no adapter matches the
-    model's shapes. Raises ConfigError, ModelError or ServingError.
+    model's shapes.
 
     Runs in `adapters` can raise the rank, but never cause an error or warning here, because a folder of runs usually
     spans several base models. Each run is checked when it's requested.
+
+    Raises:
+        ConfigError: A setting is invalid.
+        ModelError: The adapters can't be served.
+        ServingError: Their location can't be used.
     """
     store = open_adapter_store(args)
     if store is None:

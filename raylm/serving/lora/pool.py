@@ -41,9 +41,11 @@ class UnknownAdapterError(ServingError):
 class AdapterPool:
     """The adapters of one replica.
 
-    folder: private folder for the copies.
-    linear, max_rank: see `check_servable`.
-    verify: called with the name and the LoRARequest of a loaded adapter; raises ModelError to refuse it.
+    Args:
+        folder: Private folder for the copies.
+        linear: See `check_servable`.
+        max_rank: See `check_servable`.
+        verify: Called with the name and the LoRARequest of a loaded adapter; raises ModelError to refuse it.
     """
 
     def __init__(
@@ -71,8 +73,12 @@ class AdapterPool:
     async def get(self, name: str) -> "LoRARequest":
         """Returns the LoRARequest of an adapter, after loading the current version of its files if necessary.
 
-        If a newer version is refused or cannot be read, the loaded version stays in use. Raises UnknownAdapterError,
-        ModelError if the adapter is refused, and ServingError if the storage does not respond.
+        If a newer version is refused or cannot be read, the loaded version stays in use.
+
+        Raises:
+            UnknownAdapterError: There is no such adapter.
+            ModelError: The adapter is refused.
+            ServingError: The storage does not respond.
         """
         if name not in self._loaded and name not in await self.list_names():
             raise UnknownAdapterError(f"adapter {name}", "does not exist.")
@@ -112,8 +118,13 @@ class AdapterPool:
         return self._loaded[name]
 
     async def _load(self, name: str, version: str) -> "LoRARequest":
-        """Copies a version and loads it. Raises ModelError, OSError, and ServingError if its files are being
-        written."""
+        """Copies a version and loads it.
+
+        Raises:
+            ModelError: The adapter is refused.
+            OSError: Its files can't be copied.
+            ServingError: Its files are being written.
+        """
         self._folder.mkdir(exist_ok=True)
         folder = Path(tempfile.mkdtemp(prefix=f"{name}@", dir=self._folder))
         try:

@@ -39,7 +39,8 @@ logger = logging.getLogger("ray.serve")  # the replica's log
 async def check_base_models(engine_check: EngineCheck, args: ModelArgs, planned: Mapping[str, str]) -> None:
     """Raises ServingError if a planned adapter was trained on another model, so that an upgrade to it fails.
 
-    planned: `PlannedModel.adapters`. Versions that were exported since then are checked only when they are loaded.
+    Args:
+        planned: `PlannedModel.adapters`. Versions that were exported since then are checked only when they are loaded.
     """
     store = open_adapter_store(args)
     if store is None:
@@ -68,9 +69,13 @@ async def serve_adapters(
 ) -> Callable[[dict[str, JsonValue]], Awaitable[None]] | None:
     """Returns a function that loads the adapter named by `model` in a request, or None if no adapters are configured.
 
-    A single `adapter` is loaded immediately. Raises ServingError if that fails, unless another export has replaced it.
+    A single `adapter` is loaded immediately.
 
-    planned: see `check_base_models`.
+    Args:
+        planned: See `check_base_models`.
+
+    Raises:
+        ServingError: The single `adapter` can't be loaded, unless another export has replaced it.
     """
     store = open_adapter_store(args)
     if store is None:

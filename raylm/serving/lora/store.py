@@ -41,7 +41,8 @@ class AdapterStore:
     def __init__(self, location: str, *, is_single: bool = False) -> None:
         """Raises ServingError if the location is not supported.
 
-        is_single: whether the location is a single adapter, named after the last path component.
+        Args:
+            is_single: Whether the location is a single adapter, named after the last path component.
         """
         scheme = get_scheme(location)
         if scheme and scheme not in ARROW_SCHEMES:
@@ -90,9 +91,14 @@ class AdapterStore:
         return hashlib.sha256("\n".join(versions).encode()).hexdigest()[:_VERSION_DIGITS]
 
     def check(self, name: str, linear: dict[str, Shape] | None, max_rank: int | None) -> int:
-        """Returns an adapter's rank, read from its file headers. Raises ModelError if vLLM can't serve it.
+        """Returns an adapter's rank, read from its file headers.
 
-        linear, max_rank: see `check_servable`.
+        Args:
+            linear: See `check_servable`.
+            max_rank: See `check_servable`.
+
+        Raises:
+            ModelError: vLLM can't serve it.
         """
         where = f"adapter {name}"
         config_path = self._get_path(name, CONFIG_FILE)

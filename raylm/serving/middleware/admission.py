@@ -71,9 +71,10 @@ def load_admission_settings(args: ServeArgs) -> AdmissionSettings:
 class AdmissionMiddleware:
     """Applies admission control to an ASGI app. Charges the app's `raylm.usage` messages (usage.py) to the API key.
 
-    clock: returns monotonic time in seconds.
-    observe: called after each request, including refused ones, with its fields in the access log.
-    on_all_interfaces: turns off the `Host` check, because HAProxy then forwards remote requests over loopback too.
+    Args:
+        clock: Returns monotonic time in seconds.
+        observe: Called after each request, including refused ones, with its fields in the access log.
+        on_all_interfaces: Turns off the `Host` check, because HAProxy then forwards remote requests over loopback too.
     """
 
     def __init__(
@@ -207,7 +208,8 @@ class AdmissionMiddleware:
     async def _receive_body(self, context: "RequestContext", receive: Receive) -> Receive | None:
         """Reads the full body first, so that a slow client does not occupy a slot of the engine.
 
-        Returns a `receive` that replays the body, or None if the client has disconnected or was refused.
+        Returns:
+            A `receive` that replays the body, or None if the client has disconnected or was refused.
         """
         parts = []
         has_more = True

@@ -69,7 +69,8 @@ def find_key(keys: Sequence[ApiKey], authorization: bytes) -> ApiKey | None:
 def read_api_key(file: str | None) -> str | None:
     """Returns a single key: the first line of `file`, else VLLM_API_KEY as in vLLM, else None.
 
-    Raises ServingError if the file cannot be read, its first line is empty, or it is a YAML list of keys.
+    Raises:
+        ServingError: The file cannot be read, its first line is empty, or it is a YAML list of keys.
     """
     if file is None:
         return os.environ.get(KEY_VARIABLE) or None
@@ -87,7 +88,8 @@ def read_api_key(file: str | None) -> str | None:
 def read_api_keys(file: str | None) -> tuple[ApiKey, ...]:
     """Returns the keys a server accepts, if any: a YAML list, or the single key from `read_api_key`.
 
-    Raises ServingError, naming the file and entry but never the key.
+    Raises:
+        ServingError: The file is unreadable or invalid. The message names the file and entry but never the key.
     """
     if file is None or not _is_yaml(file):
         single_key = read_api_key(file)

@@ -19,7 +19,8 @@ from raylm.storage.urls import LOOPBACK
 def describe_host_problem(headers: Headers, allowed_hosts: Collection[str], *, any_interface: bool) -> str | None:
     """Returns why a request's `Host` is refused, or None if it's allowed. Loopback is always allowed.
 
-    any_interface: also allow this machine's name, and every IP address, since DNS rebinding needs a name.
+    Args:
+        any_interface: Also allow this machine's name, and every IP address, since DNS rebinding needs a name.
     """
     authority = AUTHORITY.fullmatch(", ".join(headers.getlist("host")).lower())
     if authority is None:

@@ -89,8 +89,9 @@ class UsageMiddleware:
     control (admission.py), which does not forward it to the client. If a request is cancelled, its engine requests are
     aborted, because vLLM's non-streaming routes would let the engine finish the completion.
 
-    model: the served name, without an adapter.
-    report_interval_s: the minimum time between reports during a stream.
+    Args:
+        model: The served name, without an adapter.
+        report_interval_s: The minimum time between reports during a stream.
     """
 
     def __init__(self, app: App, engine: "AsyncLLM", model: str, *, report_interval_s: float = 0.0) -> None:

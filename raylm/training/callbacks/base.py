@@ -147,7 +147,8 @@ class Run:
     def stop(self, reason: str) -> None:
         """Ends the run after this step, with a checkpoint and an export. Only one rank needs to call it.
 
-        reason: text for `TrainResult.stopped`, which is taken from rank 0.
+        Args:
+            reason: Text for `TrainResult.stopped`, which is taken from rank 0.
         """
         self.requested_stop = self.requested_stop or reason
 

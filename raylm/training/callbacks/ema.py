@@ -101,8 +101,9 @@ def _swap(first: Tensor, second: Tensor) -> None:
 def _compute_average(weights: Tensor, slots: Mapping[str, Tensor], beta: float | None) -> Tensor | None:
     """Returns the average of a parameter, or None.
 
-    beta: hyperparameter of a schedule-free optimizer (arXiv:2405.15682), which trains y = beta x + (1 - beta) z and
-    stores z. The average is x.
+    Args:
+        beta: Hyperparameter of a schedule-free optimizer (arXiv:2405.15682), which trains y = beta x + (1 - beta) z and
+            stores z. The average is x.
     """
     if beta is not None and ITERATE in slots:
         return weights.detach().lerp(slots[ITERATE], 1.0 - 1.0 / beta)

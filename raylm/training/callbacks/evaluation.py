@@ -93,8 +93,11 @@ def _has_evaluated(run: Run) -> bool:
 def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = ()) -> dict[str, float]:
     """Returns the loss and the objective's metrics, averaged over all ranks' batches.
 
-    All ranks must call it, with the same number of batches. names: names of the datasets, if each should also have its
-    own loss. `PackedBatch.eval_set` is the index of its dataset.
+    All ranks must call it, with the same number of batches.
+
+    Args:
+        names: Names of the datasets, if each should also have its own loss. `PackedBatch.eval_set` is the index of its
+            dataset.
     """
     strategy = run.strategy
     objective = run.strategy.module.objective
@@ -120,7 +123,10 @@ def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = 
 def forward_all(run: Run, batches: Iterable[PackedBatch], activity: str) -> Iterator[tuple[PackedBatch, Tensor]]:
     """Yields each batch with the output of a forward pass in evaluation mode.
 
-    All ranks must call it, with the same number of batches. activity: description for `Run.heartbeat`.
+    All ranks must call it, with the same number of batches.
+
+    Args:
+        activity: Description for `Run.heartbeat`.
     """
     strategy = run.strategy
     strategy.module.eval()

@@ -68,8 +68,11 @@ class GradientCheck(Callback):
     checkpoint."""
 
     def __init__(self, lisa: "Lisa | None" = None, *, num_passes: int = 1) -> None:
-        """lisa: selects the blocks to compare, since gradients for all blocks wouldn't fit in memory.
-        num_passes: this rank's passes in a typical step.
+        """Checks nothing yet.
+
+        Args:
+            lisa: Selects the blocks to compare, since gradients for all blocks wouldn't fit in memory.
+            num_passes: This rank's passes in a typical step.
         """
         self._num_passes = num_passes
         self._lisa = lisa

@@ -37,7 +37,8 @@ def estimate_hessian(run: Run, *, seed: int) -> None:
     """Updates the estimate of the optimizer with the next global batch, unless the gradients are not finite. All ranks
     must call it.
 
-    seed: for sampling labels, which depend on the seed and the rows, but not on the ranks.
+    Args:
+        seed: For sampling labels, which depend on the seed and the rows, but not on the ranks.
     """
     strategy = run.strategy
     num_labels = int(strategy.sum_numbers([sum(batch.loss_tokens for batch in run.micro_batches)]))
@@ -72,7 +73,10 @@ def _compute_loss_on_sampled_labels(seed: int, model: "PreTrainedModel", hidden:
 def draw_labels(hidden: Tensor, head: OutputLayer, uniforms: Tensor, chunk_tokens: int = 1024) -> Tensor:
     """Returns a sample from the model's distribution for each hidden state, (n,) int64.
 
-    uniforms: (n,) fp32 random numbers between 0 and 1. For the other arguments, see next_token_loss.
+    For the other arguments, see next_token_loss.
+
+    Args:
+        uniforms: (n,) fp32 random numbers between 0 and 1.
     """
     drawn = []
     dtype = get_matmul_dtype(hidden)

@@ -53,8 +53,9 @@ class Reference(Callback):
     def __init__(self, read: Callable[[np.ndarray], Iterable[PackedBatch]], caches: Sequence[Cache]) -> None:
         """Computes nothing yet.
 
-        read: returns this rank's share of the run's rows, skipping the given digests.
-        caches: where the log-probabilities are stored.
+        Args:
+            read: Returns this rank's share of the run's rows, skipping the given digests.
+            caches: Where the log-probabilities are stored.
         """
         self._read = read
         self._caches = caches

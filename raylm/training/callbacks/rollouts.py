@@ -53,8 +53,9 @@ class RolloutEvaluation(Callback):
     def __init__(self, start: "Callable[[], RolloutCollector] | None", num_ahead: int = 0) -> None:
         """Starts nothing yet.
 
-        start: starts the engines. None except on rank 0.
-        num_ahead: number of generation batches that are generated in advance.
+        Args:
+            start: Starts the engines. None except on rank 0.
+            num_ahead: Number of generation batches that are generated in advance.
         """
         self._start_engines = start
         self._engines: RolloutCollector | None = None
@@ -225,7 +226,8 @@ class Rollouts(RolloutEvaluation):
 def compute_rollout_metrics(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, float]:
     """Returns a step's rollout metrics. Reward metrics are omitted if no rollout was scored.
 
-    rows: the rows of the step in its generation batch, with ROLLOUT_SCHEMA (rollouts/collector.py).
+    Args:
+        rows: The rows of the step in its generation batch, with ROLLOUT_SCHEMA (rollouts/collector.py).
     """
     rollout_indices, first_rows = index_rollouts(rows)
     counts = [(np.asarray(steps.values) >= 0).sum() for steps in rows["weights_steps"]]

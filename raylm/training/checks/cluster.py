@@ -44,7 +44,8 @@ def check_cluster(config: TrainConfig, run: RunDir, resources: Resources) -> Non
 def check_trial_nodes(configs: Sequence[TrainConfig], resources: Resources, scratch: Path) -> None:
     """Like `check_cluster`, but for a sweep's trials, which also read small datasets on their own nodes.
 
-    scratch: a new folder in the sweep's `output`.
+    Args:
+        scratch: A new folder in the sweep's `output`.
     """
     files = []
     for config in configs:
@@ -127,8 +128,12 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
 
 
 def find_missing(files: Sequence[str], hosts: Mapping[str, str], mode: int = os.R_OK) -> dict[str, list[str]]:
-    """Returns the files that some nodes cannot read, with the names of these nodes. hosts: name of each node by id.
-    mode: os.W_OK if they must be able to write them."""
+    """Returns the files that some nodes cannot read, with the names of these nodes.
+
+    Args:
+        hosts: Name of each node by id.
+        mode: os.W_OK if they must be able to write them.
+    """
     missing = call_on_nodes(hosts, lambda: [file for file in files if not os.access(file, mode)])
     names = {file: sorted(hosts[node] for node, absent in missing.items() if file in absent) for file in files}
     return {file: hostnames for file, hostnames in names.items() if hostnames}

@@ -65,9 +65,12 @@ def read_declared_end_ids(
 def find_learned_end_ids(
     model: ModelConfig, model_config: "PretrainedConfig", tokenizer: "PreTrainedTokenizerBase"
 ) -> set[int]:
-    """Returns the tokens a model already uses to end completions. tokenizer: with the model's own template.
+    """Returns the tokens a model already uses to end completions.
 
     The end of the template counts only if the model declares it, because some base models (Qwen) have a chat template.
+
+    Args:
+        tokenizer: With the model's own template.
     """
     declared = read_declared_end_ids(model, model_config, tokenizer)
     in_template = tokenizer.convert_tokens_to_ids(find_end_tokens(tokenizer, model.path))
@@ -85,7 +88,8 @@ def warn_about_untrained_end_tokens(
     Reads only embeddings of tokens that are not text. Downloads no weights: if this machine has none, warns about
     the end tokens that the model does not declare.
 
-    files: the files of `data.train`.
+    Args:
+        files: The files of `data.train`.
     """
     if config.objective.spec.scores or not (config.method.merges or config.training.freeze):
         return

@@ -25,8 +25,13 @@ logger = logging.getLogger(__name__)
 
 
 def check_models(config: TrainConfig) -> "PretrainedConfig":
-    """Returns the policy's Transformers config. Raises RaylmError if the policy or a reward model is incompatible with
-    the run. Doesn't read weights or tokenizers."""
+    """Returns the policy's Transformers config.
+
+    Doesn't read weights or tokenizers.
+
+    Raises:
+        RaylmError: The policy or a reward model is incompatible with the run.
+    """
     model_config = check_model_use(make_policy_use(config))
     if config.training.sequence_parallel_size > 1:
         check_heads(build_meta_model(config.model, model_config), config.training.sequence_parallel_size)
@@ -50,8 +55,10 @@ def check_tokenizers(
 ) -> None:
     """Raises ModelError if the teacher does not fit the run. Warns about end tokens that will not be learned.
 
-    model_config, tokenizer: the policy's. The tokenizer has the model's own chat template.
-    files: the files of `data.train`.
+    Args:
+        model_config: The policy's configuration.
+        tokenizer: The policy's tokenizer, with the model's own chat template.
+        files: The files of `data.train`.
     """
     if config.objective.teacher:
         _check_teacher(config, model_config, tokenizer)

@@ -20,7 +20,10 @@ def read_output_embeddings(
 ) -> Tensor | None:
     """Returns the weights of the output layer for some tokens, (tokens, hidden_size) fp32.
 
-    files: the model's weight files. Returns None if the layer is quantized or has an unknown name.
+    Returns None if the layer is quantized or has an unknown name.
+
+    Args:
+        files: The model's weight files.
     """
     from safetensors import safe_open
 

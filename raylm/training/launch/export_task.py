@@ -55,7 +55,8 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
 def run_export(config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, node_id: str | None = None) -> "ExportResult":
     """Exports a checkpoint in this process, or in a Ray task on a cluster. Both raise the same errors.
 
-    node_id: the node to prefer.
+    Args:
+        node_id: The node to prefer.
     """
     if not is_on_cluster():
         with _LOCAL_EXPORT:
@@ -71,7 +72,10 @@ def choose_export_node(
 ) -> str:
     """Returns the id of the preferred node if it's still there, or else of the worker node with the most memory.
 
-    Nodes that can't run a worker, such as the head, are the last resort. lost: nodes on which an export was lost.
+    Nodes that can't run a worker, such as the head, are the last resort.
+
+    Args:
+        lost: Nodes on which an export was lost.
     """
     worker_nodes = [node for node in placement.select(nodes) if node.resources.get("CPU")]
 

@@ -46,7 +46,8 @@ def explain_worker_errors(job: WorkerJob, *, rank: int) -> Iterator[None]:
 def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
     """Returns a RaylmError if the user can fix the error, otherwise the error itself.
 
-    where: the process that raised it, such as `rank 1 on node-2`.
+    Args:
+        where: The process that raised it, such as `rank 1 on node-2`.
     """
     events = read_events(job.run.path)
     phases = [Phase(event["phase"]) for event in events if event["phase"] in list(Phase)]  # callbacks can add their own

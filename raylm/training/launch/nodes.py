@@ -42,8 +42,11 @@ _PORTS: list[socket.socket] = []
 
 
 def find_resources(config: TrainConfig) -> Resources:
-    """Plans the workers' resources on the connected cluster. Without Ray, this process is the only worker. Raises
-    ClusterError if the workers don't fit."""
+    """Plans the workers' resources on the connected cluster. Without Ray, this process is the only worker.
+
+    Raises:
+        ClusterError: The workers don't fit.
+    """
     threads = read_requested_threads()
     if not is_connected():
         return Resources(threads=threads)
@@ -62,8 +65,9 @@ def find_resources(config: TrainConfig) -> Resources:
 def plan_resources(config: TrainConfig, nodes: Sequence[Node]) -> Resources:
     """Plans the workers' resources on the selected nodes, leaving one cluster CPU free for data loading.
 
-    Raises ClusterError if there is no space for the minimum number of workers, or for engines and reward sources. On a
-    cluster that can grow, this is a warning, because the run waits for nodes.
+    Raises:
+        ClusterError: There is no space for the minimum number of workers, or for engines and reward sources. On a
+            cluster that can grow, this is a warning, because the run waits for nodes.
     """
     cluster = config.cluster
     use_gpu = resolve_use_gpu(cluster, nodes)
@@ -103,8 +107,9 @@ def list_rollout_demands(config: TrainConfig, resources: Resources) -> list[Dema
 def limit_workers(placement: Placement, resources: Resources, maximum: int, num_running: int) -> int:
     """Returns the largest number of workers, up to `maximum`, that the matching nodes of the cluster can run now.
 
-    num_running: number of workers that the run has. Ray Train has counted the others on all nodes, so with a selection,
-    other programs may hold their resources.
+    Args:
+        num_running: Number of workers that the run has. Ray Train has counted the others on all nodes, so with a
+            selection, other programs may hold their resources.
     """
 
     def count_workers(nodes: Sequence[Node]) -> int:
@@ -148,7 +153,10 @@ def _divide_gpus(config: TrainConfig, resources: Resources, nodes: Sequence[Node
 
     Both are 1 if there are enough GPUs. Otherwise each worker shares its GPU with an engine. A worker then has more
     than half of it, because Ray would place two halves on the same GPU, which NCCL refuses. Engines and reward models
-    on other nodes than the workers do not count. Raises ClusterError.
+    on other nodes than the workers do not count.
+
+    Raises:
+        ClusterError: There are too few GPUs.
     """
     assert config.rollout is not None
     worker_nodes = set(config.cluster.placement.select(nodes))
@@ -214,9 +222,13 @@ def make_unshared_error(run: RunDir, hosts: Sequence[str]) -> ClusterError:
 
 
 def wait_for_results(run: RunDir, find_missing_result: Callable[[], str | None]) -> None:
-    """Waits until this machine sees what other nodes have written into the run directory. Raises ClusterError.
+    """Waits until this machine sees what other nodes have written into the run directory.
 
-    find_missing_result: describes the first result that isn't here yet, or returns None.
+    Args:
+        find_missing_result: Describes the first result that isn't here yet, or returns None.
+
+    Raises:
+        ClusterError: The results don't appear in time.
     """
     deadline = time.monotonic() + _SHARED_FOLDER_DELAY_S
     while missing := find_missing_result():
@@ -269,8 +281,13 @@ def open_port() -> tuple[str, int]:
 
 
 def check_connections(addresses: Iterable[tuple[str, int]]) -> None:
-    """Connects to the ports of all workers. Raises ClusterError for the first one that this node cannot reach. Without
-    this check, the workers would wait for each other for half an hour."""
+    """Connects to the ports of all workers.
+
+    Without this check, the workers would wait for each other for half an hour.
+
+    Raises:
+        ClusterError: This node cannot reach one of them.
+    """
     for address in addresses:
         try:
             socket.create_connection(address, timeout=_CONNECT_S).close()

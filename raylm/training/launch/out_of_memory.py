@@ -17,8 +17,10 @@ def explain_memory(
 ) -> TrainingError | None:
     """Returns an error that explains what to do, or None if `error` is not about memory.
 
-    phase: the latest phase in events.jsonl, such as `training`. where: the process, such as `rank 1 on node-2`.
-    longest: the tokens in the longest example, or 0 if that's unknown.
+    Args:
+        phase: The latest phase in events.jsonl, such as `training`.
+        where: The process, such as `rank 1 on node-2`.
+        longest: The tokens in the longest example, or 0 if that's unknown.
     """
     text = str(error)
     host = _HOST.search(text)

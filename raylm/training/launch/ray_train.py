@@ -280,7 +280,14 @@ def _select_backend(config: TrainConfig, resources: Resources) -> str:
 
 def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContextManager[Callable[[], None]]:
     """Checks that this node sees the run directory. For a run in object storage, it sends its own files to the driver
-    instead. Yields `store_history` for `train_worker`. Raises ClusterError."""
+    instead.
+
+    Yields:
+        `store_history` for `train_worker`.
+
+    Raises:
+        ClusterError: This node doesn't see the run directory.
+    """
     import ray.train
 
     if job.run.attempt_marker.is_file():

@@ -32,9 +32,10 @@ def advise_checkpointing(
     """Recommends turning checkpointing off if there's memory to spare, or a leaner value if memory is tight. Returns an
     empty string if no other value would help.
 
-    config: with `auto` resolved.
-    current: the memory that `config` needs.
-    estimate: returns the memory with another value, which takes seconds for a large model.
+    Args:
+        config: With `auto` resolved.
+        current: The memory that `config` needs.
+        estimate: Returns the memory with another value, which takes seconds for a large model.
     """
 
     def count_bytes(memory: Memory) -> int:

@@ -37,7 +37,8 @@ _WITHOUT_SCORES = ("linear_attention", "mamba", "conv", "mlp", "moe")
 class Duration:
     """The time that all training steps take. The bounds are equal if the throughput was measured.
 
-    assumption: the speed behind the bounds, such as `3,000 tokens/s`.
+    Attributes:
+        assumption: The speed behind the bounds, such as `3,000 tokens/s`.
     """
 
     min_s: float
@@ -72,9 +73,10 @@ def count_extra_flops(module: LossModule, config: TrainConfig, lengths: np.ndarr
     """Returns the operations per token that models/flops.py leaves out: attention scores, and the forward passes that
     gradient checkpointing repeats.
 
-    config: with `auto` resolved.
-    lengths: the number of tokens in each sequence.
-    computed_ratio: the fraction of tokens that remains after sharing prefixes.
+    Args:
+        config: With `auto` resolved.
+        lengths: The number of tokens in each sequence.
+        computed_ratio: The fraction of tokens that remains after sharing prefixes.
     """
     attention = count_attention_flops(unwrap_model(module.model).config, lengths, computed_ratio=computed_ratio)
     flops = 3 * attention  # the backward pass costs twice as much as the forward pass

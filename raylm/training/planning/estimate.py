@@ -50,9 +50,12 @@ def plan_training(
     With `cluster.use_gpu=true` or `cluster.accelerator_type`, and `memory_gib`, the plan is for GPUs, even if this
     machine has none.
 
-    tokens_per_second: measured throughput of all ranks. Without it, the duration is a range.
-    memory_gib: memory per rank. Default: the GPU's VRAM, or an equal share of this machine's memory.
-    Raises RaylmError for every problem that would stop the run before it starts.
+    Args:
+        tokens_per_second: Measured throughput of all ranks. Without it, the duration is a range.
+        memory_gib: Memory per rank. Default: the GPU's VRAM, or an equal share of this machine's memory.
+
+    Raises:
+        RaylmError: For every problem that would stop the run before it starts.
     """
     _check_options(tokens_per_second, memory_gib)
     config = resolved.config

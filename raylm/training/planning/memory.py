@@ -54,15 +54,19 @@ STRATEGY_VARIANTS: tuple[tuple[str, dict[str, Any]], ...] = (
 class Memory:
     """Memory of one rank in bytes.
 
-    name: the strategy and its settings.
-    chosen: whether this is the configured strategy.
-    weights, gradients, optimizer: the rank's shards. A second fp32 copy of the weights counts as optimizer state.
-    activations, loss: for one micro-batch.
-    communication: gathered weights and buffers.
-    loading: maximum while the model loads.
-    peak: maximum on the device at any time.
-    host: offloaded tensors, the exact values of parked blocks, and the copy for writing a checkpoint.
-    exporting: host memory of the export, which runs after the workers have ended.
+    Attributes:
+        name: The strategy and its settings.
+        chosen: Whether this is the configured strategy.
+        weights: The rank's shards of the weights.
+        gradients: Its shards of the gradients.
+        optimizer: Its shards of the optimizer state, including any second fp32 copy of the weights.
+        activations: The activations of one micro-batch.
+        loss: For computing the loss of one micro-batch.
+        communication: Gathered weights and buffers.
+        loading: Maximum while the model loads.
+        peak: Maximum on the device at any time.
+        host: Offloaded tensors, the exact values of parked blocks, and the copy for writing a checkpoint.
+        exporting: Host memory of the export, which runs after the workers have ended.
     """
 
     name: str
@@ -85,10 +89,11 @@ class Memory:
 class _Buffers:
     """Sizes of a strategy's communication buffers in bytes.
 
-    gathered: weights that are gathered at the same time.
-    buckets: buckets for reducing gradients.
-    last_reduction: FSDP's weights and gradients outside of the decoder blocks, and a copy of these gradients.
-    update: ZeRO-3's copy of a part of the gradients, for their norm or for the update.
+    Attributes:
+        gathered: Weights that are gathered at the same time.
+        buckets: Buckets for reducing gradients.
+        last_reduction: FSDP's weights and gradients outside of the decoder blocks, and a copy of these gradients.
+        update: ZeRO-3's copy of a part of the gradients, for their norm or for the update.
     """
 
     gathered: int = 0
@@ -123,11 +128,14 @@ def estimate_memory_by_strategy(
 ) -> tuple[Memory, ...]:
     """Returns the memory of one rank for the configuration, and for each of `alternatives` that it supports.
 
-    module: on the meta device, with the same `requires_grad` as in a step.
-    tokens, loss_tokens, sequences: size of a micro-batch.
-    on_gpu: whether the device has separate memory.
-    limit_bytes: memory of a rank on the device.
-    accumulated: whether a step can take several passes, which then accumulate gradients.
+    Args:
+        module: On the meta device, with the same `requires_grad` as in a step.
+        tokens: Number of tokens in a micro-batch.
+        loss_tokens: Number of its labels.
+        sequences: Number of its sequences.
+        on_gpu: Whether the device has separate memory.
+        limit_bytes: Memory of a rank on the device.
+        accumulated: Whether a step can take several passes, which then accumulate gradients.
     """
     blocks = list(get_decoder_blocks(module.model))
     hidden_size = module.model.config.get_text_config().hidden_size
@@ -292,8 +300,9 @@ def _estimate_loading_bytes(
 ) -> int:
     """Returns the peak memory while the model loads.
 
-    full_bytes: size of all weights.
-    rank_bytes: size of the weights that one rank keeps.
+    Args:
+        full_bytes: Size of all weights.
+        rank_bytes: Size of the weights that one rank keeps.
     """
     if _get_zero_stage(config) == 3:  # loads one parameter at a time, in fp32
         return rank_bytes + max(_count_bytes([parameter]) for parameter in module.parameters())
@@ -335,7 +344,8 @@ def _estimate_buffers(
 ) -> _Buffers:
     """Returns the sizes of the strategy's communication buffers.
 
-    gathered_bytes: bytes per element of gathered blocks. Default: as in the parameters.
+    Args:
+        gathered_bytes: Bytes per element of gathered blocks. Default: as in the parameters.
     """
     stage = _get_zero_stage(config)
     trained = _count_bytes(p for p in module.parameters() if p.requires_grad)

@@ -28,7 +28,8 @@ def estimate_state_bytes(
 ) -> int:
     """Returns the size of the optimizer state after the first step, for parameters of these shapes.
 
-    names: names of the parameters, in the same order. Some optimizers treat matrices of decoder blocks differently.
+    Args:
+        names: Names of the parameters, in the same order. Some optimizers treat matrices of decoder blocks differently.
     """
     config_json = replace_rates(config).model_dump_json()
     return sum(

@@ -18,24 +18,26 @@ _PARTS = ("weights", "gradients", "optimizer", "activations", "loss", "communica
 class Plan(ReadableResult):
     """A training run's estimated size, duration and memory use.
 
-    data_source: how the number of rows was determined (data/estimate.py).
-    rejected: unusable rows by reason, among the rows that were read.
-    sequences: number of training sequences.
-    examples: the same, but a conversation counts once even if the template splits its turns.
-    tokens, computed_tokens: the tokens of all steps, with and without the repeats of shared prefixes.
-    sharing_obstacle: what keeps the run from sharing prefixes, or an empty string.
-    global_batch_size: number of examples in a step.
-    pass_tokens: the size of the largest forward pass, for which the memory is planned.
-    idle_ratio: the share of their time that workers wait for each other, which the duration includes.
-    auto_settings: the batch size, epochs, pass size and learning rate that `auto` chose, as command-line overrides.
-    gradient_checkpointing: its value, with `auto` resolved.
-    checkpointing_advice: a recommendation for a faster or leaner value, or an empty string.
-    flops: floating-point operations of all matrix products (models/flops.py).
-    duration: the time that the training steps take, from `min_s` to `max_s`.
-    limit_bytes: memory available for tensors on each rank.
-    memory: per-rank memory for each strategy.
-    node_bytes: maximum host memory that the workers or the export need on a node like this machine.
-    node_limit_bytes: host memory of this machine; 0 if `memory_gib` is set.
+    Attributes:
+        data_source: How the number of rows was determined (data/estimate.py).
+        rejected: Unusable rows by reason, among the rows that were read.
+        sequences: Number of training sequences.
+        examples: The same, but a conversation counts once even if the template splits its turns.
+        tokens: The tokens of all steps.
+        computed_tokens: The same, without the repeats of shared prefixes.
+        sharing_obstacle: What keeps the run from sharing prefixes, or an empty string.
+        global_batch_size: Number of examples in a step.
+        pass_tokens: The size of the largest forward pass, for which the memory is planned.
+        idle_ratio: The share of their time that workers wait for each other, which the duration includes.
+        auto_settings: The batch size, epochs, pass size and learning rate that `auto` chose, as command-line overrides.
+        flops: Floating-point operations of all matrix products (models/flops.py).
+        duration: The time that the training steps take, from `min_s` to `max_s`.
+        gradient_checkpointing: Its value, with `auto` resolved.
+        checkpointing_advice: A recommendation for a faster or leaner value, or an empty string.
+        limit_bytes: Memory available for tensors on each rank.
+        memory: Per-rank memory for each strategy.
+        node_bytes: Maximum host memory that the workers or the export need on a node like this machine.
+        node_limit_bytes: Host memory of this machine; 0 if `memory_gib` is set.
 
     Example:
         plan = raylm.plan("run.yaml", memory_gib=80)

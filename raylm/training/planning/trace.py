@@ -44,10 +44,11 @@ _PRODUCTS = {
 class TracedMemory:
     """Memory in addition to the weights, in bytes.
 
-    activations: saved for the backward pass when the decoder is done.
-    loss: maximum in addition to them while the loss is computed, including the gradient of the output layer.
-    peak: maximum at any time, including gradients.
-    offloaded: inputs of checkpointed blocks in host memory. The other fields do not include them.
+    Attributes:
+        activations: Saved for the backward pass when the decoder is done.
+        loss: Maximum in addition to them while the loss is computed, including the gradient of the output layer.
+        peak: Maximum at any time, including gradients.
+        offloaded: Inputs of checkpointed blocks in host memory. The other fields do not include them.
     """
 
     activations: int
@@ -69,11 +70,14 @@ def trace_micro_batch(
 ) -> TracedMemory:
     """Traces one forward and backward pass of a module on the meta device.
 
-    tokens, loss_tokens, sequences: size of the micro-batch.
-    accumulated: whether gradients of an earlier micro-batch exist, as with gradient accumulation.
-    scattered: parameters whose gradients leave this rank as soon as they are complete.
-    converted: whether matrices among them are gathered in the dtype of matrix products, so that the backward pass keeps
-        no copies of them.
+    Args:
+        tokens: Number of tokens in a micro-batch.
+        loss_tokens: Number of its labels.
+        sequences: Number of its sequences.
+        accumulated: Whether gradients of an earlier micro-batch exist, as with gradient accumulation.
+        scattered: Parameters whose gradients leave this rank as soon as they are complete.
+        converted: Whether matrices among them are gathered in the dtype of matrix products, so that the backward pass
+            keeps no copies of them.
     """
     dtype = DTYPES[precision]
     masters = {parameter: parameter.data for parameter in scattered if converted and parameter.ndim > 1}

@@ -101,7 +101,8 @@ class Strategy:
     def accumulate(self, *, last: bool) -> AbstractContextManager[None]:
         """Returns the context of gradient accumulation for one forward and backward pass.
 
-        last: whether this is the last micro-batch of the step.
+        Args:
+            last: Whether this is the last micro-batch of the step.
         """
         return nullcontext()
 

@@ -75,8 +75,9 @@ class DeepspeedStrategy(Strategy):
     ) -> None:
         """In stage 3, shards the module in place and starts the engine.
 
-        config: DeepSpeed's JSON configuration (config/deepspeed.py).
-        blank_image: returns a sequence with an image, for a vision-language model.
+        Args:
+            config: DeepSpeed's JSON configuration (config/deepspeed.py).
+            blank_image: Returns a sequence with an image, for a vision-language model.
         """
         # This optimizer never updates weights. The loop sets the learning rates of its groups.
         super().__init__(module, build_optimizer, device)

@@ -48,9 +48,10 @@ class RangeOptimizer:
     ) -> None:
         """Builds the optimizer, without allocating weights.
 
-        shapes: shapes of the full parameters, in the order of the model.
-        state_device: device of the optimizer state and the updates.
-        device: device for collectives.
+        Args:
+            shapes: Shapes of the full parameters, in the order of the model.
+            state_device: Device of the optimizer state and the updates.
+            device: Device for collectives.
         """
         self._rank = dist.get_rank()
         self._world_size = dist.get_world_size()
@@ -66,14 +67,16 @@ class RangeOptimizer:
     def set_ranges(self, ranges: Mapping[str, tuple[int, int]]) -> None:
         """Sets the ranges of this rank.
 
-        ranges: name of each parameter -> index of the first element, and number of elements, which can be 0.
+        Args:
+            ranges: Name of each parameter -> index of the first element, and number of elements, which can be 0.
         """
         self._ranges = ranges
 
     def step(self, shards: Mapping[str, ParameterShard], groups: Sequence[Mapping[str, Any]]) -> None:
         """Updates the weights of these shards, except frozen ones.
 
-        groups: the strategy's parameter groups, with the options of this step.
+        Args:
+            groups: The strategy's parameter groups, with the options of this step.
         """
         for shard_group, group in zip(self._optimizer.param_groups, groups, strict=True):
             shard_group |= {option: group[option] for option in STEP_OPTIONS if option in group}

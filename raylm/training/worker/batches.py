@@ -16,7 +16,8 @@ _SHORT_WAIT_S = 1.0
 def receive_steps(run: Run, steps: Iterable[Sequence[PackedBatch]]) -> Iterator[Sequence[PackedBatch]]:
     """Yields the micro-batches of each step. Shows a long wait in the progress line. All ranks must use it.
 
-    Raises LateDataError on all ranks if one of them cannot read its data, such as a window with a bad row, or an image.
+    Raises:
+        LateDataError: A rank cannot read its data, such as a window with a bad row, or an image. All ranks raise it.
     """
     iterator = iter(steps)
     while True:

@@ -21,7 +21,10 @@ _POLL_S = 1.0
 
 def convert_models(config: TrainConfig, device: torch.device, world_size: int) -> None:
     """Blocks until every node has bf16 versions of the policy, teacher and reward models. All ranks must call it.
-    Raises ModelError on any node where conversion fails."""
+
+    Raises:
+        ModelError: The conversion fails on this node.
+    """
     models = [config.model]
     if config.objective.teacher:
         models.append(make_teacher_use(config).config)

@@ -16,9 +16,11 @@ from raylm.training.step import LOWER_LEARNING_RATE, StepOutput, train_step
 def train_loop(run: Run, steps: Iterable[Sequence[PackedBatch]], callbacks: Sequence[Callback]) -> None:
     """Trains from `run.step` to the last step, or until a callback stops the run.
 
-    steps: this rank's micro-batches of each global batch, in order.
+    Args:
+        steps: This rank's micro-batches of each global batch, in order.
 
-    Raises TrainingError if the loss or the gradient is not finite; the weights are then not updated.
+    Raises:
+        TrainingError: The loss or the gradient is not finite; the weights are then not updated.
     """
     strategy = run.strategy
     config = run.config

@@ -70,10 +70,11 @@ def train_worker(
 ) -> WorkerResult:
     """Trains on this rank, and ends with a complete checkpoint.
 
-    is_node_preempted: returns whether a node of this run will be preempted soon. Called on rank 0.
-    host_share: the fraction of the node's host memory that this worker may use.
-    report: tells the launcher about new metrics and checkpoints.
-    store_history: returns once this node's metrics and other small files are in the run's storage.
+    Args:
+        is_node_preempted: Returns whether a node of this run will be preempted soon. Called on rank 0.
+        host_share: The fraction of the node's host memory that this worker may use.
+        report: Tells the launcher about new metrics and checkpoints.
+        store_history: Returns once this node's metrics and other small files are in the run's storage.
     """
     config = job.config
     events = EventsWriter(job.run.path) if rank == 0 else None

@@ -33,8 +33,9 @@ _HOST_SHARE_OF_EXPERTS = 0.8
 class RankMemory:
     """The host memory of a rank before it loads the model, in bytes.
 
-    node_free: free host memory, which all ranks of the node share.
-    host_reserved: its part of the node's host memory, if other runs use the node too.
+    Attributes:
+        node_free: Free host memory, which all ranks of the node share.
+        host_reserved: Its part of the node's host memory, if other runs use the node too.
     """
 
     node: str
@@ -92,8 +93,11 @@ def _read_container_limit() -> float:
 
 
 def _count_quantized_expert_weights(config: TrainConfig) -> int:
-    """Returns the number of weights of experts that a run quantizes: 0 for other methods than QLoRA. Raises
-    ModelError."""
+    """Returns the number of weights of experts that a run quantizes: 0 for other methods than QLoRA.
+
+    Raises:
+        ModelError: The model can't be loaded or doesn't fit the settings.
+    """
     if not config.method.quantized:
         return 0
     model = build_meta_model(config.model)

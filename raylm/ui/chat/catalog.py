@@ -47,8 +47,12 @@ class ChatModel:
 
 @dataclass(frozen=True, slots=True)
 class ModelCatalog:
-    """A snapshot of the available models. folder: the runs folder. problems: a message per server that listed
-    nothing."""
+    """A snapshot of the available models.
+
+    Attributes:
+        folder: The runs folder.
+        problems: A message per server that listed nothing.
+    """
 
     folder: Path
     models: list[ChatModel]

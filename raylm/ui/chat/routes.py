@@ -32,7 +32,8 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
     async def load_run(run: str, force: bool = False) -> None:
         """Starts a server for a run, unless an attached server already has it.
 
-        force: start even if an attached server doesn't respond. It may still be loading, on the same GPU.
+        Args:
+            force: Start even if an attached server doesn't respond. It may still be loading, on the same GPU.
         """
         catalog = await fetch_catalog(attached, folder)
         if catalog.problems and not force:

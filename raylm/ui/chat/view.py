@@ -39,9 +39,12 @@ class ChatChoices(BaseModel):
 def render_chat(
     catalog: ModelCatalog, commands: CommandManager, *, model: str | None, second: str | None, run_name: str | None
 ) -> str:
-    """Returns the HTML of the view. Raises NotFoundError for an unknown run.
+    """Returns the HTML of the view.
 
     A model that is not served is never replaced by another one, because the user might not notice.
+
+    Raises:
+        NotFoundError: The run is unknown.
     """
     server = commands.get("serve")
     has_attached_models = any(not each.server.run_name for each in catalog.models)

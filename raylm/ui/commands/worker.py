@@ -63,9 +63,12 @@ def main() -> None:
 
 @contextmanager
 def claim_gpus(folder: Path) -> Iterator[None]:
-    """Keeps new training jobs queued during the block. Raises ClusterError if this machine's GPUs are taken.
+    """Keeps new training jobs queued during the block.
 
     Without a cluster, each process starts its own Ray, and they would all choose the same GPU.
+
+    Raises:
+        ClusterError: This machine's GPUs are taken.
     """
     check_no_link(folder / STATE_FOLDER, folder)
     if is_locked(folder / GPU_LOCK):

@@ -121,7 +121,8 @@ class JobFolder:
     def find_outcome(self, exit_code: int | None) -> tuple[JobState, ErrorReport | None]:
         """Returns the state after the last attempt, and its error.
 
-        exit_code: of `raylm train`; negative for a signal, and None if the runner was killed.
+        Args:
+            exit_code: The exit code of `raylm train`; negative for a signal, and None if the runner was killed.
         """
         history = self.read_history()
         start = history.find("running")

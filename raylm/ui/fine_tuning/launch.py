@@ -21,8 +21,14 @@ _TIMEOUT_S = 120
 
 
 def start_process(job: JobFolder, attempt: int, lock: IO[str]) -> None:
-    """Starts a process that outlives the server. lock: the job's lock file, which the process inherits so that it's
-    never released in between. Raises OSError."""
+    """Starts a process that outlives the server.
+
+    Args:
+        lock: The job's lock file, which the process inherits so that it's never released in between.
+
+    Raises:
+        OSError: The process can't be started.
+    """
     with job.locate_log(attempt).open("ab") as log:
         command = [*_build_command(job, attempt), f"--lock={lock.fileno()}"]
         process = start_command(command, stdout=log, log=log, cwd=job.path, lock=lock.fileno(), is_detached=True)

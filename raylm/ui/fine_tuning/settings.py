@@ -27,7 +27,8 @@ _HUB_ID = re.compile(r"(?!runs/|.*(\.\.|--))\w([\w.-]{0,94}\w)?/\w([\w.-]{0,94}\
 class CheckedJob:
     """A request that can be trained.
 
-    settings: without `output`.
+    Attributes:
+        settings: Without `output`.
     """
 
     settings: Settings
@@ -45,7 +46,9 @@ class CheckedJob:
 def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
     """Returns the settings of a request. Writes no files.
 
-    Raises RaylmError with the CLI's message, referring to uploads by their original file names.
+    Raises:
+        RaylmError: The request can't be trained. The message is the CLI's, but refers to uploads by their original file
+            names.
     """
     _check_limits(config, request)
     store = UploadStore(Path(config.folder))

@@ -29,9 +29,10 @@ _ROLES = {key: key for key in get_args(ColumnKey)} | {"question": "prompt", "ans
 class UploadColumn:
     """A column of an upload.
 
-    key: its suggested key in `columns`, or "".
-    is_listed: whether `columns` must name it in a list, which allows missing values and converts numbers to text.
-    cells: its values in the first rows, shortened.
+    Attributes:
+        key: Its suggested key in `columns`, or "".
+        is_listed: Whether `columns` must name it in a list, which allows missing values and converts numbers to text.
+        cells: Its values in the first rows, shortened.
     """
 
     name: str
@@ -52,7 +53,8 @@ class FirstRows:
 def read_upload_start(path: Path) -> FirstRows:
     """Returns the columns of a file. It has none if no row can be read; the check of the job reports why.
 
-    Raises DataError if it has too many.
+    Raises:
+        DataError: The file has too many columns.
     """
     from raylm.data.formats.columns import suggest_columns
     from raylm.data.formats.content import has_value

@@ -25,9 +25,13 @@ _DOES_NOT_FIT = 3
 
 
 def compute_plan(yaml: str, gpu_memory_gib: float | None) -> "Plan":
-    """Returns the plan of a configuration. Raises RaylmError if the command fails.
+    """Returns the plan of a configuration.
 
-    gpu_memory_gib: plans for GPUs of this size. Default: for the devices of this machine.
+    Args:
+        gpu_memory_gib: Plans for GPUs of this size. Default: for the devices of this machine.
+
+    Raises:
+        RaylmError: The command fails.
     """
     from raylm.training.planning.plan import Plan
 

@@ -49,7 +49,8 @@ class AccessGuard:
     """Rejects requests with a foreign host or origin, no valid token or an oversized body, as well as writes in
     `read_only` mode. Adds security headers to every response.
 
-    key: the digest of the token.
+    Args:
+        key: The digest of the token.
     """
 
     def __init__(self, app: App, config: UiConfig, key: ApiKey) -> None:

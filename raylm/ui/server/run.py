@@ -73,7 +73,11 @@ class UiEndpoint(ReadableResult):
 def run_ui(config: UiConfig) -> Iterator[UiEndpoint]:
     """Serves the web UI until the block exits, including on Ctrl-C or SIGTERM. Training runs keep going.
 
-    Raises ConfigError, RunDirError, ClusterError or ServingError.
+    Raises:
+        ConfigError: A setting is invalid.
+        RunDirError: The run directory can't be used.
+        ClusterError: The cluster is unreachable or lacks resources.
+        ServingError: The server fails or doesn't respond.
     """
     _prepare_folder(config)
     if config.tls_cert_file and config.tls_key_file:
@@ -159,8 +163,12 @@ def _prepare_folder(config: UiConfig) -> None:
 
 
 def _has_cluster(address: str | None) -> bool:
-    """Returns whether runs go to a cluster. A Ray that this process starts is none, because runs would end with
-    this process. Raises ClusterError if such a Ray prevents the connection to the cluster at `address`."""
+    """Returns whether runs go to a cluster. A Ray that this process starts is none, because runs would end with this
+    process.
+
+    Raises:
+        ClusterError: Such a Ray prevents the connection to the cluster at `address`.
+    """
     ray = sys.modules.get("ray")  # if it is not imported, it is not connected
     if not (ray and ray.is_initialized()):
         return not is_local(address) and (address or os.environ.get("RAY_ADDRESS")) != "local"

@@ -22,7 +22,8 @@ _BEARER_TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*")  # RFC 6750, section 2.1
 def load_token(file: str | None) -> str:
     """Returns the token from a file, or a new one. A missing file is created with owner-only permissions.
 
-    Raises ConfigError if the file cannot be used or its token is weak. The message does not contain the token.
+    Raises:
+        ConfigError: The file cannot be used or its token is weak. The message does not contain the token.
     """
     if file is None:
         return _generate_token()

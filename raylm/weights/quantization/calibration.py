@@ -27,8 +27,10 @@ _NO_LIMIT = 2**30
 def read_dataset_rows(config: DataConfig, source: TokenizerSource) -> list[list[int]]:
     """Returns about CALIBRATION_TOKENS tokens' worth of `data.train` rows, from the first block of several files.
 
-    A preference pair contributes both chosen and rejected, and a prompt-only row its prompt. Raises DataError if the
-    files are unreadable or have no usable row.
+    A preference pair contributes both chosen and rejected, and a prompt-only row its prompt.
+
+    Raises:
+        DataError: The files are unreadable or have no usable row.
     """
     config = config.model_copy(update={"max_seq_len": _NO_LIMIT, "chunk_len": None})
     files = list_files(config.train)

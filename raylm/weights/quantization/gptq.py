@@ -21,10 +21,11 @@ _CLIP_RATIOS = (1.0, 0.95, 0.9, 0.85, 0.8, 0.75, 0.7)
 def quantize_gptq(weight: Tensor, hessian: Tensor, group_size: int, dtype: torch.dtype) -> QuantizedWeight:
     """Quantizes a weight to INT4.
 
-    weight: (out, in) fp32.
-    hessian: (in, in) fp32, the sum of x x^T over the inputs x of the layer.
-    group_size: number of columns that share a scale.
-    dtype: data type of the scales.
+    Args:
+        weight: (out, in) fp32.
+        hessian: (in, in) fp32, the sum of x x^T over the inputs x of the layer.
+        group_size: Number of columns that share a scale.
+        dtype: Data type of the scales.
     """
     order = hessian.diagonal().argsort(descending=True)
     scales = _search_scales(weight, hessian.diagonal(), group_size, dtype)
@@ -52,7 +53,8 @@ def quantize_gptq(weight: Tensor, hessian: Tensor, group_size: int, dtype: torch
 def _search_scales(weight: Tensor, importance: Tensor, group_size: int, dtype: torch.dtype) -> Tensor:
     """Returns the scales for which rounding has the smallest squared error. Smaller ones clip the largest weights.
 
-    importance: (in,), weight of the error of each column.
+    Args:
+        importance: (in,), weight of the error of each column.
     """
     groups = weight.unflatten(1, (-1, group_size))
     largest = compute_scales(groups, "int4", torch.float32)

@@ -41,11 +41,12 @@ _OTHER_TOOL = "Serve it unquantized, or use llm-compressor."
 class QuantizationLayout:
     """The layers of a model that are quantized.
 
-    kind: one of QUANTIZATION_TYPES.
-    group_size: number of columns that share a scale of INT4 weights.
-    layers: by their names in the model.
-    layer_of_key: name of a weight in the files -> name of its layer.
-    ignore: patterns for all other linear layers.
+    Attributes:
+        kind: One of QUANTIZATION_TYPES.
+        group_size: Number of columns that share a scale of INT4 weights.
+        layers: By their names in the model.
+        layer_of_key: Name of a weight in the files -> name of its layer.
+        ignore: Patterns for all other linear layers.
     """
 
     kind: str
@@ -58,9 +59,10 @@ class QuantizationLayout:
 class QuantizedWeight(NamedTuple):
     """A quantized weight matrix.
 
-    kind: one of QUANTIZATION_TYPES.
-    codes: (out, in), float8_e4m3fn or int8. INT4 codes are not packed yet.
-    scales: (out, groups), in the model's data type.
+    Attributes:
+        kind: One of QUANTIZATION_TYPES.
+        codes: (out, in), float8_e4m3fn or int8. INT4 codes are not packed yet.
+        scales: (out, groups), in the model's data type.
     """
 
     kind: str
@@ -83,7 +85,8 @@ class QuantizedWeight(NamedTuple):
 def plan_layout(model: "PreTrainedModel", folder: Path, kind: str) -> QuantizationLayout:
     """Finds the layers to quantize, in a model and in the files from which it was loaded.
 
-    Raises ModelError if the model has layers that are not supported, or if a weight is not one tensor of the files.
+    Raises:
+        ModelError: The model has layers that are not supported, or a weight is not one tensor of the files.
     """
     layers = find_linear_layers(model)
     shapes = {key: tensor.shape for key, tensor in read_headers(list_weight_files(folder)).items()}
@@ -162,8 +165,11 @@ def unpack_int4(packed: Tensor) -> Tensor:
 
 
 def find_linear_layers(model: "PreTrainedModel") -> dict[str, nn.Linear]:
-    """Returns the text decoder's linear layers to quantize, by name. Raises ModelError if its blocks contain
-    unsupported layers."""
+    """Returns the text decoder's linear layers to quantize, by name.
+
+    Raises:
+        ModelError: Its blocks contain unsupported layers.
+    """
     problem = "has convolutions or other layers that cannot be quantized yet."
     try:
         blocks = get_decoder_blocks(model.get_decoder() if get_vision_modules(model) else model)

@@ -88,10 +88,12 @@ QuantizeLayer = Callable[[str], QuantizedWeight]
 class QuantizeResult(ReadableResult):
     """A quantized model.
 
-    loss_before, loss_after: in nats per token, as `raylm evaluate` computes them, or None.
-    loss_note: which rows the losses were measured on, or why they're missing.
-    kept_ratio: fraction of the fine-tuning update that the folder keeps, from 0 (the base model) to 1. None
-        if unknown, for example if raylm didn't export the model.
+    Attributes:
+        loss_before: The original model's loss in nats per token, as `raylm evaluate` computes it, or None.
+        loss_after: The quantized model's loss, or None.
+        loss_note: Which rows the losses were measured on, or why they're missing.
+        kept_ratio: Fraction of the fine-tuning update that the folder keeps, from 0 (the base model) to 1. None if
+            unknown, for example if raylm didn't export the model.
 
     Example:
         print(raylm.quantize("runs/mine", "mine-int4").loss_after)
@@ -118,8 +120,9 @@ class _Baseline:
 def run_quantization(model: str, target: Path, kind: str, data: str | None) -> QuantizeResult:
     """Quantizes a run, a folder or a Hub model into the folder `target`. Implements `raylm.quantize`.
 
-    kind: one of QUANTIZATION_TYPES.
-    data: dataset for INT4 calibration, and for the loss if the run has no validation set.
+    Args:
+        kind: One of QUANTIZATION_TYPES.
+        data: Dataset for INT4 calibration, and for the loss if the run has no validation set.
     """
     if kind not in QUANTIZATION_TYPES:
         raise ConfigError(
@@ -168,7 +171,11 @@ def calibrate(
     model: "PreTrainedModel", layout: QuantizationLayout, rows: Sequence[Sequence[int]], folder: Path
 ) -> None:
     """Runs GPTQ on the layers in forward order, feeding each the outputs of the already quantized layers. Saves each
-    layer to `folder`, so only one is in memory. rows: token ids."""
+    layer to `folder`, so only one is in memory.
+
+    Args:
+        rows: Token ids.
+    """
     image_token = getattr(model.config, "image_token_id", None)  # without pixels, it stands for nothing
     tokens = [token for row in rows for token in row if token != image_token]
     logger.info("calibrating with %s from %s", format_count(len(tokens), "token"), format_count(len(rows), "row"))

@@ -32,9 +32,11 @@ _NOTICES = ("LICENSE*", "LICENCE*", "NOTICE*", "COPYING*", "USE_POLICY*")
 class VocabularyResult(ReadableResult):
     """The extended model.
 
-    tokens: number of tokens from the configuration.
-    pieces: number of tokens learned from the corpus.
-    vocab_size_before, vocab_size: vocabulary size of the embedding before and after.
+    Attributes:
+        tokens: Number of tokens from the configuration.
+        pieces: Number of tokens learned from the corpus.
+        vocab_size_before: The embedding's original vocabulary size.
+        vocab_size: Its new vocabulary size.
 
     Example:
         print(raylm.extend_vocabulary("vocabulary.yaml").first_new_id)
@@ -64,7 +66,8 @@ def _use_export(config: VocabularyConfig) -> VocabularyConfig:
 def run_extension(config: VocabularyConfig) -> VocabularyResult:
     """Extends a tokenizer and its model and writes both. Loads the weights last, after all checks.
 
-    Raises RaylmError.
+    Raises:
+        RaylmError: The settings, model or data can't be used.
     """
     output = Path(config.output).expanduser()
     old_vocab_size = check_extension(config)

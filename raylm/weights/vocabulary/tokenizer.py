@@ -72,10 +72,15 @@ class VocabularyExtension:
         return self.first_id + len(self.added)
 
     def add_tokens(self, tokens: Sequence[str], *, special: bool) -> None:
-        """Adds texts that become one token wherever they occur. special: whether they are special tokens.
+        """Adds texts that become one token wherever they occur.
 
-        Raises DataError if a text is already a token, and ModelError if the tokenizer would insert spaces around new
-        tokens. The latter does not matter for special tokens, which are not part of a text.
+        Args:
+            special: Whether they are special tokens.
+
+        Raises:
+            DataError: A text is already a token.
+            ModelError: The tokenizer would insert spaces around new tokens. This does not matter for special tokens,
+                which are not part of a text.
         """
         from tokenizers import AddedToken
 
@@ -111,7 +116,10 @@ class VocabularyExtension:
         tokens, so there may be fewer.
 
         A character that the tokenizer encodes as several bytes comes before the tokens that contain it. Call
-        `add_tokens` first. Raises ModelError if the tokenizer does not support merges.
+        `add_tokens` first.
+
+        Raises:
+            ModelError: The tokenizer does not support merges.
         """
         check_supports_merges(self.backend, self._name)
         vocabulary = self.backend.get_vocab(with_added_tokens=True)
@@ -154,7 +162,8 @@ class VocabularyExtension:
     def save(self, folder: Path) -> None:
         """Writes all files of the tokenizer, then loads and checks it.
 
-        Raises ModelError if the loaded tokenizer has different ids or encodes the corpus differently.
+        Raises:
+            ModelError: The loaded tokenizer has different ids or encodes the corpus differently.
         """
         self.tokenizer.save_pretrained(folder)
         if self.num_learned:

@@ -15,9 +15,10 @@ from tests.data.support import make_token_table
 class WindowedRun:
     """Sequence i of window w consists of the token 100 * w + i.
 
-    sizes: number of sequences in each window.
-    errors: window -> the error that fetching it raises.
-    fetched: the window of each fetch so far.
+    Attributes:
+        sizes: Number of sequences in each window.
+        errors: Window -> the error that fetching it raises.
+        fetched: The window of each fetch so far.
     """
 
     sizes: Sequence[int]

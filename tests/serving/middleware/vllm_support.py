@@ -24,8 +24,14 @@ class Engine:
         self.aborted += self.output_processor.abort_requests(ids, internal)
 
     def add(self, name: str, *, n: int = 1, lora: Any = None, **fields: Any) -> Any:
-        """Adds a request as AsyncLLM does: with several completions, each one is a child request. Returns the queue of
-        its outputs. fields: of the EngineCoreRequest."""
+        """Adds a request as AsyncLLM does: with several completions, each one is a child request.
+
+        Args:
+            fields: Fields of the EngineCoreRequest.
+
+        Returns:
+            The queue of its outputs.
+        """
         from vllm import SamplingParams
         from vllm.sampling_params import RequestOutputKind
         from vllm.v1.engine import EngineCoreRequest
