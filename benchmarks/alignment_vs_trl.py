@@ -144,7 +144,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
     from raylm.optim.build import build_optimizer
     from raylm.training.callbacks.reference import ReferenceLogProbs
     from raylm.training.step import train_step
-    from raylm.training.strategies.single import SingleStrategy
+    from raylm.training.strategies.base import SingleStrategy
     from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()

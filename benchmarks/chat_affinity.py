@@ -24,9 +24,9 @@ from starlette.requests import Request
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.rounds import NUM_ROUNDS, summarize_rounds
+from raylm.cluster.connection import connect_to_ray
 from raylm.config.serving import ServeConfig
 from raylm.serving.proxy import run_proxy
-from raylm.utils.cluster import connect_to_ray
 from tests.support.ports import free_port
 
 NUM_REPLICAS = 4

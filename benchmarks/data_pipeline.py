@@ -46,6 +46,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from benchmarks.rounds import summarize_rounds, take_turns
 from benchmarks.tokenizing import NUM_CPUS, format_rows, load_chats, load_tokenizer, make_chat, watch_processes
+from raylm.cluster.connection import WORKER_ENVIRONMENT, connect_to_ray
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
@@ -53,7 +54,6 @@ from raylm.data.batching.passes import PassOptions, plan_passes
 from raylm.data.batching.reader import StepReader
 from raylm.data.tokenization.table import gather_examples
 from raylm.runs.metrics import read_events, read_metrics
-from raylm.utils.cluster import WORKER_ENVIRONMENT, connect_to_ray
 
 GLOBAL_BATCH_SIZE = 360
 BYTES_PER_TOKEN = 4
@@ -209,11 +209,11 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
     import ray
 
     from raylm.runs.run_dir import open_run_dir
-    from raylm.training.datasets import prepare_data
-    from raylm.training.feeder import run_feeder
+    from raylm.training.data.datasets import prepare_data
+    from raylm.training.data.feeder import run_feeder
     from raylm.training.job import Resources
     from raylm.training.resolve import resolve
-    from raylm.training.start import begin_attempt, check_resume
+    from raylm.training.resume.start import begin_attempt, check_resume
 
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=piece.file.parent)))

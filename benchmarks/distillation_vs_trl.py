@@ -63,7 +63,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
 
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
-    from raylm.models.folder import resolve_model_folder
+    from raylm.models.files.folder import resolve_model_folder
     from raylm.rollouts.collector import ROLLOUT_SCHEMA, RolloutCollector
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir

@@ -52,7 +52,7 @@ def wait_for_reply(*arguments: str) -> float:
 
 def main() -> None:
     """Lets the sides take turns, and prints their ratios."""
-    from raylm.models.weight_files import download_model
+    from raylm.models.files.weight_files import download_model
 
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)

@@ -33,7 +33,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.models.precision import select_autocast_matrices
 from raylm.models.structure import get_decoder_blocks, unwrap_model
-from raylm.training.planning.meta_module import build_meta_module
+from raylm.training.planning.estimate import build_meta_module
 from raylm.utils.device import autocast
 
 NUM_BLOCKS = 32

@@ -50,8 +50,8 @@ def gpus_needed(folder: Path, method: str) -> str:
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.models.structure import get_decoder_blocks
+    from raylm.training.planning.estimate import build_meta_module
     from raylm.training.planning.memory import _estimate_memory
-    from raylm.training.planning.meta_module import build_meta_module
     from raylm.training.planning.trace import TracedMemory, trace_micro_batch
 
     def config_of(gpus: int) -> TrainConfig:

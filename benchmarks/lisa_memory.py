@@ -73,7 +73,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
 
     from raylm.config.shared import ModelConfig
     from raylm.config.trainer import LisaConfig, LoraConfig, OptimizerConfig
-    from raylm.models.folder import resolve_model_folder
+    from raylm.models.files.folder import resolve_model_folder
     from raylm.models.load import load_model
     from raylm.models.lora.apply import add_lora
     from raylm.objectives.module import LossModule
@@ -82,7 +82,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
     from raylm.training.callbacks.evaluation import evaluate
     from raylm.training.callbacks.lisa import Lisa
     from raylm.training.step import train_step
-    from raylm.training.strategies.single import SingleStrategy
+    from raylm.training.strategies.base import SingleStrategy
     from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()  # as raylm's workers do

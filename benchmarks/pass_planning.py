@@ -29,9 +29,9 @@ from raylm.data.batching.reader import StepReader
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.prefix_tree import count_tree_tokens, sort_by_prefix
 from raylm.data.tokenization.table import Example, SourceWeights, TokenTable, gather_examples
-from raylm.training.auto_steps import choose_steps
+from raylm.training.data.auto_steps import choose_steps
+from raylm.training.data.run_length import plan_order
 from raylm.training.passes import advise_batch_size, make_pass_options
-from raylm.training.run_length import plan_order
 
 NUM_ROWS = 1_000_000
 ATTENTION_TOKENS = 57_000

@@ -136,7 +136,7 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
     from raylm.runs.checkpoints.layout import CheckpointMeta
     from raylm.runs.checkpoints.writer import CheckpointWriter
     from raylm.training.step import train_step
-    from raylm.training.strategies.single import SingleStrategy
+    from raylm.training.strategies.base import SingleStrategy
     from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()
@@ -161,7 +161,7 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
                 number += 1
                 train_step(strategy, batches if turn else batches[:1], max_grad_norm=1.0, precision="fp32", step=number)
                 if writer is not None:
-                    writer.save(strategy.collect_pieces(), CheckpointMeta(number))
+                    writer.save(strategy.collect_ranges(), CheckpointMeta(number))
             last = time.perf_counter()
             if writer is not None:
                 writer.wait()  # of the second checkpoint, no step follows: outside the measure

@@ -30,7 +30,7 @@ import psutil
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.rounds import NUM_ROUNDS, ROOT, Step, take_turns
 from benchmarks.serve_startup import KEY, NAME, SMOLLM2, Server, launch_server
-from raylm.models.folder import resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from tests.support.tiny_model import build_tiny_model
 
 SETTLE_S = 1.5

@@ -26,7 +26,7 @@ import psutil
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.rounds import NUM_ROUNDS, ROOT, summarize_rounds, take_turns
 from raylm.config.serving import ServeConfig
-from raylm.models.folder import resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.serving.application import make_replica_environment
 from raylm.utils.cores import count_cores
 from tests.support.ports import free_port

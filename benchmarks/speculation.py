@@ -41,7 +41,7 @@ from prometheus_client.parser import text_string_to_metric_families
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
 from raylm.config.speculative import SpeculationConfig
-from raylm.models.folder import resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.serving.application import make_replica_environment
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.utils.cores import count_cores

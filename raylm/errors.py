@@ -106,7 +106,7 @@ class DataError(RaylmError):
 
 
 class LateDataError(DataError):
-    """Unusable data turned up mid-training. Raised on all ranks together, after checkpointing the completed steps."""
+    """Unusable data turned up mid-training. Raised on all ranks together, after saving the completed steps."""
 
 
 class ModelError(RaylmError):

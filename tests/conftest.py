@@ -22,8 +22,8 @@ import pytest
 import torch
 
 from examples.vision.tiny import build_model as build_vision_model
+from raylm.cluster.connection import connect_to_ray
 from raylm.storage.remote_path import AnyPath, RemotePath
-from raylm.utils.cluster import connect_to_ray
 from tests.support.conversations import WriteDataset, write_conversations
 from tests.support.fake_hub import FakeHub, serve_hub
 from tests.support.processes import VISIBLE_GPUS, long_temp_dir
@@ -91,7 +91,7 @@ def no_ray_in_fast_tests(request: pytest.FixtureRequest) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:  # not the fixture, which tests may undo
         if suite_of(request.node) == "fast":
-            patch.setattr("raylm.utils.cluster._start_local", refuse)
+            patch.setattr("raylm.cluster.connection._start_local", refuse)
         yield
 
 

@@ -14,6 +14,7 @@ from tests.support.source_files import FILES, MODULE_IN_STRING, ROOT, read_impor
 LAYERS = [
     ("errors", "version"),
     ("utils",),
+    ("cluster", "user_code"),
     ("storage",),
     ("config", "pages"),
     ("optim",),

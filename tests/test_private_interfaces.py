@@ -1,4 +1,4 @@
-"""Private interfaces of Ray are used only in utils/ray_internals.py, and those of vLLM only in engines/."""
+"""Private interfaces of Ray are used only in cluster/ray_internals.py, and those of vLLM only in engines/."""
 
 import ast
 import functools
@@ -11,7 +11,7 @@ import pytest
 from tests.support.source_files import FILES, ROOT, read_imports
 from tests.support.suites import skip_without_vllm
 
-RAY_INTERNALS = Path("raylm/utils/ray_internals.py")
+RAY_INTERNALS = Path("raylm/cluster/ray_internals.py")
 WEIGHT_SYNC = Path("raylm/rollouts/weight_sync.py")
 """Runs inside vLLM's worker and reads checkpoints, so it cannot be in engines/, which is in the layer of runs/."""
 

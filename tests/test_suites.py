@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.utils.cluster import connect_to_ray
+from raylm.cluster.connection import connect_to_ray
 from tests.support.ports import free_port
 
 ROOT = Path(__file__).parents[1]

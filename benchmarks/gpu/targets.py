@@ -42,8 +42,8 @@ from raylm.models.load import load_model_config, select_attention
 from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
 from raylm.training.callbacks.lisa import Lisa
+from raylm.training.planning.estimate import build_meta_module
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
-from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.step import train_step
 from raylm.training.strategies.build import build_strategy
 from raylm.utils.device import measure_memory

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
+from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.errors import ConfigError
 from raylm.storage.urls import to_local_path
 from raylm.utils.formatting import format_count, join_names
-from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     from raylm.config.train import TrainConfig
@@ -138,11 +138,11 @@ def _prepare(options: Namespace) -> None:
     import tempfile
     from functools import reduce
 
+    from raylm.cluster.connection import connect_to_ray
     from raylm.data.sources.resolve import list_files
     from raylm.data.templates.resolve import warn_about_unknown_variables
     from raylm.data.tokenization.report import DataReport
     from raylm.data.tokenization.window_reader import WindowReader, open_dataset
-    from raylm.utils.cluster import connect_to_ray
 
     config = _load_config(options)
     source = _locate_tokenizer(config)
@@ -180,7 +180,7 @@ def _list_templates(options: Namespace) -> None:
 
 def _locate_tokenizer(config: "TrainConfig") -> "TokenizerSource":
     from raylm.data.tokenization.source import TokenizerSource
-    from raylm.models.folder import resolve_model_folder
+    from raylm.models.files.folder import resolve_model_folder
 
     model = config.model
     folder = resolve_model_folder(model.path, model.revision)

@@ -9,11 +9,11 @@ from typing import Any
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
+from raylm.cluster.connection import WORKER_ENVIRONMENT, set_default_variables
 from raylm.errors import ConfigError, suggest_name
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import copy_file, parse_path
 from raylm.storage.urls import to_local_path
-from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import format_percent
 

@@ -51,8 +51,8 @@ def _serve(options: Namespace) -> None:
 
         _print_result(plan_endpoint(config).summarize(), options)
         return
+    from raylm.cluster.connection import count_usable_gpus, is_local
     from raylm.serving.processes import lower_ray_priority
-    from raylm.utils.cluster import count_usable_gpus, is_local
 
     has_own_ray = is_local(config.cluster_address)
     with raylm.serve(config) as server:

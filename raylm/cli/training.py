@@ -11,12 +11,12 @@ from collections.abc import Iterator
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
+from raylm.cluster.connection import WORKER_ENVIRONMENT, set_default_variables
 from raylm.config.load import dump_yaml, is_yaml_file, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ErrorReport
 from raylm.schemas import list_schemas, locate_schema
 from raylm.storage.urls import hide_secrets
-from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
 
 _TRAIN_CONFIG = "raylm.config.train:TrainConfig"
 

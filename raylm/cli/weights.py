@@ -52,7 +52,7 @@ def _extend(options: Namespace) -> None:
         print(json.dumps(dataclasses.asdict(result)))
         return
     print(f"model           {result.output}")
-    print(f"new tokens      {result.tokens} given, {result.pieces} learned, ids from {result.first_new_id}")
+    print(f"new tokens      {result.tokens} given, {result.learned_tokens} learned, ids from {result.first_new_id}")
     print(f"vocabulary size {result.vocab_size} (before: {result.vocab_size_before})")
 
 

@@ -22,7 +22,7 @@ from pydantic import (
 
 from raylm.errors import ConfigError
 from raylm.storage.urls import check_not_mangled, hide_secrets, to_local_path
-from raylm.utils.imports import ObjectName, is_object_name, name_object
+from raylm.user_code.imports import ObjectName, is_object_name, name_object
 
 ValueT = TypeVar("ValueT")
 """The input of a validator that runs before pydantic's own, and that returns most values unchanged."""
@@ -136,7 +136,7 @@ def _accept_object(value: object, validate_text: ValidatorFunctionWrapHandler) -
 
 
 NamesCode = Annotated[ValueT, WrapValidator(_accept_object), Mark.CODE]
-"""A setting that names code, as `file.py:name`. It also accepts the object itself (utils/imports.py)."""
+"""A setting that names code, as `file.py:name`. It also accepts the object itself (user_code/imports.py)."""
 
 
 def map_values(value: Any, change: Callable[[Any], Any]) -> Any:

@@ -160,7 +160,7 @@ class EvaluateConfig(ActorPlacementConfig):
     allow_special_tokens: bool = False
     """When computing losses, tokenize special tokens in messages as control tokens; see `data.allow_special_tokens`."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum tokens per row. Longer plain text is scored in pieces; other long rows are skipped and counted. Default:
+    """Maximum tokens per row. Longer plain text is scored in chunks; other long rows are skipped and counted. Default:
     the model's or server's limit."""
     rope: RopeConfig | None = None
     """Extends the context length of both `model` and `against` with RoPE scaling; see `model.rope`. Default: each

@@ -9,6 +9,7 @@ from typing import Any, TypeGuard
 import yaml
 from pydantic import BaseModel, ValidationError
 
+from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import STORED, BaseConfig, ConfigT, PlainScalar, accepts, collect_types, convert_path, map_values
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
 from raylm.config.migration import refuse_other_tool
@@ -22,7 +23,6 @@ from raylm.config.names import (
 )
 from raylm.errors import ConfigError, SettingFault
 from raylm.storage.urls import hide_secrets, to_local_path
-from raylm.utils.ray_jobs import make_job_paths_relative
 
 Overrides = Sequence[str] | Mapping[str, Any]
 _DATA_FILE = re.compile(r"\.(jsonl?|csv|tsv|parquet|xlsx|txt)(\.gz)?$")

@@ -4,9 +4,9 @@ from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, field_validator
 
+from raylm.cluster.placement import BUILT_IN_RESOURCES, Placement, PlacementStrategy
+from raylm.cluster.ray_internals import describe_selector_problem
 from raylm.config.base import BaseConfig
-from raylm.utils.placement import BUILT_IN_RESOURCES, Placement, PlacementStrategy
-from raylm.utils.ray_internals import describe_selector_problem
 
 
 def _check_resources(resources: dict[str, float]) -> dict[str, float]:

@@ -6,12 +6,12 @@ from typing import Annotated, Any, Self
 
 from pydantic import BeforeValidator, Field, field_validator
 
+from raylm.cluster.placement import Demand
 from raylm.config.base import LocalPath, Location, Mark, NamesCode
 from raylm.config.data import wrap_in_list, wrap_path_in_section
 from raylm.config.engine import check_engine_keys
 from raylm.config.placement import ActorPlacementConfig, NodeSelectionConfig
 from raylm.errors import ConfigError
-from raylm.utils.placement import Demand
 
 _RESERVED_ENGINE_ARGS = {
     "model": "model.path",

@@ -7,13 +7,13 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
+from raylm.cluster.placement import Placement, PlacementStrategy
 from raylm.config.base import BaseConfig, LocalPath, Location, ValueT
 from raylm.config.data import wrap_in_list
 from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.shared import RopeConfig
 from raylm.config.speculative import SpeculationConfig
-from raylm.utils.placement import Placement, PlacementStrategy
 
 DEFAULT_APP_NAME = "raylm"
 _HOST_NAME = r"[a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\]"

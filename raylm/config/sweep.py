@@ -19,6 +19,7 @@ from pydantic import (
     model_validator,
 )
 
+from raylm.cluster.ray_internals import read_tune_arguments
 from raylm.config.base import BaseConfig, LocalPath, ValueT, name_objects
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.placement import WorkerPlacementConfig
@@ -33,7 +34,6 @@ from raylm.config.search_space import (
 )
 from raylm.config.train import TrainConfig
 from raylm.storage.urls import hide_secrets
-from raylm.utils.ray_internals import read_tune_arguments
 
 LEARNING_RATE_KEY = "optimizer.learning_rate"
 """The setting for which the optimizer table suggests a range."""

@@ -134,7 +134,7 @@ class TrainerConfig(BaseConfig):
 
     @property
     def batch_size(self) -> int:
-        """`global_batch_size`, once the data has been measured (training/auto_steps.py)."""
+        """`global_batch_size`, once the data has been measured (training/data/auto_steps.py)."""
         assert self.global_batch_size != "auto"
         return self.global_batch_size
 

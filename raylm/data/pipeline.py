@@ -12,12 +12,12 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from raylm.cluster.connection import set_default_variables
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.pieces import PieceContent, group_reads
 from raylm.data.sources.windows import PiecePart
 from raylm.data.stages import as_stage, from_values, place_reads, place_work, stream_values
 from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PieceTokens, TokenizerSettings
-from raylm.utils.cluster import set_default_variables
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -10,8 +10,8 @@ import pickle
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from raylm.cluster.connection import require_ray, uses_local_ray
 from raylm.errors import DataError
-from raylm.utils.cluster import require_ray, uses_local_ray
 
 if TYPE_CHECKING:
     from ray.data import Dataset

@@ -10,21 +10,25 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig
-from raylm.data.duplicates.search import DuplicateExample, NearDuplicates, describe_count
-from raylm.data.duplicates.stats import TRAIN, count_near_duplicates
+from raylm.data.batching.split import select_held_out
+from raylm.data.duplicates.datasets import open_texts
+from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates, describe_count
 from raylm.data.duplicates.texts import ComparedRow
-from raylm.data.sources.raw_tables import read_files
+from raylm.data.sources.raw_tables import make_row_keys, read_files
 from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import list_files
+from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.report import RejectedRow, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
-from raylm.errors import RaylmError
+from raylm.data.tokenization.table import TokenTable
+from raylm.errors import ClusterError, RaylmError
 
 _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
 _SOURCE_COLUMNS = ("path", "rows", "used", "tokens", "dropped_tokens")
+TRAIN = "data.train"
+"""The result key for near duplicates within the training data."""
 
 
 def compute_data_stats(
@@ -80,7 +84,7 @@ def compute_data_stats(
     ]
     if report.used or is_online:
         used = None if is_online else table
-        near_duplicates = count_near_duplicates(files, config, used, tasks or {}, address=address)
+        near_duplicates = _count_near_duplicates(files, config, used, tasks or {}, address=address)
         counts["near_duplicates"] = {name: _summarize(duplicates) for name, duplicates in near_duplicates.items()}
     if not report.used:
         return counts
@@ -155,3 +159,59 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
     if stats["omitted"]:
         lines += ["", "not trained", *(f"  {part}: {count} rows" for part, count in stats["omitted"].items())]
     return lines
+
+
+def _count_near_duplicates(
+    files: Sequence[SourceFile],
+    config: DataConfig,
+    table: TokenTable | None,
+    tasks: Mapping[str, Sequence[ComparedRow] | RaylmError],
+    *,
+    address: str | None,
+) -> dict[str, NearDuplicates]:
+    """Returns the near duplicates of TRAIN, of the evaluation rows and of each task.
+
+    Rows that cannot be read, and a cluster that cannot be reached, give a result with a `problem`.
+
+    Args:
+        files: The data.train files.
+        table: Their usable rows. None for the prompts of online training: all are compared, and none is held out.
+        tasks: Name -> questions, or the error of reading them.
+        address: `cluster.address`.
+
+    Raises:
+        DataError: data.train can't be read.
+    """
+    others = {f"task {name}": questions for name, questions in tasks.items()}
+    try:
+        with open_texts(files, config, address=address) as texts:
+            search = DuplicateSearch(texts, [rows for rows in tasks.values() if not isinstance(rows, RaylmError)])
+            keys = None if table is None else make_row_keys(table.stored["file"], table.stored["index"])
+            results = {TRAIN: search.find_within(keys)}
+            if config.eval:
+                others = {**_read_evaluation_rows(config, address), **others}
+            elif table is not None and keys is not None and config.eval_ratio:
+                is_held_out = select_held_out(table, config.eval_ratio)[0].find(table)
+                others = {"data.eval_ratio": texts.read_rows(keys[is_held_out]), **others}
+                keys = keys[~is_held_out]
+            for name, rows in others.items():
+                if isinstance(rows, RaylmError):
+                    results[name] = NearDuplicates.from_error(rows)
+                else:
+                    results[name] = search.find(rows, keys)
+            return results
+    except ClusterError as error:
+        return {TRAIN: NearDuplicates.from_error(error)}
+
+
+def _read_evaluation_rows(config: DataConfig, address: str | None) -> Mapping[str, Sequence[ComparedRow] | RaylmError]:
+    """Returns the rows of each dataset of data.eval, or the error of reading them."""
+    names = [f"data.eval {name}" for name in config.eval_names] or ["data.eval"]
+    datasets: dict[str, list[ComparedRow]] = {name: [] for name in names}
+    try:
+        with open_texts(list_files(config.eval, "data.eval"), config, address=address) as texts:
+            for row in texts.read_rows():
+                datasets[names[texts.get_file(row.id).source]].append(row)
+    except RaylmError as error:
+        return {"data.eval": error}
+    return datasets

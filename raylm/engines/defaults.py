@@ -15,7 +15,7 @@ from typing import Any
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.engines.versions import has_vllm_0_36
 from raylm.errors import ClusterError
-from raylm.models.folder import read_config_json
+from raylm.models.files.folder import read_config_json
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raylm.engines.vllm_errors import make_validation_error
-from raylm.models.generation_config import list_eos_token_ids
+from raylm.models.files.generation_config import list_eos_token_ids
 
 if TYPE_CHECKING:
     from vllm import PromptType, RequestOutput, SamplingParams

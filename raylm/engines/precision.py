@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raylm.models.export.comparison import compute_rms_distance
 from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
-from raylm.models.folder import fetch_model_files, read_config_json
+from raylm.models.files.folder import fetch_model_files, read_config_json
 from raylm.storage.remote_path import parse_path
 from raylm.utils.formatting import format_percent
 

@@ -13,7 +13,7 @@ from raylm.config.speculative import SpeculationConfig
 from raylm.engines.versions import supports_unequal_vocabularies
 from raylm.errors import ConfigError, ModelError
 from raylm.models.export.mtp import MTP_KEYS
-from raylm.models.folder import (
+from raylm.models.files.folder import (
     fetch_model_files,
     find_exported_model,
     is_adapter,

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.models.folder import fetch_model_files, read_json
+from raylm.models.files.folder import fetch_model_files, read_json
 from raylm.models.template_defaults import remove_default_system
 
 FALLBACK_PARSER = "hermes"

@@ -17,8 +17,8 @@ from raylm.engines.defaults import prepare_engine
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import needs_more_than_bf16
 from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
-from raylm.models.download import ONLY_PICKLE
-from raylm.models.folder import read_config_json
+from raylm.models.files.download import ONLY_PICKLE
+from raylm.models.files.folder import read_config_json
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import build_rope_overrides
 from raylm.models.tokenizer import load_tokenizer

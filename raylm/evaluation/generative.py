@@ -11,6 +11,8 @@ from dataclasses import replace
 from decimal import Decimal, InvalidOperation
 from pathlib import Path
 
+from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.placement import find_shortage, list_nodes, raise_or_wait
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
@@ -26,12 +28,10 @@ from raylm.evaluation.served_model import generate_with_server, send_trial_reque
 from raylm.evaluation.tasks import DATASET_PROMPT, Question
 from raylm.inference.generate import run_generation
 from raylm.inference.result_log import Line
-from raylm.models.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import find_exported_model, resolve_model_folder
 from raylm.models.tokenizer import load_tokenizer
 from raylm.rollouts.scores import Score, Status, find_most_common_problem
 from raylm.storage.files import write_atomically
-from raylm.utils.cluster import connect_to_ray
-from raylm.utils.placement import find_shortage, list_nodes, raise_or_wait
 
 _UNSCORED = {
     Status.NO_OPINION: "without a reward",

@@ -18,7 +18,7 @@ from raylm.data.tokenization.encoder import TokenSequence
 from raylm.engines.precision import choose_precision
 from raylm.errors import ModelError
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
-from raylm.models.folder import has_score_head, read_config_json
+from raylm.models.files.folder import has_score_head, read_config_json
 from raylm.utils.cores import count_cores
 
 if TYPE_CHECKING:

@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.cluster.connection import connect_to_ray, count_usable_gpus, is_local, uses_local_ray
+from raylm.cluster.placement import list_nodes, plan_replica_gpus, sum_resource
 from raylm.config.base import BaseConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
@@ -65,7 +67,7 @@ from raylm.evaluation.verdicts import Check
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import Line, ResultLog
-from raylm.models.folder import (
+from raylm.models.files.folder import (
     find_exported_model,
     has_score_head,
     is_adapter,
@@ -76,11 +78,9 @@ from raylm.models.folder import (
 from raylm.runs.fingerprint import digest_rewards, fingerprint_template
 from raylm.runs.storage import find_run, open_existing_run
 from raylm.storage.filesystem import format_path, get_scheme
-from raylm.utils.cluster import connect_to_ray, count_usable_gpus, is_local, uses_local_ray
 from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult, shorten_paths
 from raylm.utils.formatting import format_count, join_names
-from raylm.utils.placement import list_nodes, plan_replica_gpus, sum_resource
 
 if TYPE_CHECKING:
     import pandas as pd

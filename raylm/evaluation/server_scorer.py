@@ -23,7 +23,7 @@ from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.evaluation.api_client import NUM_REQUESTS, ApiClient, RowRefused, connect_to_model
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.evaluation.tasks import build_messages
-from raylm.models.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import find_exported_model, resolve_model_folder
 
 logger = logging.getLogger(__name__)
 

@@ -5,6 +5,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raylm.cluster.ray_jobs import warn_about_job_files
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.formats.parse import FORMATS
@@ -17,11 +18,10 @@ from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_templat
 from raylm.errors import ConfigError
 from raylm.evaluation.api_client import connect_to_model, is_server_url, strip_url_secrets
 from raylm.evaluation.server_scorer import ServedModel
-from raylm.models.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import find_exported_model, resolve_model_folder
 from raylm.models.template_defaults import TemplateValue, read_default_system, read_default_variables
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.storage import find_run, open_existing_run
-from raylm.utils.ray_jobs import warn_about_job_files
 
 logger = logging.getLogger(__name__)
 

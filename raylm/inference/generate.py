@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm import errors
+from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.placement import list_nodes, plan_replica_gpus
 from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute
 from raylm.config.generate import GenerateConfig
 from raylm.data.formats.content import NO_REWARDS
@@ -53,16 +55,14 @@ from raylm.inference.generate_stage import PROMPTS, GenerateStage
 from raylm.inference.output import check_output, locate_output, read_output_dataset, read_output_rows
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
-from raylm.models.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import find_exported_model, resolve_model_folder
 from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support, locate_adapter
 from raylm.models.rope import check_lengths
 from raylm.models.template_defaults import read_default_system, read_default_variables
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import parse_path, to_location
-from raylm.utils.cluster import connect_to_ray
 from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
-from raylm.utils.placement import list_nodes, plan_replica_gpus
 
 if TYPE_CHECKING:
     import ray.data
@@ -375,7 +375,7 @@ def _count_rows_quickly(file: SourceFile) -> int | None:
             return int(pq.read_metadata(file.path).num_rows)
         if Path(file.path).suffix.lower() in (".jsonl", ".ndjson", ".txt"):
             with open(file.path, "rb") as stream:
-                return sum(piece.count(b"\n") for piece in iter(lambda: stream.read(2**20), b""))
+                return sum(chunk.count(b"\n") for chunk in iter(lambda: stream.read(2**20), b""))
     except Exception:  # the reader reports the error
         return None
     return None

@@ -35,7 +35,7 @@ from raylm.engines.vllm_engine import (
 )
 from raylm.errors import ConfigError, ModelError, RaylmError, first_line
 from raylm.inference.batches import decode_batches, encode_batches
-from raylm.models.download import fetch_model
+from raylm.models.files.download import fetch_model
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 from raylm.storage.filesystem import format_path, get_basename
 
@@ -86,7 +86,7 @@ class GenerateStage:
     """
 
     def __init__(self, config: GenerateConfig, folder: str, files: Sequence[SourceFile], use_gpu: bool) -> None:
-        from raylm.models.weight_files import resolve_engine_folder  # imports PyTorch
+        from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
 
         self._error: RaylmError | None = None
         try:

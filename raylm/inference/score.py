@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 from pydantic import JsonValue
 
+from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.placement import list_nodes, plan_replica_gpus
 from raylm.config.data import DataConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
@@ -31,11 +33,9 @@ from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
-from raylm.models.folder import find_exported_model, resolve_model_folder
-from raylm.utils.cluster import connect_to_ray
+from raylm.models.files.folder import find_exported_model, resolve_model_folder
 from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
-from raylm.utils.placement import list_nodes, plan_replica_gpus
 
 if TYPE_CHECKING:
     import ray.data

@@ -19,9 +19,9 @@ from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
 from raylm.models.attention.sparse import has_sparse_attention
 from raylm.models.attention.state_space import prepare_mixers
-from raylm.models.dequantize import describe_converted
-from raylm.models.download import fetch_model
-from raylm.models.folder import (
+from raylm.models.files.dequantize import describe_converted
+from raylm.models.files.download import fetch_model
+from raylm.models.files.folder import (
     fetch_model_files,
     has_score_head,
     hide_progress_bars,
@@ -31,13 +31,8 @@ from raylm.models.folder import (
     record_origin,
     resolve_model_folder,
 )
-from raylm.models.generation_config import check_generation_config, repair_generation_config
-from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
-from raylm.models.rope import get_max_positions, scale_rope
-from raylm.models.sizes import find_largest_head_dim
-from raylm.models.versions import explain_unknown_type
-from raylm.models.vision import accepts_images
-from raylm.models.weight_files import (
+from raylm.models.files.generation_config import check_generation_config, repair_generation_config
+from raylm.models.files.weight_files import (
     find_main_dtype,
     find_weight_files,
     is_converted,
@@ -46,6 +41,11 @@ from raylm.models.weight_files import (
     resolve_weights_folder,
     restore_fp32_weights,
 )
+from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
+from raylm.models.rope import get_max_positions, scale_rope
+from raylm.models.sizes import find_largest_head_dim
+from raylm.models.versions import explain_unknown_type
+from raylm.models.vision import accepts_images
 from raylm.utils.device import warm_up_vector_math
 
 if TYPE_CHECKING:

@@ -23,10 +23,10 @@ from torch import nn
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, suggest_extra
-from raylm.models.dequantize import get_quantization
 from raylm.models.experts.quantized import Nf4Matrices, list_expert_matrices
+from raylm.models.files.dequantize import get_quantization
+from raylm.models.files.weight_files import read_original_config
 from raylm.models.structure import get_decoder_blocks
-from raylm.models.weight_files import read_original_config
 from raylm.utils.formatting import format_gib
 from raylm.utils.kernels import find_package_problem
 

@@ -14,8 +14,8 @@ from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.attention.sparse import find_indexers
-from raylm.models.checkpointing import enable_checkpointing
 from raylm.models.fast_layers import use_fast_layers
+from raylm.models.gradient_checkpointing import enable_checkpointing
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.models.nf4 import adopt_published_quantization
 from raylm.models.structure import get_decoder_blocks, unwrap_model

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.shared import RopeConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.models.folder import read_config_json
+from raylm.models.files.folder import read_config_json
 from raylm.models.sizes import list_head_dims
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ import json
 import re
 
 from raylm.errors import ModelError
-from raylm.models.folder import find_exported_model
+from raylm.models.files.folder import find_exported_model
 from raylm.storage.remote_path import parse_path
 
 TemplateValue = bool | int | float | str

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import TORCHVISION, ModelError, first_line
-from raylm.models.download import fetch_model
-from raylm.models.folder import read_config_json
+from raylm.models.files.download import fetch_model
+from raylm.models.files.folder import read_config_json
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast, ProcessorMixin

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from raylm.models.attention.switch import get_attention, set_attention
-from raylm.models.download import fetch_model
+from raylm.models.files.download import fetch_model
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel

@@ -16,8 +16,9 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ModelError
-from raylm.models.folder import has_score_head, resolve_model_folder
-from raylm.models.generation_config import check_generation_config
+from raylm.models.files.folder import has_score_head, resolve_model_folder
+from raylm.models.files.generation_config import check_generation_config
+from raylm.models.files.weight_files import check_conversion
 from raylm.models.load import (
     check_attention_support,
     check_chunked_attention,
@@ -32,7 +33,6 @@ from raylm.models.load import (
 from raylm.models.precision import convert_weights
 from raylm.models.quantized_layers import disable_input_quantization
 from raylm.models.rope import depends_on_batch
-from raylm.models.weight_files import check_conversion
 from raylm.objectives.module import LossModule, PackingError, try_prefix_sharing, verify_model_outputs
 from raylm.objectives.roles import POLICY, TEACHER, ModelUse
 

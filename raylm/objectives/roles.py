@@ -12,7 +12,7 @@ from raylm.config.rollout import RewardConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.models.attention.packed import MASKED
-from raylm.models.folder import find_exported_model
+from raylm.models.files.folder import find_exported_model
 
 MAX_FORWARD_TOKENS = 4096
 """Maximum number of tokens in a forward pass outside of training, unless a single sequence is longer."""

@@ -11,7 +11,7 @@ from raylm.errors import ConfigError
 from raylm.models.structure import get_output_layer
 from raylm.objectives.base import select_labeled
 from raylm.objectives.cross_entropy import compute_token_log_probs, next_token_loss
-from raylm.utils.imports import load_function
+from raylm.user_code.imports import load_function
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

@@ -9,10 +9,10 @@ from pathlib import Path
 from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.errors import ConfigError
-from raylm.models.folder import locate_model
+from raylm.models.files.folder import locate_model
 from raylm.rollouts.agents.runner import AgentInfo, inspect_agent
 from raylm.runs.run_dir import check_run_format
-from raylm.utils.imports import load_function
+from raylm.user_code.imports import load_function
 
 logger = logging.getLogger(__name__)
 

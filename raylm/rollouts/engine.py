@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
+from raylm.cluster.connection import get_results, uses_local_ray
 from raylm.config.engine import count_engine_gpus
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
@@ -29,7 +30,6 @@ from raylm.engines.weight_transfer import init_weight_transfer, transfer_weights
 from raylm.rollouts.agents.runner import SEED_BITS, AgentOutcome, AgentRunner, Seeds
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
-from raylm.utils.cluster import get_results, uses_local_ray
 from raylm.utils.cores import count_cores
 
 if TYPE_CHECKING:
@@ -180,7 +180,7 @@ class RolloutEngine:
 
     def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
         """gpu_fraction, run_dir: see `start_engines`. gpu_fraction is None without a GPU."""
-        from raylm.models.weight_files import resolve_weights_folder
+        from raylm.models.files.weight_files import resolve_weights_folder
         from raylm.objectives.load import locate_tokenizer
 
         log_actor_to_events(run_dir, "engine")

@@ -35,7 +35,7 @@ from raylm.errors import RaylmError, first_line
 from raylm.rollouts.agents.runner import AgentOutcome
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
 from raylm.runs.worker_log import log_actor_to_events
-from raylm.utils.imports import describe_error, load_function
+from raylm.user_code.imports import describe_error, load_function
 
 if TYPE_CHECKING:
     from ray import ObjectRef

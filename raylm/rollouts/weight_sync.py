@@ -26,10 +26,10 @@ from raylm.models.export.shards import (
     iterate_merged_tensors,
     iterate_unique_tensors,
 )
+from raylm.models.files.weight_files import get_file_layout, read_headers
 from raylm.models.load import load_for_sharding
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
-from raylm.models.weight_files import get_file_layout, read_headers
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.checkpoints.reader import SavedState

@@ -56,18 +56,18 @@ class Attempt:
     settings: Mapping[str, Any]
     """All settings, as in config.yaml."""
     fingerprint: Mapping[str, str]
-    """Setting that names an input -> digest of its content (training/fingerprint.py)."""
+    """Setting that names an input -> digest of its content (training/resume/fingerprint.py)."""
     code: Mapping[str, str] = field(default_factory=dict)
     """Setting that names user code, such as `rollout.rewards` -> the code's digest."""
     commits: Mapping[str, str] = field(default_factory=dict)
-    """Hub branch or tag, such as `org/model@main` -> the commit that the run keeps (training/pins.py)."""
+    """Hub branch or tag, such as `org/model@main` -> the commit that the run keeps (training/resume/pins.py)."""
     datasets: Sequence[DatasetRecord] = ()
     files: Mapping[str, str] = field(default_factory=dict)
     """Training files in the order of their numbers -> version. Empty in a checkpoint, as there can be thousands."""
     unordered_rows: str = ""
     """Digest of the training rows in any order. Empty for data with several windows."""
     score_name: str = ""
-    """`checkpoint.metric` with a digest of what it's measured on (training/score_name.py)."""
+    """`checkpoint.metric` with a digest of what it's measured on (training/resume/score_name.py)."""
     uses_fallback_template: bool = False
     """Whether it trains a model without a chat template on conversations, so that the export needs the fallback."""
     origin: str | None = None

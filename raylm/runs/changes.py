@@ -15,7 +15,7 @@ from raylm.config.names import list_marked
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import LisaConfig, LoraConfig
-from raylm.utils.imports import remove_fingerprint
+from raylm.user_code.imports import remove_fingerprint
 
 SAME_STEPS = (
     # Output and evaluation

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
+from raylm.cluster.ray_jobs import DEFAULT_STOP_WAIT_S, STOP_WAIT_VARIABLE, read_stop_wait_s
 from raylm.storage.files import write_atomically
-from raylm.utils.ray_jobs import DEFAULT_STOP_WAIT_S, STOP_WAIT_VARIABLE, read_stop_wait_s
 
 logger = logging.getLogger(__name__)
 

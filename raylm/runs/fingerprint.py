@@ -17,8 +17,8 @@ from typing import Any, Literal
 from raylm.config.base import flatten
 from raylm.config.rollout import RewardConfig
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
-from raylm.models.download import fetch_model, read_model_version
-from raylm.models.folder import (
+from raylm.models.files.download import fetch_adapter, fetch_model, read_model_version
+from raylm.models.files.folder import (
     INDEX_FILE,
     digest_file,
     find_downloaded_commit,
@@ -29,12 +29,12 @@ from raylm.models.folder import (
     read_json,
     resolve_commit,
 )
-from raylm.models.generation_config import GENERATION_FILE
+from raylm.models.files.generation_config import GENERATION_FILE
+from raylm.models.files.weight_sample import sample_weights
 from raylm.storage.remote_path import parse_path
 from raylm.storage.urls import hide_secrets
-from raylm.storage.weight_sample import sample_weights
-from raylm.utils.code_files import find_code_files
-from raylm.utils.imports import is_object_name
+from raylm.user_code.code_files import find_code_files
+from raylm.user_code.imports import is_object_name
 
 UNKNOWN = ""
 """Fingerprint of content whose changes cannot be detected. Finished results that depend on it are never reused."""
@@ -61,7 +61,7 @@ class Model:
 @dataclass(frozen=True, slots=True)
 class Code:
     """Functions or classes (`file.py:name`, `package.module:name`), or the words of a command. The user's modules that
-    they import count too. The name of a Python object contains its fingerprint (utils/identity.py)."""
+    they import count too. The name of a Python object contains its fingerprint (user_code/identity.py)."""
 
     names: Sequence[str]
 
@@ -143,6 +143,11 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
         for name, row in sample_weights(parse_path(location.path)).items():
             digest.update(name.encode() + row)
     return digest.hexdigest()[:16]
+
+
+def fingerprint_adapter(adapter: str | None) -> str | None:
+    """Returns a digest of the weights in `lora.adapter`, or None if it isn't set."""
+    return adapter and fingerprint_content(File(f"{fetch_adapter(adapter)}/adapter_model.safetensors"))[:16]
 
 
 def _fingerprint_model_source(model: Model) -> str:

@@ -17,13 +17,14 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any
 
+from raylm.cluster.ray_jobs import check_shared_folder, make_job_paths_relative
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, find_digest
 from raylm.errors import RunDirError
-from raylm.models.download import MODEL_CONFIGS
-from raylm.models.folder import derive_model_name, list_model_files
+from raylm.models.files.download import MODEL_CONFIGS
+from raylm.models.files.folder import derive_model_name, list_model_files
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
@@ -33,7 +34,6 @@ from raylm.storage.filesystem import format_path, get_basename, get_scheme, join
 from raylm.storage.locks import is_locked, lock_file
 from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, parse_path, to_location
 from raylm.storage.urls import hide_secrets
-from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
 
 CONFIG_FILE = "config.yaml"
 SUMMARY_FILE = "data.json"
@@ -45,7 +45,7 @@ FAILURE_FILE = "failure.txt"
 REJECTED_FILE = "rejected.jsonl"
 REJECTED_EVAL_FILE = "rejected-eval.jsonl"
 PIECES_FILE = "pieces.json"
-"""File with the pieces of the training data (training/piece_list.py)."""
+"""File with the pieces of the training data (training/resume/fingerprint.py)."""
 COUNTS_FILE = "counts.json"
 """File with each window's number of examples, so that a resumed run needn't read them all again."""
 MARKER = ".raylm-run"
@@ -134,7 +134,7 @@ class RunDir:
         return self.path / "copied-rows"
 
     datasets = _Path(COPIES_FOLDER)
-    """Folder with the copies of datasets that were Python objects (training/copies.py)."""
+    """Folder with the copies of datasets that were Python objects (training/resume/copies.py)."""
 
     @property
     def copies(self) -> CopyFolder:

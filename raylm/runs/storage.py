@@ -15,8 +15,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raylm.errors import RunDirError, StorageError
-from raylm.models.download import MODEL_CONFIGS
-from raylm.models.folder import find_exported_model
+from raylm.models.files.download import MODEL_CONFIGS
+from raylm.models.files.folder import find_exported_model
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy, delete_model

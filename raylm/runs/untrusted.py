@@ -12,10 +12,10 @@ from raylm.config.names import list_marked
 from raylm.config.train import TrainConfig
 from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import RunDirError
-from raylm.models.folder import fetch_model_files, read_json, resolve_model_folder
+from raylm.models.files.folder import fetch_model_files, read_json, resolve_model_folder
 from raylm.runs.changes import matches
 from raylm.runs.run_dir import RunDir
-from raylm.utils.imports import is_object_name
+from raylm.user_code.imports import is_object_name
 
 if TYPE_CHECKING:
     import pyarrow as pa

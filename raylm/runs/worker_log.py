@@ -13,9 +13,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TextIO
 
+from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.runs.metrics import EventsWriter
 from raylm.utils.display import InternalHandler, details
-from raylm.utils.ray_jobs import make_job_paths_relative
 
 logger = logging.getLogger(__name__)
 

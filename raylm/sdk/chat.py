@@ -85,7 +85,7 @@ def chat(
         model: A run, a model folder, a Hub ID, a GGUF file or a server's URL. Or the whole configuration: a YAML file,
             a mapping or a `ChatConfig`.
         prompt: The user's message, or the conversation so far as a list of messages with `role` and `content`.
-        stream: Return the reply piece by piece, as it's generated. The model loads when you start iterating.
+        stream: Return the reply chunk by chunk, as it's generated. The model loads when you start iterating.
         images: Image files for the last message.
         system: System prompt. Default: the one the model was trained with.
         adapter: Folder of a LoRA adapter to apply. With a URL, its name on the server.

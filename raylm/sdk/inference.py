@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.errors import ConfigError
 from raylm.sdk.calls import api_function
 from raylm.sdk.keywords import DEFAULT, Data, Model, Source, drop_defaults
 from raylm.storage.urls import to_local_path
-from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     from raylm.config.evaluation import EvaluateConfig, JudgeConfig

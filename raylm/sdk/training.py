@@ -394,6 +394,6 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> Abstract
             raylm.evaluate(result)
     """
 
-    from raylm.utils.cluster import connect_to_ray
+    from raylm.cluster.connection import connect_to_ray
 
     return connect_to_ray(address, num_cpus=num_cpus or count_cores() + 1)

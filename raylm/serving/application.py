@@ -5,12 +5,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from raylm.cluster.ray_internals import set_deployment_options
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import make_cpu_environment
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server, warn_if_open
-from raylm.utils.ray_internals import set_deployment_options
 
 if TYPE_CHECKING:
     from ray.serve import Application, Deployment

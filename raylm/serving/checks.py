@@ -6,15 +6,15 @@ import ssl
 from collections.abc import Sequence
 from dataclasses import replace
 
+from raylm.cluster.placement import Demand, Node, find_shortage, raise_or_wait
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs
 from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, ModelError, ServingError
-from raylm.models.folder import is_adapter, read_config_json
+from raylm.models.files.folder import is_adapter, read_config_json
 from raylm.serving.engine_check import describe_template_mismatch
-from raylm.utils.placement import Demand, Node, find_shortage, raise_or_wait
 from raylm.utils.sockets import bind_port
 
 logger = logging.getLogger(__name__)

@@ -12,11 +12,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.ray_internals import list_route_prefixes, read_started_cluster_address
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.errors import ClusterError, ServingError
 from raylm.runs.progress import show_phases
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application, make_surge_options
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock
+from raylm.serving.other_applications import check_other_applications, describe_application
 from raylm.serving.plan import PlannedModel, ServePlan, plan_server
 from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
 from raylm.serving.running_plan import (
@@ -25,7 +28,6 @@ from raylm.serving.running_plan import (
     read_running_options,
     read_running_plans,
 )
-from raylm.serving.sharing import check_other_applications, describe_application
 from raylm.serving.status import (
     OWN_APPLICATION_REMEDY,
     describe_loading,
@@ -36,10 +38,8 @@ from raylm.serving.status import (
     wait_for_application,
 )
 from raylm.serving.upgrade import check_upgrade
-from raylm.utils.cluster import connect_to_ray
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
-from raylm.utils.ray_internals import list_route_prefixes, read_started_cluster_address
 
 logger = logging.getLogger(__name__)
 
@@ -96,7 +96,7 @@ def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> Ser
 
     Raises:
         ServingError: It cannot replace what runs, it would drop something without being asked to (upgrade.py), or it
-            conflicts with another application (sharing.py).
+            conflicts with another application (other_applications.py).
     """
     plan = plan_server(config)
     for previous in running:

@@ -12,8 +12,8 @@ from raylm.engines.precision import needs_more_than_bf16
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.tool_parsers import make_tool_options
 from raylm.engines.vllm_engine import load_engine_tokenizer, resolve_cpu_dtype
-from raylm.models.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
-from raylm.models.generation_config import list_eos_token_ids
+from raylm.models.files.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
+from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.serving.lora.checks import make_lora_options
 from raylm.serving.thinking import make_thinking_options
 

@@ -20,7 +20,7 @@ from raylm.engines.vllm_errors import is_invalid_request
 from raylm.errors import ModelError, first_line
 from raylm.models.export.comparison import SAME_ROUNDINGS, Comparison, compare_with_files
 from raylm.models.export.probe import PROBE_FILE, Probe, digest_template, read_probe
-from raylm.models.folder import read_config_json, resolve_model_folder
+from raylm.models.files.folder import read_config_json, resolve_model_folder
 from raylm.models.template_defaults import find_default_system
 
 if TYPE_CHECKING:

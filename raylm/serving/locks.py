@@ -9,8 +9,8 @@ import uuid
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
+from raylm.cluster.ray_internals import read_from_cluster, write_to_cluster
 from raylm.errors import ServingError
-from raylm.utils.ray_internals import read_from_cluster, write_to_cluster
 
 _NAMESPACE = "raylm-deploy"
 _POLL_S = 0.1

@@ -15,6 +15,9 @@ from typing import Any
 
 from pydantic import Field
 
+from raylm.cluster.connection import count_usable_gpus
+from raylm.cluster.placement import ACCELERATOR_PREFIX, Node, list_nodes, should_use_gpus
+from raylm.cluster.ray_internals import detect_gpu_type
 from raylm.config.base import BaseConfig
 from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute
 from raylm.config.load import load_config
@@ -24,7 +27,7 @@ from raylm.engines.speculative import check_speculation_conflicts, make_draft_pa
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, load_rope_overrides, resolve_cpu_dtype
 from raylm.errors import ConfigError, RaylmError
-from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
+from raylm.models.files.folder import find_exported_model, locate_model, resolve_model_folder
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import check_lengths, get_max_positions
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files
@@ -40,10 +43,7 @@ from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.storage.urls import LOOPBACK
-from raylm.utils.cluster import count_usable_gpus
 from raylm.utils.cores import count_cores
-from raylm.utils.placement import ACCELERATOR_PREFIX, Node, list_nodes, should_use_gpus
-from raylm.utils.ray_internals import detect_gpu_type
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)

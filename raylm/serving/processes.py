@@ -17,7 +17,7 @@ from typing import NoReturn
 
 import psutil
 
-from raylm.utils.cluster import has_died
+from raylm.cluster.connection import has_died
 
 logger = logging.getLogger(__name__)
 

@@ -16,15 +16,15 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from raylm.cluster.connection import call_on_nodes, list_other_nodes, uses_local_ray
+from raylm.cluster.placement import can_grow, list_nodes
+from raylm.cluster.ray_internals import find_http_options, make_haproxy_additions
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.checks import check_port
 from raylm.serving.locks import hold_serve_lock
 from raylm.serving.status import list_applications
 from raylm.storage.urls import ALL_INTERFACES, LOOPBACK, make_local_url
-from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
-from raylm.utils.placement import can_grow, list_nodes
-from raylm.utils.ray_internals import find_http_options, make_haproxy_additions
 
 logger = logging.getLogger(__name__)
 

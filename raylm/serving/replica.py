@@ -39,7 +39,7 @@ from raylm.engines.stream_merging import merge_busy_streams
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, import_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
-from raylm.models.folder import read_config_json
+from raylm.models.files.folder import read_config_json
 from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.engine_check import EngineCheck
@@ -103,7 +103,7 @@ class Replica:
         check_vllm(args.model)
         shorten_socket_paths()
         import_vllm()
-        from raylm.models.weight_files import resolve_engine_folder  # imports PyTorch
+        from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
 
         folder = resolve_engine_folder(args.model, args.engine.get("revision"))
         tokenizer_folder = find_tokenizer_folder(folder, args.engine)
@@ -215,7 +215,7 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
     """Returns vLLM's server arguments for this machine. Raises ServingError if vLLM's parser rejects one."""
     import torch
 
-    from raylm.models.weight_files import resolve_engine_folder
+    from raylm.models.files.weight_files import resolve_engine_folder
     from raylm.utils.dtypes import has_native_bf16
 
     on_cpu = is_cpu_platform()

@@ -10,13 +10,18 @@ from dataclasses import fields, is_dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raylm.cluster.ray_internals import (
+    DeploymentTarget,
+    list_route_prefixes,
+    read_deployment_target,
+    read_pickled_kwargs,
+)
 from raylm.config.base import BaseConfig
 from raylm.errors import ServingError, first_line
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
 from raylm.serving.plan import DIRECT_DEPLOYMENT, ServePlan
 from raylm.serving.status import OWN_APPLICATION_REMEDY, find_application, list_applications
-from raylm.utils.ray_internals import DeploymentTarget, list_route_prefixes, read_deployment_target, read_pickled_kwargs
 
 if TYPE_CHECKING:
     from ray.serve.schema import DeploymentStatusOverview

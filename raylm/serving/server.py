@@ -1,25 +1,33 @@
 """`raylm.serve`: runs a server for the duration of a block and leaves no process behind."""
 
+import json
 import logging
+import os
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from typing import Any
 
-from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
+from raylm.cluster.connection import connect_to_ray, describe_connecting, is_local, uses_local_ray
+from raylm.config.serving import DEFAULT_APP_NAME, ModelArgs, ServeConfig
+from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_vllm
 from raylm.errors import ServingError
-from raylm.models.folder import find_exported_model
+from raylm.models.files.folder import find_exported_model, has_score_head, read_config_json, resolve_model_folder
+from raylm.models.template_defaults import read_default_system
 from raylm.runs.progress import show_phases
 from raylm.serving.application import build_application
 from raylm.serving.checks import check_port
-from raylm.serving.example_request import make_curl_command
+from raylm.serving.engine_args import is_pooling
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock, read_owner
+from raylm.serving.middleware.api_keys import KEY_VARIABLE
+from raylm.serving.other_applications import check_other_applications, describe_application
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import ChildProcesses, clean_up_processes
 from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import find_target_plan
-from raylm.serving.sharing import check_other_applications, describe_application
 from raylm.serving.status import (
     OWN_APPLICATION_REMEDY,
     describe_loading,
@@ -30,7 +38,6 @@ from raylm.serving.status import (
     submit_application,
     wait_for_application,
 )
-from raylm.utils.cluster import connect_to_ray, describe_connecting, is_local, uses_local_ray
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
 
@@ -185,3 +192,45 @@ def _delete_at_exit(app_name: str, children: ChildProcesses, is_replaced: Callab
             if find_application(app_name) is not None:
                 serve.delete(app_name)
         children.record()  # each change starts a new HAProxy process
+
+
+def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) -> str:
+    """Returns a curl command for a first request to a server.
+
+    The shell reads the API key, so the command does not contain it.
+
+    Args:
+        url: `http://HOST:PORT`, with the route prefix.
+        model: Name that clients send as `model`.
+    """
+    body: dict[str, Any]
+    messages = [{"role": "user", "content": "Who are you?"}]
+    if has_score_head(read_config_json(args.model).get("architectures")):
+        messages.append({"role": "assistant", "content": "An assistant."})
+        path = "classify"
+        body = {"model": model, "messages": messages}
+    elif is_pooling(args):
+        path = "v1/embeddings"
+        body = {"model": model, "input": "Who are you?"}
+    # Without max_tokens, curl could wait for minutes on a small machine before it prints the completion.
+    elif lacks_chat_template(resolve_model_folder(args.model), args.engine):
+        path = "v1/completions"
+        body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
+    else:
+        if system_prompt := read_default_system(args.adapter or args.model):
+            messages.insert(0, {"role": "system", "content": system_prompt})
+        path = "v1/chat/completions"
+        body = {"model": model, "messages": messages, "max_tokens": 64}
+    header = _make_authorization_option(key_file)
+    return f"curl {url}/{path} -H 'content-type: application/json'{header} -d {shlex.quote(json.dumps(body))}"
+
+
+def _make_authorization_option(key_file: str | None) -> str:
+    """Returns curl's option for the API key, with a leading space. Empty if the server has no key."""
+    if key_file and not key_file.endswith((".yaml", ".yml")):  # a YAML file lists several keys
+        key = f"$(head -n 1 {shlex.quote(key_file)})"
+    elif key_file or os.environ.get(KEY_VARIABLE):
+        key = f"${KEY_VARIABLE}"
+    else:
+        return ""
+    return f' -H "authorization: Bearer {key}"'

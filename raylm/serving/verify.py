@@ -14,7 +14,7 @@ from openai.types import Model
 from raylm.errors import ModelError, ServingError, first_line
 from raylm.models.export.comparison import Comparison, Verdict, compare_with_trainer
 from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
-from raylm.models.folder import find_exported_model
+from raylm.models.files.folder import find_exported_model
 from raylm.serving.client import connect_to_server
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
 from raylm.storage.urls import hide_secrets

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import parse_qsl, urlsplit
 
+from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.errors import DataError, StorageError, first_line
 from raylm.storage.urls import has_hidden_part, hide_secrets
-from raylm.utils.ray_jobs import make_job_paths_relative
 
 if TYPE_CHECKING:
     from pyarrow.fs import FileSystem

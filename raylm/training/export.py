@@ -19,7 +19,6 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import AUTO, build_prompt_renderer, find_end_tokens, load_chat_template
 from raylm.errors import CheckpointError, ModelError
-from raylm.models.download import fetch_adapter
 from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks, replace_weights, track_blocks
 from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts
 from raylm.models.export.read_back import (
@@ -32,7 +31,8 @@ from raylm.models.export.read_back import (
 )
 from raylm.models.export.save import export_adapter, resolve_export_dtype
 from raylm.models.export.shards import iterate_merged_tensors, iterate_unique_tensors
-from raylm.models.folder import resolve_model_folder, write_model_folder
+from raylm.models.files.download import fetch_adapter
+from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_for_sharding, read_stored_dtype
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
@@ -60,7 +60,7 @@ from raylm.storage.files import write_atomically
 from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath
 from raylm.training.callbacks.ema import WEIGHT_KINDS, read_trained_weight
-from raylm.training.fingerprint import fingerprint_export_inputs
+from raylm.training.resume.fingerprint import fingerprint_export_inputs
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:

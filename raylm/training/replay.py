@@ -31,9 +31,9 @@ from raylm.runs.untrusted import check_names_no_code
 from raylm.storage.remote_path import AnyPath, to_location
 from raylm.training.job import ReplaySpan
 from raylm.training.run import run_training
+from raylm.user_code.imports import is_object_name
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
-from raylm.utils.imports import is_object_name
 
 logger = logging.getLogger(__name__)
 

@@ -6,6 +6,7 @@ Later stages all use the ResolvedRun, so a new file in a folder or a new commit 
 
 import math
 import os
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import chain
@@ -14,12 +15,15 @@ from typing import TYPE_CHECKING
 
 from raylm.config.base import Mark
 from raylm.config.data import AUTO_CHUNK_LEN
+from raylm.config.deepspeed import check_deepspeed_json
 from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.names import map_marked, read_marked
 from raylm.config.train import TrainConfig
+from raylm.config.trainer import CheckpointConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_first_rows
-from raylm.models.folder import (
+from raylm.errors import ConfigError, suggest_name
+from raylm.models.files.folder import (
     find_exported_model,
     locate_model,
     read_config_json,
@@ -30,13 +34,15 @@ from raylm.models.lora.files import adopt_adapter_settings
 from raylm.models.rope import get_max_positions
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.learning_rate import choose_learning_rate
+from raylm.runs.metrics import list_run_metrics
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.storage.filesystem import get_scheme
-from raylm.storage.urls import to_local_path
-from raylm.training.checks.settings import check_settings
-from raylm.training.code_fingerprints import digest_code
-from raylm.training.pins import HubPins, pin_defaults
-from raylm.training.resume import find_origin, find_resumed_attempt
+from raylm.storage.urls import has_hidden_argument, to_local_path
+from raylm.training.callbacks.load import load_callback
+from raylm.training.resume.fingerprint import digest_code
+from raylm.training.resume.pins import HubPins, pin_defaults
+from raylm.training.resume.point import find_origin, find_resumed_attempt
+from raylm.user_code.imports import load_function
 
 if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource
@@ -180,3 +186,28 @@ def _make_checkpoint_absolute(location: str) -> str:
     if location == "auto" or get_scheme(location):
         return location
     return str(Path(location).expanduser().resolve())
+
+
+def check_settings(config: TrainConfig) -> None:
+    """Checks the DeepSpeed file, `checkpoint.metric`, and the user's code."""
+    check_deepspeed_json(config)
+    metric = config.checkpoint.metric
+    known = list_run_metrics(config)
+    is_default = metric == CheckpointConfig().metric
+    is_task_metric = config.evaluation and re.fullmatch("eval/.+/accuracy", metric)  # TaskScores checks these
+    if not (is_default or is_task_metric or metric in known):
+        raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", suggest_name(metric, known))
+    checked_later = read_marked(config, Mark.OWN_CHECK)
+    for key, names in read_marked(config, Mark.CODE).items():
+        if key not in checked_later:
+            for name in names:
+                load_function(name, key)
+    for name in config.training.callbacks:
+        load_callback(name).check(config)
+    if config.evaluation:
+        from raylm.training.callbacks.tasks import TaskScores
+
+        TaskScores().check(config)
+    rollout = config.rollout
+    if rollout and rollout.agent and not rollout.replay and has_hidden_argument(rollout.agent):
+        raise ConfigError("rollout.agent", "has a secret that raylm does not store.", "Set the full command again.")

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
-from raylm.models.download import MODEL_CONFIGS
 from raylm.models.export.probe import PROBE_FILE, parse_probe
-from raylm.models.folder import has_score_head, read_json
+from raylm.models.files.download import MODEL_CONFIGS
+from raylm.models.files.folder import has_score_head, read_json
 from raylm.runs.attempts import find_first_comparable_step, read_attempts
 from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import (
@@ -28,7 +28,7 @@ from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, delete_path, parse_path, retry, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.training.job import WorkerResult
-from raylm.training.resume import format_output
+from raylm.training.resume.point import format_output
 from raylm.utils.display import ReadableResult, shorten_paths
 from raylm.utils.formatting import format_labeled
 

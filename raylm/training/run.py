@@ -18,9 +18,9 @@ from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
 from raylm.training.checks.cluster import check_cluster
 from raylm.training.checks.run import check_before_start, check_destination, check_run
-from raylm.training.copies import copy_into_run
-from raylm.training.datasets import prepare_data
-from raylm.training.feeder import feed_workers
+from raylm.training.data.datasets import prepare_data
+from raylm.training.data.feeder import feed_workers
+from raylm.training.data.run_length import note_small_dataset
 from raylm.training.job import ReplaySpan
 from raylm.training.launch import ray_train
 from raylm.training.launch.export_task import export_trained_model
@@ -29,9 +29,9 @@ from raylm.training.launch.nodes import find_resources
 from raylm.training.launch.startup import start_ray_and_import
 from raylm.training.resolve import resolve
 from raylm.training.result import TrainResult, report_finished_run, report_run
-from raylm.training.resume import name_output_in_advice
-from raylm.training.run_length import note_small_dataset
-from raylm.training.start import begin_attempt, check_resume, is_finished
+from raylm.training.resume.copies import copy_into_run
+from raylm.training.resume.point import name_output_in_advice
+from raylm.training.resume.start import begin_attempt, check_resume, is_finished
 
 logger = logging.getLogger(__name__)
 

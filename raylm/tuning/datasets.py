@@ -8,11 +8,11 @@ from raylm.config.train import TrainConfig
 from raylm.data.cache import compute_key
 from raylm.errors import ConfigError
 from raylm.runs.metrics import EVENTS_FILE
-from raylm.training.auto_steps import replace_auto
-from raylm.training.datasets import PreparedData, prepare_data
-from raylm.training.fingerprint import fingerprint_data, fingerprint_inputs
+from raylm.training.data.auto_steps import replace_auto
+from raylm.training.data.datasets import PreparedData, fingerprint_data, prepare_data
 from raylm.training.resolve import ResolvedRun
-from raylm.training.score_name import digest_scored_rows
+from raylm.training.resume.fingerprint import fingerprint_inputs
+from raylm.training.resume.score_name import digest_scored_rows
 from raylm.tuning.space import Settings, format_settings
 from raylm.tuning.trial_configs import Samples
 

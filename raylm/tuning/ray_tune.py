@@ -17,6 +17,8 @@ from ray.tune.experiment import Trial
 from ray.tune.schedulers import TrialScheduler
 from ray.tune.search import Searcher
 
+from raylm.cluster.connection import HEAD, set_default_variables
+from raylm.cluster.ray_internals import watch_trial_errors
 from raylm.errors import RaylmError
 from raylm.training.job import Resources
 from raylm.tuning.datasets import SweepData
@@ -29,8 +31,6 @@ from raylm.tuning.trainable import SweepTrial
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TuneResult
 from raylm.tuning.tune_objects import build_scheduler
-from raylm.utils.cluster import HEAD, set_default_variables
-from raylm.utils.ray_internals import watch_trial_errors
 
 _TUNE_ENVIRONMENT = {
     "RAY_AIR_NEW_OUTPUT": "0",  # until the new output respects verbose=0, which it doesn't in Ray 2.61

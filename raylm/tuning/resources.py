@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Literal
 
+from raylm.cluster.placement import Demand, Node, Placement, find_shortage, raise_or_wait, sum_resource
 from raylm.config.engine import count_engine_gpus
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
@@ -15,7 +16,6 @@ from raylm.training.job import Resources
 from raylm.training.launch.nodes import list_rollout_demands, resolve_use_gpu
 from raylm.utils.cores import count_cores, read_requested_threads
 from raylm.utils.formatting import format_count
-from raylm.utils.placement import Demand, Node, Placement, find_shortage, raise_or_wait, sum_resource
 
 DATA_CPUS = 1
 """CPUs that no trial holds, so that Ray Data's tasks can always run."""

@@ -18,7 +18,7 @@ from raylm.runs.progress import watch_export
 from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.urls import hide_secrets
-from raylm.training.auto_steps import replace_auto
+from raylm.training.data.auto_steps import replace_auto
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.trial_configs import TrialConfigs

@@ -5,14 +5,14 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
+from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import flatten, list_object_names, map_texts
 from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.errors import ConfigError
 from raylm.runs.changes import list_changes
 from raylm.storage.urls import hide_secrets
-from raylm.utils.imports import ObjectName, remove_fingerprint
-from raylm.utils.ray_jobs import make_job_paths_relative
+from raylm.user_code.imports import ObjectName, remove_fingerprint
 
 logger = logging.getLogger(__name__)
 

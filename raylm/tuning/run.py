@@ -10,6 +10,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from raylm.cluster.connection import connect_to_ray, connect_when_needed, is_local
+from raylm.cluster.placement import list_nodes
+from raylm.cluster.ray_jobs import check_shared_folder, make_job_paths_relative
 from raylm.config.load import Overrides, load_config, to_yaml
 from raylm.config.sweep import SweepConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, count_needed_rows
@@ -26,9 +29,6 @@ from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.resume import check_functions, check_same_sweep
 from raylm.tuning.trial_configs import Samples, TrialConfigs, read_base
 from raylm.tuning.trials import read_trials
-from raylm.utils.cluster import connect_to_ray, connect_when_needed, is_local
-from raylm.utils.placement import list_nodes
-from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
 
 logger = logging.getLogger(__name__)
 

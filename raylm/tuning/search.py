@@ -14,6 +14,7 @@ from ray.tune.search.optuna import OptunaSearch
 from ray.tune.search.sample import Domain
 from ray.tune.search.variant_generator import generate_variants
 
+from raylm.cluster.ray_internals import read_tune_arguments
 from raylm.config.base import detach_objects
 from raylm.config.search_space import DimensionConfig, build_distribution, convert_to_builtins
 from raylm.config.sweep import TuneObject
@@ -22,7 +23,6 @@ from raylm.tuning.space import Settings, Space, build_point, find_active_dimensi
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TuneResult
 from raylm.tuning.tune_objects import copy_tune_object
-from raylm.utils.ray_internals import read_tune_arguments
 
 _NUM_PREVIEWED = 8
 

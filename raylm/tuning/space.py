@@ -12,7 +12,7 @@ from raylm.config.objective import OBJECTIVES
 from raylm.config.search_space import DimensionConfig, build_distribution
 from raylm.config.trainer import METHODS
 from raylm.errors import ConfigError, RaylmError
-from raylm.models.folder import read_hidden_size
+from raylm.models.files.folder import read_hidden_size
 from raylm.optim.learning_rate import suggest_learning_rates
 from raylm.utils.formatting import format_value
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from ray.tune import Trainable
 
+from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
 from raylm.errors import RaylmError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step, read_meta
@@ -24,21 +25,20 @@ from raylm.runs.run_dir import RunDir, open_run_dir
 from raylm.runs.worker_log import set_up_worker_logging
 from raylm.storage.locks import work_folder
 from raylm.training.checks.cluster import check_device
-from raylm.training.feeder import feed_workers
+from raylm.training.data.feeder import feed_workers
 from raylm.training.job import Resources, WorkerResult
 from raylm.training.launch import ray_train
 from raylm.training.launch.failures import describe_failure, find_lasting_error, record_failure
 from raylm.training.launch.in_process import train_in_process
 from raylm.training.launch.startup import import_model_code
 from raylm.training.result import write_end_event
-from raylm.training.start import begin_attempt, check_resume
+from raylm.training.resume.start import begin_attempt, check_resume
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.resources import trains_in_actor
 from raylm.tuning.space import Settings
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, read_trial
-from raylm.utils.cluster import WORKER_ENVIRONMENT, quiet_ray
-from raylm.utils.imports import forget_imported_files
+from raylm.user_code.imports import forget_imported_files
 
 _POLL_S = 0.05
 _LOCK_TIMEOUT_S = 600.0

@@ -11,6 +11,8 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
+from raylm.cluster.connection import is_local
+from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import attach_objects, flatten_settings, read_scalars
 from raylm.config.load import check_key, load_config, read_yaml
 from raylm.config.migration import refuse_other_tool
@@ -28,8 +30,6 @@ from raylm.training.resolve import ResolvedRun, resolve
 from raylm.tuning.resources import count_local_cpus
 from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point
 from raylm.tuning.trials import locate_trial, read_trials
-from raylm.utils.cluster import is_local
-from raylm.utils.ray_jobs import make_job_paths_relative
 
 logger = logging.getLogger(__name__)
 

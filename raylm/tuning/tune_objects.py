@@ -5,11 +5,11 @@ import copy
 from ray.tune.schedulers import ASHAScheduler, FIFOScheduler, TrialScheduler
 from ray.tune.search import ConcurrencyLimiter
 
+from raylm.cluster.ray_internals import read_tune_arguments
 from raylm.config.search_space import list_tune_classes
 from raylm.config.sweep import TuneObject
 from raylm.errors import ConfigError
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.utils.ray_internals import read_tune_arguments
 
 _TIME_KEYS = ("training_iteration", "time_total_s", "step", "progress", "tokens")
 _UNSUPPORTED = {

@@ -1,1 +1,1 @@
-"""Helpers that know nothing about models: processes, devices and the Ray cluster."""
+"""Helpers that know nothing about models or Ray clusters: devices, sockets and formatting."""

@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, ParamSpec, TypeVar
 
 from raylm.utils.formatting import align_columns
-from raylm.utils.ray_jobs import is_ray_job
 
 Arguments = ParamSpec("Arguments")
 ResultT = TypeVar("ResultT")
@@ -99,6 +98,11 @@ class _DefaultHandler(InternalHandler):
         stream = sys.stdout if is_information and is_notebook() else sys.stderr  # notebooks show stderr in red
         stream.write(f"{self.format(record)}\n")
         stream.flush()
+
+
+def is_ray_job() -> bool:
+    """Returns whether this process is the driver of `ray job submit`."""
+    return "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
 
 
 def is_notebook() -> bool:

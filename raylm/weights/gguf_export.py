@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raylm.errors import ModelError
 from raylm.models.export.probe import read_probe
-from raylm.models.gguf_tokenizer import NeedsConverterError
+from raylm.models.files.gguf_tokenizer import NeedsConverterError
 from raylm.utils.display import ReadableResult
 from raylm.weights.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
 from raylm.weights.source import resolve_dequantized_folder

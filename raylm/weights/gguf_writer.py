@@ -11,18 +11,18 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line, suggest_name
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.export.read_back import read_back_derived
-from raylm.models.folder import has_score_head, read_json
-from raylm.models.generation_config import list_eos_token_ids
-from raylm.models.gguf_tokenizer import NeedsConverterError, write_gguf_tokenizer
+from raylm.models.files.folder import has_score_head, read_json
+from raylm.models.files.generation_config import list_eos_token_ids
+from raylm.models.files.gguf_tokenizer import NeedsConverterError, write_gguf_tokenizer
+from raylm.models.files.weight_files import list_weight_files, read_headers
 from raylm.models.load import check_not_quantized, load_for_sharding, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
-from raylm.models.weight_files import list_weight_files, read_headers
 from raylm.storage.locks import work_folder
-from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     import numpy as np

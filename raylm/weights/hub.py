@@ -4,7 +4,7 @@ import logging
 
 from raylm.errors import ModelError, first_line
 from raylm.models.export.probe import PROBE_FILE
-from raylm.models.folder import list_code_files, list_model_files
+from raylm.models.files.folder import list_code_files, list_model_files
 from raylm.weights.source import resolve_source_folder
 
 logger = logging.getLogger(__name__)

@@ -12,14 +12,14 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import build_prompt_renderer, find_end_tokens
 from raylm.errors import ModelError
-from raylm.models.download import fetch_adapter
 from raylm.models.export.comparison import compare_with_files, compute_rms_distance
 from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks
 from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts, read_probe
 from raylm.models.export.read_back import TrainedModel, export_and_read_back, load_memory_mapped, warn_if_unreadable
 from raylm.models.export.save import check_output_folder, check_savable, resolve_export_dtype
 from raylm.models.export.shards import iterate_unique_tensors
-from raylm.models.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.download import fetch_adapter
+from raylm.models.files.folder import find_exported_model, resolve_model_folder
 from raylm.models.load import load_model_config
 from raylm.models.lora.files import check_not_merged
 from raylm.models.lora.load import compute_sample_logits, load_base_with_adapter, merge_and_verify, read_peft_config

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
-from raylm.models.download import open_model_uri
-from raylm.models.folder import ModelLocation, find_exported_model, is_adapter, locate_model, resolve_local_model
+from raylm.models.files.download import open_model_uri
+from raylm.models.files.folder import ModelLocation, find_exported_model, is_adapter, locate_model, resolve_local_model
 from raylm.runs.checkpoints.layout import META_FILE, find_newest_checkpoint
 from raylm.runs.storage import open_existing_run
 from raylm.storage.filesystem import get_scheme
@@ -24,7 +24,7 @@ def resolve_dequantized_folder(model: str, check: Callable[[ModelConfig], None])
         check: Raises ModelError if the caller cannot use such a model. It is called before the download and the
             conversion.
     """
-    from raylm.models.weight_files import is_converted, resolve_weights_folder
+    from raylm.models.files.weight_files import is_converted, resolve_weights_folder
 
     location = _locate_source(model)
     config = ModelConfig(path=location.path)
@@ -61,7 +61,7 @@ def export_if_outdated(model: str, *, trust_remote_code: bool = False) -> None:
 def _fetch_folder(location: ModelLocation) -> Path:
     if location.kind != "hub":
         return Path(resolve_local_model(location.path))
-    from raylm.models.weight_files import download_model
+    from raylm.models.files.weight_files import download_model
 
     return download_model(location.path)
 

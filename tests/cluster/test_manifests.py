@@ -11,11 +11,11 @@ import yaml
 
 import raylm
 from raylm.cli import parse
+from raylm.cluster.ray_jobs import STOP_WAIT_VARIABLE
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs
 from raylm.config.train import TrainConfig
 from raylm.serving.proxy import make_controller_environment
-from raylm.utils.ray_jobs import STOP_WAIT_VARIABLE
 from tests.support.model_sizes import GIB, read_lisa_needs
 
 ROOT = Path(__file__).parents[2]

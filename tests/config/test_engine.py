@@ -7,6 +7,7 @@ import pytest
 from huggingface_hub import HfApi, ModelInfo
 
 import raylm
+from raylm.cluster.placement import Node
 from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
@@ -16,7 +17,6 @@ from raylm.errors import ConfigError, ModelError
 from raylm.runs.fingerprint import fingerprint_engine_files
 from raylm.serving.plan import plan_server
 from raylm.training.resolve import make_inputs_absolute
-from raylm.utils.placement import Node
 from tests.support.ports import free_port
 
 ONLINE = {"model.path": "m", "data.train": "d", "objective.name": "grpo", "rollout.rewards": "r.py:f"}

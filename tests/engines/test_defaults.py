@@ -9,9 +9,9 @@ from unittest import mock
 
 import pytest
 
+from raylm.cluster.connection import WORKER_ENVIRONMENT
 from raylm.engines.defaults import prepare_engine
 from raylm.engines.vllm_engine import make_engine_environment
-from raylm.utils.cluster import WORKER_ENVIRONMENT
 from tests.support.published_models import Published
 from tests.support.vllm_programs import VllmPrograms
 

@@ -12,7 +12,7 @@ import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.inference.result_log import ResultLog
-from raylm.models.folder import read_json
+from raylm.models.files.folder import read_json
 from tests.support.conversations import WriteDataset
 from tests.support.tiny_model import build_tiny_model
 from tests.training.support import Rows, make_config, run_in_process

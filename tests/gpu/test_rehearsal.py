@@ -131,7 +131,7 @@ def locate_offloaded_inputs(rank: int, world_size: int, model: Path, folder: Pat
     """Returns the devices of the block inputs that are kept for the backward pass."""
     import gc
 
-    from raylm.models.checkpointing import _OffloadedTensor
+    from raylm.models.gradient_checkpointing import _OffloadedTensor
     from raylm.utils.device import autocast
     from tests.gpu.pretended import GPU, pretended_gpu
     from tests.training.support import Rows, load_module, make_config

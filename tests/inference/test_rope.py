@@ -9,6 +9,7 @@ import torch
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
 import raylm
+from raylm.cluster.placement import Node
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.serving import ServeConfig
@@ -17,7 +18,6 @@ from raylm.errors import ConfigError, ModelError, RunDirError
 from raylm.evaluation.served_model import check_server_settings
 from raylm.inference.generate import check_generation
 from raylm.serving.plan import plan_server
-from raylm.utils.placement import Node
 from tests.serving.servers import replica_process
 from tests.support.tiny_model import build_tiny_model
 from tests.support.vllm_programs import VllmPrograms

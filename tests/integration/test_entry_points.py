@@ -20,7 +20,7 @@ import raylm
 from examples.vision.tiny import write_data
 from raylm.config.load import load_config, read_yaml
 from raylm.config.train import TrainConfig
-from raylm.models.folder import list_model_files
+from raylm.models.files.folder import list_model_files
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir

@@ -18,8 +18,8 @@ from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
+from raylm.training.planning.estimate import build_meta_module
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
-from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.worker.memory import RankMemory, choose_experts_folder
 from tests.support.gradient_faults import AGREE, record_messages, scale_gradient
 from tests.support.published_models import build_published, read_tensors

@@ -21,7 +21,7 @@ from raylm.objectives.module import LossModule, PackingError, verify_model_outpu
 from raylm.optim.build import build_optimizer
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.step import train_step
-from raylm.training.strategies.single import SingleStrategy
+from raylm.training.strategies.base import SingleStrategy
 from tests.support.families import BATCH, CPU, EXPERTS, FAMILIES, build_config, build_random_model, compute_eager_losses
 
 DOCS = Path(__file__).parents[2] / "docs" / "models.md"

@@ -22,8 +22,8 @@ from raylm.models.structure import unwrap_model
 from raylm.objectives.gradients import ComputePath, follow_path
 from raylm.objectives.module import LossModule
 from raylm.runs.run_dir import RunDir
-from raylm.training.datasets import make_reference_caches
-from raylm.training.planning.meta_module import build_meta_module
+from raylm.training.data.datasets import make_reference_caches
+from raylm.training.planning.estimate import build_meta_module
 from raylm.training.planning.trace import trace_micro_batch
 from raylm.utils.device import autocast
 from tests.support.families import BATCH, FAMILIES, build_random_model

@@ -25,7 +25,7 @@ from raylm.training.callbacks import Run, reference
 from raylm.training.callbacks.kto import KtoBaseline
 from raylm.training.callbacks.reference import ReferenceLogProbs
 from raylm.training.step import train_step
-from raylm.training.strategies.single import SingleStrategy
+from raylm.training.strategies.base import SingleStrategy
 from tests.support.ranks import Ranks, train_rank
 from tests.training.support import PairRows, Rows, make_config, read_checkpoint, run_in_process
 

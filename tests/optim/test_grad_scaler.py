@@ -17,9 +17,9 @@ from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
 from raylm.training.step import train_step
+from raylm.training.strategies.base import SingleStrategy
 from raylm.training.strategies.ddp import DdpStrategy
 from raylm.training.strategies.fsdp import FsdpStrategy
-from raylm.training.strategies.single import SingleStrategy
 from raylm.utils.device import resolve_precision
 from tests.support.ranks import Ranks
 from tests.training.support import make_config, whole_state

@@ -39,8 +39,8 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog, log_actor_to_events
+from raylm.training.data.run_length import plan_order
 from raylm.training.job import WorkerJob
-from raylm.training.run_length import plan_order
 from raylm.training.worker.main import train_worker
 from tests.support.worker_data import GivenData
 from tests.training.support import CPU, make_config

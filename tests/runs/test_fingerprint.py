@@ -14,6 +14,7 @@ from pydantic import BaseModel
 from safetensors.torch import load_file, save_file
 
 import raylm
+from raylm.cluster.placement import Node
 from raylm.config.base import BaseConfig, collect_types
 from raylm.config.load import load_config
 from raylm.config.names import find_section_class
@@ -28,7 +29,6 @@ from raylm.inference.result_log import ResultLog
 from raylm.runs.fingerprint import File, Model, fingerprint_content
 from raylm.serving.lora.checks import open_adapter_store
 from raylm.serving.plan import plan_server
-from raylm.utils.placement import Node
 from tests.serving.lora.support import build_adapter
 from tests.support.fake_hub import FakeHub
 
@@ -184,8 +184,8 @@ def fingerprint_results(command: str, settings: dict[str, Any], monkeypatch: pyt
 
 
 def fingerprint_training(settings: dict[str, Any]) -> Any:
-    from raylm.training.fingerprint import fingerprint_inputs
     from raylm.training.resolve import resolve
+    from raylm.training.resume.fingerprint import fingerprint_inputs
 
     run = resolve(load_config(TrainConfig, settings))
     files = [fingerprint_content(file) for file in (*run.train_files, *run.eval_files)]

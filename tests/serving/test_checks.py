@@ -12,6 +12,7 @@ import psutil
 import pytest
 from safetensors.torch import save_file
 
+from raylm.cluster.placement import Node
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ClusterError, ConfigError, ModelError, RaylmError, ServingError
@@ -23,7 +24,6 @@ from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import _wait_for_exit, clean_up_processes
 from raylm.serving.proxy import choose_proxy, make_controller_environment, make_private, start_proxy
 from raylm.serving.status import extract_failure_reason
-from raylm.utils.placement import Node
 from tests.support.ports import free_port
 from tests.support.processes import is_running
 

@@ -25,10 +25,10 @@ from transformers import AutoModelForCausalLM
 
 import raylm
 from examples.vision.tiny import COLORS
+from raylm.cluster.connection import connect_to_ray
 from raylm.data.formats.images import as_data_url
 from raylm.engines.vllm_engine import cpu_lacks
 from raylm.serving.chat import remote
-from raylm.utils.cluster import connect_to_ray
 from tests.serving.servers import KEY, PLAIN
 from tests.support import in_process
 from tests.support.ports import free_port

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from raylm.cli import main
+from raylm.cluster.placement import Node
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
@@ -23,7 +24,6 @@ from raylm.serving.deploy import (
 )
 from raylm.serving.locks import hold_application_lock
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.utils.placement import Node
 from tests.serving.lora.support import build_adapter
 
 

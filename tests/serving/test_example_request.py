@@ -11,7 +11,7 @@ from safetensors.torch import save_file
 
 from raylm.config.serving import ServeArgs
 from raylm.models.template_defaults import set_default_system
-from raylm.serving.example_request import make_curl_command
+from raylm.serving.server import make_curl_command
 from tests.support.tiny_model import CHATML
 
 URL = "http://127.0.0.1:8000"
@@ -79,7 +79,7 @@ def test_the_example_has_an_adapters_system_prompt(tiny_model_dir: Path, tmp_pat
 LIGHT_PROGRAM = """
 import sys
 from raylm.config.serving import ModelArgs
-from raylm.serving.example_request import make_curl_command
+from raylm.serving.server import make_curl_command
 
 for model in sys.argv[1:]:
     route = make_curl_command(ModelArgs(model=model), None, "", "m").split()[1]

@@ -11,13 +11,13 @@ import yaml
 from safetensors.torch import save_file
 
 from raylm.cli import main
+from raylm.cluster.placement import Node
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.serving.application import GRPC_ENVIRONMENT, build_application
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import compute_replica_version, make_deployment_name, plan_server, split_models
-from raylm.utils.placement import Node
 
 
 def args(*models: dict[str, Any], **shared: Any) -> ServeConfig:
@@ -209,7 +209,7 @@ def test_a_checkout_that_is_not_installed_can_be_served(monkeypatch: pytest.Monk
 def test_a_dry_run_prints_the_plan_and_starts_nothing(
     served_model_dir: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raylm.utils.cluster._start_local", pytest.fail)
+    monkeypatch.setattr("raylm.cluster.connection._start_local", pytest.fail)
     options = ["aliases=[a]", "max_model_len=64", "port=8123"]
     assert main(["serve", str(served_model_dir), "--dry-run", "--json", *options]) == 0
     found = json.loads(capsys.readouterr().out)

@@ -16,6 +16,7 @@ import httpx
 import psutil
 import pytest
 
+from raylm.cluster.ray_internals import set_deployment_options
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.serving.application import _COMMON_OPTIONS, GRPC_ENVIRONMENT
@@ -23,7 +24,6 @@ from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.gateway.ingress import EngineRoute, Gateway
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.proxy import run_proxy
-from raylm.utils.ray_internals import set_deployment_options
 from tests.serving.admission_support import access_lines
 from tests.serving.servers import PLAIN
 from tests.support.ports import free_port

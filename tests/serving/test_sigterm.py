@@ -24,7 +24,7 @@ import subprocess
 import sys
 import time
 import psutil
-from raylm.utils.cluster import connect_to_ray, has_died
+from raylm.cluster.connection import connect_to_ray, has_died
 from raylm.serving.processes import clean_up_processes
 
 def is_connected(address):

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from raylm.cluster.placement import Node
 from raylm.config.serving import ServeConfig
 from raylm.serving.plan import PlannedModel, plan_server
-from raylm.utils.placement import Node
 from tests.support.small_updates import train_and_export
 
 TEMPLATE = "{user: 'Q: {content}', header: ' A:', end: '<|im_start|>'}"

@@ -10,6 +10,8 @@ import ray
 import yaml
 from packaging.version import Version
 
+from raylm.cluster.placement import Node
+from raylm.cluster.ray_internals import describe_deployment
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
@@ -17,8 +19,6 @@ from raylm.serving.application import build_application, make_surge_options
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.running_plan import _add_key_from_environment, _read_every_field
 from raylm.serving.upgrade import check_upgrade
-from raylm.utils.placement import Node
-from raylm.utils.ray_internals import describe_deployment
 from tests.serving.lora.support import build_adapter
 
 EVERYTHING = (

@@ -14,7 +14,7 @@ from raylm.data.sources.objects import DataObject
 from raylm.errors import ConfigError, StorageError
 from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, read_meta
 from raylm.runs.checkpoints.reader import SavedState
-from raylm.runs.checkpoints.state import Piece
+from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.run_dir import delete_run
 from raylm.serving.lora.store import AdapterStore
@@ -110,7 +110,7 @@ def test_checkpoints_are_found_pruned_and_deleted(store: AnyPath) -> None:
     root = store / "checkpoints"
     for step, score in enumerate((1.0, 3.0, 2.0), start=1):
         writer = CheckpointWriter(root, asynchronous=False, keep_last=1, keep_best=True)
-        writer.save({"a": Piece(torch.arange(4.0) * step, 0, (4,))}, CheckpointMeta(step, score=score))
+        writer.save({"a": TensorRange(torch.arange(4.0) * step, 0, (4,))}, CheckpointMeta(step, score=score))
     assert list_names(root) == ["step-00000001", "step-00000003"]
     last = find_checkpoint(root, "last")
     assert SavedState(last, read_meta(last)).read_range("a", 1, 2).tolist() == [3, 6]

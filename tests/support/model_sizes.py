@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raylm.config.train import TrainConfig
+from raylm.training.planning.estimate import build_meta_module
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
-from raylm.training.planning.meta_module import build_meta_module
 
 Settings = dict[str, Any]
 GIB = 2**30

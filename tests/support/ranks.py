@@ -120,7 +120,7 @@ def train_rank(
     is set. Rank 0 then exports, as the driver would."""
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
-    from raylm.training.auto_steps import choose_steps
+    from raylm.training.data.auto_steps import choose_steps
     from raylm.training.job import WorkerJob
     from raylm.training.launch.export_task import export_trained_model
     from raylm.training.worker.data import WorkerData

@@ -24,13 +24,13 @@ from raylm.objectives.roles import make_policy_use
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.checkpoints.reader import SavedState
-from raylm.runs.checkpoints.state import Piece
+from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.run_dir import MARKER, RunDir, dump_stored_settings
-from raylm.training.auto_steps import choose_steps
-from raylm.training.fingerprint import fingerprint_inputs
+from raylm.training.data.auto_steps import choose_steps
+from raylm.training.data.run_length import plan_order
 from raylm.training.job import Report, WorkerJob
 from raylm.training.launch.export_task import export_trained_model
-from raylm.training.run_length import plan_order
+from raylm.training.resume.fingerprint import fingerprint_inputs
 from raylm.training.worker.main import train_worker
 from tests.support.settings import PLAIN_FULL
 from tests.support.worker_data import GivenData, build_table
@@ -196,24 +196,26 @@ def read_checkpoint(path: Path) -> dict[str, torch.Tensor]:
 
 def num_elements(optimizer: Any) -> int:
     """Returns the number of elements of the state that a RangeOptimizer has on this rank."""
-    return sum(piece.values.numel() for piece in optimizer.collect_pieces().values() if piece.shape)
+    return sum(
+        tensor_range.values.numel() for tensor_range in optimizer.collect_ranges().values() if tensor_range.shape
+    )
 
 
 def whole_state(strategy: Any) -> dict[str, torch.Tensor]:
-    """Returns copies of all full tensors on each rank, joined from the pieces of all ranks."""
+    """Returns copies of all full tensors on each rank, joined from the ranges of all ranks."""
     own = {
-        name: Piece(piece.values.detach().cpu().flatten().clone(), piece.start, piece.shape)
-        for name, piece in strategy.collect_pieces().items()
+        name: TensorRange(tensor_range.values.detach().cpu().flatten().clone(), tensor_range.start, tensor_range.shape)
+        for name, tensor_range in strategy.collect_ranges().items()
     }
     found = [own]
     if strategy.world_size > 1:
         found = [{} for _ in range(strategy.world_size)]
         torch.distributed.all_gather_object(found, own)
     whole: dict[str, torch.Tensor] = {}
-    for pieces in found:
-        for name, piece in pieces.items():
-            whole.setdefault(name, torch.full(piece.shape, torch.nan)).view(-1)[
-                piece.start : piece.start + piece.values.numel()
-            ] = piece.values
+    for ranges in found:
+        for name, tensor_range in ranges.items():
+            whole.setdefault(name, torch.full(tensor_range.shape, torch.nan)).view(-1)[
+                tensor_range.start : tensor_range.start + tensor_range.values.numel()
+            ] = tensor_range.values
     assert not any(tensor.isnan().any() for tensor in whole.values())
     return whole

@@ -16,11 +16,11 @@ from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import TRAINED
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback, Run, StepResult
-from raylm.training.datasets import PreparedData, prepare_data
+from raylm.training.data.datasets import PreparedData, prepare_data
+from raylm.training.data.run_length import plan_order
 from raylm.training.job import WorkerJob
 from raylm.training.passes import warn_about_idle_workers, warn_about_split_turns
 from raylm.training.resolve import resolve
-from raylm.training.run_length import plan_order
 from raylm.training.worker.data import WorkerData
 from raylm.training.worker.main import train_worker
 from tests.support.families import build_family

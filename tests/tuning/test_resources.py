@@ -6,6 +6,8 @@ from typing import Any
 import pytest
 from ray.tune import PlacementGroupFactory
 
+from raylm.cluster.connection import HEAD
+from raylm.cluster.placement import NODE_GROUP, Node
 from raylm.config.load import load_config
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
@@ -13,8 +15,6 @@ from raylm.errors import ClusterError, ConfigError
 from raylm.training.job import Resources
 from raylm.tuning.ray_tune import request_resources
 from raylm.tuning.resources import count_local_cpus, plan_resources
-from raylm.utils.cluster import HEAD
-from raylm.utils.placement import NODE_GROUP, Node
 from tests.tuning.support import make_trial_configs
 
 

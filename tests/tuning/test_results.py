@@ -9,7 +9,7 @@ from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.runs.checkpoints.layout import CheckpointMeta
-from raylm.runs.checkpoints.state import Piece
+from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.tuning.results import finish_sweep
 from raylm.tuning.trial_configs import TrialConfigs
@@ -39,7 +39,7 @@ def test_the_runner_up_keeps_its_checkpoints_while_the_leader_may_still_fail(tmp
     for trial in trials:
         writer = CheckpointWriter(configs.trial_dir(trial.number) / "checkpoints", asynchronous=False)
         for report in trial.reports:
-            writer.save({"w": Piece(torch.ones(2), 0, (2,))}, CheckpointMeta(report.step, score=report.value))
+            writer.save({"w": TensorRange(torch.ones(2), 0, (2,))}, CheckpointMeta(report.step, score=report.value))
     assert finish_sweep(configs, trials, interrupted=True).best == 2
     assert {path.parent.parent.name for path in tmp_path.glob("trials/*/*/step-*")} == {"0000", "0002"}
     trials[2].state = "failed"

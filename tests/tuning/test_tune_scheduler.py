@@ -7,9 +7,9 @@ import pytest
 from ray.tune import schedulers
 from ray.tune.schedulers import ASHAScheduler, FIFOScheduler, MedianStoppingRule, TrialScheduler
 
+from raylm.cluster.ray_internals import read_tune_arguments
 from raylm.errors import ConfigError
 from raylm.tuning.tune_objects import build_scheduler
-from raylm.utils.ray_internals import read_tune_arguments
 from tests.tuning.support import RATE, make_trial_configs
 
 

@@ -17,7 +17,7 @@ import raylm
 from raylm.cli import main
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
-from raylm.models.folder import resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.models.template_defaults import set_default_system
 from raylm.weights.gguf_writer import write_gguf
 from tests.support.published_models import Published

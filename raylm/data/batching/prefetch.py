@@ -22,7 +22,7 @@ from raylm.data.batching.passes import Pass
 from raylm.data.batching.reader import StepRows
 from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
-from raylm.models.folder import resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 
 if TYPE_CHECKING:
     from transformers import ProcessorMixin

@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 
+from raylm.cluster.connection import connect_when_needed
 from raylm.config.data import DataConfig
 from raylm.data.duplicates.minhash import SIGNATURE_BYTES, compute_signatures
 from raylm.data.duplicates.texts import ComparedRow, RowText, read_compared_row, read_row_text
@@ -23,7 +24,6 @@ from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
-from raylm.utils.cluster import connect_when_needed
 
 _SIGNED = np.dtype([("key", "<i8"), ("digest", "<u8"), ("signature", "u1", SIGNATURE_BYTES)])
 _SAMPLE_PIECES = 16

@@ -26,7 +26,7 @@ _WORD = re.compile(rf"""[^\W{_UNSPACED}]+|[^\s.,;:!?"'‘’“”。，、；�
 _UNIVERSAL = 0.9
 _FREQUENT = 0.1
 """Fractions of the prompts of a dataset. See SharedText."""
-_MIN_SHARING_ROWS = 5
+_MIN_MATCHING_ROWS = 5
 _MIN_INSTRUCTION_WORDS = 20
 """A shorter instruction does not make two prompts similar that have `_MIN_OWN_WORDS` other words."""
 _MIN_OWN_WORDS = 5
@@ -98,7 +98,7 @@ def find_shared_text(datasets: Iterable[Sequence[RowText]], tasks: Iterable[Sequ
         prompts = Counter((text.prompt, text.images) for text in sample)
         fixed_prompts.update(key for key, count in prompts.items() if count >= _find_min_rows(_FREQUENT, len(sample)))
         systems = Counter(text.system for text in sample)
-        fixed_systems.update(system for system, count in systems.items() if count >= _MIN_SHARING_ROWS)
+        fixed_systems.update(system for system, count in systems.items() if count >= _MIN_MATCHING_ROWS)
         universal.append(_find_shingles(sample, _UNIVERSAL))
         frequent.append(_find_shingles(sample, _FREQUENT))
     empty = np.zeros(0, np.uint64)
@@ -151,7 +151,7 @@ def _find_shingles(sample: Sequence[RowText], fraction: float) -> np.ndarray:
 
 
 def _find_min_rows(fraction: float, num_rows: int) -> int:
-    return max(_MIN_SHARING_ROWS, int(fraction * num_rows) + 1)
+    return max(_MIN_MATCHING_ROWS, int(fraction * num_rows) + 1)
 
 
 def _hash_words(texts: Sequence[str]) -> RowHashes:

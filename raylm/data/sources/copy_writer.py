@@ -23,6 +23,7 @@ from itertools import islice
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from raylm.cluster.ray_internals import copy_with_own_context
 from raylm.data.schema import RowProblem
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import DataObject
@@ -32,7 +33,6 @@ from raylm.errors import DataError, StorageError, first_line
 from raylm.storage.filesystem import format_path
 from raylm.storage.remote_path import AnyPath, make_folder, move_file, parse_path
 from raylm.storage.urls import hide_secrets
-from raylm.utils.ray_internals import copy_with_own_context
 
 logger = logging.getLogger(__name__)
 

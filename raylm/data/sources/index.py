@@ -18,6 +18,7 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 
+from raylm.cluster.connection import call_on_nodes, list_other_nodes
 from raylm.config.data import DataConfig
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
 from raylm.data.sources.files import COMPRESSIONS, get_suffix
@@ -40,7 +41,6 @@ from raylm.errors import DataError
 from raylm.storage.filesystem import ARROW_SCHEMES, as_data_error, format_path, get_object_key, get_scheme
 from raylm.storage.hub_files import download_files, find_hub_entry, get_commit, is_read_from_cache
 from raylm.storage.remote_path import parse_path, read_file_size
-from raylm.utils.cluster import call_on_nodes, list_other_nodes
 
 READ_THREADS = 8
 """Number of concurrent file or piece reads, to hide object storage latency."""

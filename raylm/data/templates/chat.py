@@ -1,15 +1,15 @@
 """Applies a chat template to conversations, producing training sequences and prompts."""
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from raylm.data.schema import Message, RowProblem, UnusedRow
+from raylm.data.schema import Message, RowProblem, Tool, UnusedRow
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
-from raylm.data.templates.dropped_text import find_dropped, mark_texts
 from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer, list_variables
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
@@ -21,6 +21,15 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 DROPPED_THINKING = "an assistant turn's thinking"
+_MARK = re.compile(r"Vx\d+([cra])5xV")
+_NAMES = {
+    "system": "the system prompt",
+    "user": "the text of a message",
+    "assistant": "an assistant turn's text",
+    "tool": "a tool result",
+    "r": "an assistant turn's thinking",
+    "a": "a tool call",
+}
 
 
 class ChatTemplate:
@@ -44,7 +53,7 @@ class ChatTemplate:
             jinja: Source of the template; None for the tokenizer's own.
             options: Variables of the template, such as `enable_thinking`.
             suggest: Returns the remedy for a conversation that the template does not support. Its argument is the
-                result of `mark_texts` and the options, as JSON.
+                result of `_mark_texts` and the options, as JSON.
             is_fallback: Whether raylm chose it because the model has none. It then applies only to conversations.
         """
         self.name = name
@@ -70,7 +79,7 @@ class ChatTemplate:
         messages = conversation["messages"]
         tools = conversation.get("tools")
         options = self._options | conversation.get("chat_template_kwargs", {})
-        marked = json.dumps([*mark_texts(messages, tools=bool(tools)), options])
+        marked = json.dumps([*_mark_texts(messages, tools=bool(tools)), options])
         dropped_part, drops_tools = self._cached_find_dropped(marked)
         if dropped_part:
             raise RowProblem(f"{self.name} drops {dropped_part}.", self._suggest_remedy(marked))
@@ -160,7 +169,7 @@ class ChatTemplate:
         dropped."""
         messages, tools, options = json.loads(marked)
         try:
-            part = find_dropped(messages, self._turn_renderer.render_sequences(messages, tools, options))
+            part = _find_dropped(messages, self._turn_renderer.render_sequences(messages, tools, options))
             return part, bool(tools) and PROBE_TOOL["function"]["description"] not in self._render(
                 messages, tools, options
             )
@@ -228,3 +237,43 @@ def _shows_thinking(
             if thinking and thinking not in sequence.text[start:end]:
                 return False
     return True
+
+
+def _mark_texts(messages: Sequence[Message], *, tools: bool) -> tuple[list[Message], list[Tool]]:
+    """Returns the conversation and its tools, with a mark in place of each content, thinking and argument.
+
+    Rendering it shows what a template drops. That depends on the roles and rarely on the content.
+    """
+    marked: list[Message] = []
+    total_calls = 0
+    for position, message in enumerate(messages):
+        content = f"Vx{position}c5xV" if message["content"].strip() else ""
+        marked_message: Message = {"role": message["role"], "content": content}
+        if message.get("reasoning"):
+            marked_message["reasoning"] = f"Vx{position}r5xV"
+        for _ in message.get("tool_calls") or ():  # gpt-oss renders only a turn's first call
+            function = {"name": "f", "arguments": {"x": f"Vx{total_calls}a5xV"}}
+            call = {"type": "function", "id": f"call{total_calls:05}", "function": function}
+            marked_message.setdefault("tool_calls", []).append(call)
+            total_calls += 1
+        if message["role"] == "tool":
+            marked_message |= {"name": "f", "tool_call_id": f"call{max(total_calls - 1, 0):05}"}
+        marked.append(marked_message)
+    return marked, [PROBE_TOOL] if tools else []
+
+
+def _find_dropped(marked: Sequence[Message], sequences: Sequence[AssistantSpans]) -> str:
+    """Describes the first part of a marked conversation that the template drops. Empty if nothing is dropped.
+
+    An assistant turn must be in its own span, other messages in the last sequence. Messages after the last assistant
+    turn are ignored.
+    """
+    trained = {message: sequence.text[start:end] for sequence in sequences for start, end, message in sequence.spans}
+    last_text = sequences[-1].text if sequences else ""
+    for position, message in enumerate(marked[: max(trained, default=-1) + 1]):
+        text = trained.get(position, last_text)
+        for mark in _MARK.finditer(str(message)):
+            if mark[0] not in text:
+                is_content = mark[1] == "c"
+                return _NAMES[message["role"]] if is_content else _NAMES[mark[1]]
+    return ""

@@ -1,8 +1,9 @@
 """Encodes rendered rows as token ids and loss masks, batching calls to the tokenizer.
 
-The complete rendering is encoded as one text, as a server does: encoding it in pieces would give other ids if a token
-spans two pieces. Whether a token carries loss depends on its position in the text. For byte-level tokenizers, positions
-are computed from the ids, for a whole batch at once. Other tokenizers have to return offsets, which halves the speed.
+The complete rendering is encoded as one text, as a server does: encoding it in fragments would give other ids if a
+token spans two fragments. Whether a token carries loss depends on its position in the text. For byte-level tokenizers,
+positions are computed from the ids, for a whole batch at once. Other tokenizers have to return offsets, which halves
+the speed.
 
 A token carries loss if all of its text belongs to a completion (an assistant turn) or its end token. A token that spans
 the start of a completion carries none, unless only white space comes before the completion: after "A: ", "four" begins
@@ -167,31 +168,31 @@ class Encoder:
     def _encode_with_literals(self, row: Sequence[Segment]) -> TokenSequence | RowProblem:
         """Encodes a row whose messages contain the name of a control token as text.
 
-        The pieces between the real control tokens are encoded one by one, with control tokens disabled. The row is
-        rejected if this tokenizer gives other ids for pieces than for the complete text. This is tested with a harmless
-        text in place of the name.
+        The fragments between the real control tokens are encoded one by one, with control tokens disabled. The row is
+        rejected if this tokenizer gives other ids for fragments than for the complete text. This is tested with a
+        harmless text in place of the name.
         """
         harmless = [Segment("x" * len(segment.text), segment.loss) if segment.literal else segment for segment in row]
         if not np.array_equal(
-            self._encode_in_pieces(harmless).input_ids, self._encode_with_offsets([harmless])[0].input_ids
+            self._encode_in_fragments(harmless).input_ids, self._encode_with_offsets([harmless])[0].input_ids
         ):
             name = next(segment.text for segment in row if segment.literal)
             return RowProblem(
                 f"contains the control token {name}, and this tokenizer cannot keep it as text.",
                 "Remove it, or set data.allow_special_tokens=true.",
             )
-        return self._encode_in_pieces(row)
+        return self._encode_in_fragments(row)
 
-    def _encode_in_pieces(self, row: Sequence[Segment]) -> TokenSequence:
+    def _encode_in_fragments(self, row: Sequence[Segment]) -> TokenSequence:
         text = "".join(segment.text for segment in row)
         searched = "".join("x" * len(segment.text) if segment.literal else segment.text for segment in row)
         ids: list[int] = []
         offsets: list[tuple[int, int]] = []
         done = 0
         for match in [*self._special_pattern.finditer(searched), None]:
-            piece = text[done : match.start()] if match else text[done:]
-            if piece:
-                encoding = self._text_only.encode(piece, add_special_tokens=False)
+            fragment = text[done : match.start()] if match else text[done:]
+            if fragment:
+                encoding = self._text_only.encode(fragment, add_special_tokens=False)
                 ids += encoding.ids
                 offsets += [(start + done, end + done) for start, end in encoding.offsets]
             if match:

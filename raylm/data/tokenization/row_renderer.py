@@ -177,12 +177,12 @@ class RowRenderer:
         texts = ("", row.text) if row.kind == "text" else row.text_pair
         prompt, completion = (text.removeprefix(self._bos_to_strip) for text in texts)
         completion = self._written.strip_ends(completion, end_tokens)
-        pieces = self._written.split_documents(completion) if row.kind == "text" else [completion]
-        escaped, replaced = self._escaper.replace_tokens([prompt, *pieces[::2]])
-        pieces[::2] = escaped[1:]
+        fragments = self._written.split_documents(completion) if row.kind == "text" else [completion]
+        escaped, replaced = self._escaper.replace_tokens([prompt, *fragments[::2]])
+        fragments[::2] = escaped[1:]
         segments = [
             Segment(self._bos + escaped[0], self._config.loss_on == "all"),
-            Segment("".join(pieces) + self._eos, True),
+            Segment("".join(fragments) + self._eos, True),
         ]
         dropped = ""
         if not self._eos:

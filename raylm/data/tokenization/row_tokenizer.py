@@ -90,7 +90,7 @@ class _TokenizedRow:
     Attributes:
         omitted: Parts of the row that are not trained.
         first_length: Length of the first of two sequences that are stored as one; 0 for single sequences.
-        has_split_turns: Whether the sequences are turns of one conversation, rather than pieces of a long text.
+        has_split_turns: Whether the sequences are turns of one conversation, rather than chunks of a long text.
     """
 
     sequences: list[TokenSequence]
@@ -161,7 +161,7 @@ class RowTokenizer:
                 problem = as_row_problem(error)
             row_heads = _build_heads(row, tokenized, kind, value, problem)
             num_kept = sum(len(tokens.input_ids) for tokens in tokenized.sequences)
-            row_heads[0]["dropped_tokens"] = max(0, num_tokens - num_kept)  # the pieces of a split text overlap
+            row_heads[0]["dropped_tokens"] = max(0, num_tokens - num_kept)  # the chunks of a split text overlap
             if isinstance(rendered, RenderedRow):
                 row_heads[0]["uses_fallback_template"] = self.renderer.uses_fallback(rendered)
             # A row can be malformed because its completion is in an unused column.
@@ -426,7 +426,7 @@ def _list_image_digests(row: RenderedRow) -> list[str]:
 
 
 def _split_sequence(tokens: TokenSequence, limit: int) -> list[TokenSequence]:
-    """Returns pieces of at most `limit` tokens. Each begins with the last token of the previous piece, so that every
+    """Returns chunks of at most `limit` tokens. Each begins with the last token of the previous chunk, so that every
     token is predicted exactly once."""
     starts = range(0, max(1, len(tokens.input_ids) - 1), limit - 1)
     return [_slice_sequence(tokens, start, start + limit) for start in starts]

@@ -10,7 +10,7 @@ from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.errors import ModelError
-from raylm.models.folder import read_config_json
+from raylm.models.files.folder import read_config_json
 from raylm.models.tokenizer import load_processor, load_tokenizer
 
 if TYPE_CHECKING:

@@ -1,8 +1,8 @@
 """Reads a window's tokens (data/sources/windows.py) from the cache, or computes them with Ray Data.
 
 The cache has one file per piece, so changing the dataset mix or appending a row leaves the other files valid. Only the
-process that reads windows uses the cache: the driver, or the feeder on its node (training/feeder.py). It holds just a
-few windows in memory, however large the data is.
+process that reads windows uses the cache: the driver, or the feeder on its node (training/data/feeder.py). It holds
+just a few windows in memory, however large the data is.
 """
 
 import logging
@@ -18,6 +18,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from raylm.cluster.connection import require_ray
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.cache import Cache, compute_key, decode_table, resolve_cache_root
 from raylm.data.pipeline import read_and_tokenize
@@ -41,7 +42,6 @@ from raylm.data.tokenization.piece_tokenizer import (
 from raylm.data.tokenization.report import CONTENT_COLUMNS, DataReport, make_table
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
-from raylm.utils.cluster import require_ray
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from raylm.models.weight_files import (
+from raylm.models.files.weight_files import (
     FileLayout,
     StoredTensor,
     find_main_dtype,

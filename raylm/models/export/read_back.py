@@ -31,11 +31,11 @@ from raylm.models.export.log_probs import compute_probe_log_probs, round_outputs
 from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
 from raylm.models.export.save import export_model
 from raylm.models.export.weight_change import measure_weight_fractions
-from raylm.models.folder import write_model_folder
+from raylm.models.files.folder import write_model_folder
+from raylm.models.files.weight_files import get_fp32_names
 from raylm.models.load import load_for_sharding
 from raylm.models.lora.load import read_peft_config
 from raylm.models.vision import accepts_images
-from raylm.models.weight_files import get_fp32_names
 from raylm.utils.display import details
 from raylm.utils.dtypes import DTYPES
 from raylm.utils.formatting import format_percent

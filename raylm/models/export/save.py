@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.export.shards import iterate_unique_tensors, write_model
-from raylm.models.folder import get_loaded_commit, write_model_folder
-from raylm.models.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
+from raylm.models.files.folder import get_loaded_commit, write_model_folder
+from raylm.models.files.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
 from raylm.models.load import read_stored_dtype
 from raylm.models.vision import accepts_images, copy_processor
 from raylm.utils.dtypes import DTYPES
-from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     from peft import PeftModel

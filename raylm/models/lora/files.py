@@ -16,8 +16,8 @@ from typing import Any, BinaryIO
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
-from raylm.models.download import open_model_uri
-from raylm.models.folder import read_config_json
+from raylm.models.files.download import open_model_uri
+from raylm.models.files.folder import read_config_json
 from raylm.models.sizes import has_experts
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import get_scheme

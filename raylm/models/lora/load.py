@@ -14,9 +14,9 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, first_line
-from raylm.models.download import fetch_adapter
 from raylm.models.experts.lora import list_other_parameter_adapters, use_low_rank_products
 from raylm.models.experts.routers import ExpertChoices, prepare_routers
+from raylm.models.files.download import fetch_adapter
 from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import load_model
 from raylm.models.lora.apply import list_embedding_layers, untie_adapted

@@ -18,7 +18,7 @@ from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError, first_line
 from raylm.rollouts.agents.runner import CONTEXT_IS_FULL, Assignment
 from raylm.rollouts.agents.supervisor import AgentContext
-from raylm.utils.imports import describe_error, load_function
+from raylm.user_code.imports import describe_error, load_function
 
 Message = dict[str, Any]
 """A message in OpenAI's JSON format."""

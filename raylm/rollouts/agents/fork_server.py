@@ -30,8 +30,8 @@ from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import AgentInfo, AgentOutcome, Assignment, Seeds
 from raylm.rollouts.agents.supervisor import AgentContext, AgentFailure, supervise
 from raylm.rollouts.scores import Status, read_score
-from raylm.utils.code_files import is_user_file
-from raylm.utils.imports import is_object_name, load_function
+from raylm.user_code.code_files import is_user_file
+from raylm.user_code.imports import is_object_name, load_function
 
 if TYPE_CHECKING:
     from raylm.rollouts.agents.environments import Environment

@@ -27,8 +27,8 @@ from typing import IO, Generic, NoReturn, TypeVar
 import psutil
 
 from raylm.config.rollout import RolloutConfig
-from raylm.utils.code_files import is_user_file
-from raylm.utils.imports import describe_error
+from raylm.user_code.code_files import is_user_file
+from raylm.user_code.imports import describe_error
 
 T = TypeVar("T")
 

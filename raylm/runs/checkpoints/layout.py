@@ -1,7 +1,7 @@
 """Finds and deletes checkpoints, in a folder or in object storage. writer.py and reader.py handle their tensors.
 
 A checkpoint is a folder such as `step-00000020`. Each rank has a file in it, `state-00001-of-00002.safetensors`, with
-pieces of named tensors (runs/checkpoints/state.py) under the keys `NAME@START`. checkpoint.json has the step, the
+ranges of named tensors (runs/checkpoints/state.py) under the keys `NAME@START`. checkpoint.json has the step, the
 settings of the run, the shape of each tensor, and the size and digest of each file. Folders without it, or with files
 of other sizes, are incomplete and ignored.
 """
@@ -23,7 +23,7 @@ META_FILE = "checkpoint.json"
 
 
 def format_state_file_name(rank: int, world_size: int) -> str:
-    """Returns the file name of one rank's pieces."""
+    """Returns the file name of one rank's ranges."""
     return f"state-{rank:05d}-of-{world_size:05d}.safetensors"
 
 

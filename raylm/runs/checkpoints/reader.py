@@ -26,7 +26,7 @@ _NUM_DOWNLOADS = 8
 
 
 @dataclass(frozen=True, slots=True)
-class _SavedPiece:
+class _SavedRange:
     """Where a tensor's elements from `start` to `end` are stored."""
 
     start: int
@@ -36,7 +36,7 @@ class _SavedPiece:
 
 
 class SavedState(Mapping[str, Tensor]):
-    """Full tensors by name, on the CPU. Each is joined from its pieces on access, which raises CheckpointError if one
+    """Full tensors by name, on the CPU. Each is joined from its ranges on access, which raises CheckpointError if one
     is damaged or missing."""
 
     def __init__(self, path: AnyPath, meta: CheckpointMeta) -> None:
@@ -44,20 +44,20 @@ class SavedState(Mapping[str, Tensor]):
         self._meta = meta
         self._unopened = dict(enumerate(meta.files))
         self._files: list[ShardReader] = []
-        self._pieces: dict[str, list[_SavedPiece]] = {name: [] for name in meta.shapes}
+        self._ranges: dict[str, list[_SavedRange]] = {name: [] for name in meta.shapes}
 
     def __getitem__(self, name: str) -> Tensor:
         shape = self.shape(name)
         return self.read_range(name, 0, math.prod(shape)).view(shape)
 
     def __contains__(self, name: object) -> bool:
-        return name in self._pieces  # the default would read the tensor
+        return name in self._ranges  # the default would read the tensor
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._pieces)
+        return iter(self._ranges)
 
     def __len__(self) -> int:
-        return len(self._pieces)
+        return len(self._ranges)
 
     def shape(self, name: str) -> tuple[int, ...]:
         """Returns the full shape of a tensor."""
@@ -70,14 +70,14 @@ class SavedState(Mapping[str, Tensor]):
         reads = []
         position = start
         while position < start + count:
-            piece = self._find_piece(name, position)
-            stop = min(start + count, piece.end)
-            reads.append(partial(piece.file.read, piece.key, position - piece.start, stop - position))
+            saved = self._find_range(name, position)
+            stop = min(start + count, saved.end)
+            reads.append(partial(saved.file.read, saved.key, position - saved.start, stop - position))
             position = stop
         buffer_bytes = min(CHUNK_BYTES, _BUFFER_BYTES // len(self._files))
         if len(reads) == 1:
             return reads[0](buffer_bytes=buffer_bytes)
-        with ThreadPoolExecutor() as threads:  # each piece is in another file
+        with ThreadPoolExecutor() as threads:  # each range is in another file
             return torch.cat(list(threads.map(lambda read: read(buffer_bytes=buffer_bytes), reads)))
 
     def count_download_bytes(self, kinds: Collection[str]) -> int:
@@ -93,14 +93,14 @@ class SavedState(Mapping[str, Tensor]):
             if get_kind(name) in kinds:
                 self.get(name)
 
-    def _find_piece(self, name: str, position: int) -> _SavedPiece:
-        pieces = self._pieces[name]
+    def _find_range(self, name: str, position: int) -> _SavedRange:
+        ranges = self._ranges[name]
         # Files are listed by rank, and ranks hold a sharded tensor's rows in order.
         likely_index = len(self._meta.files) * position // math.prod(self.shape(name))
         while True:
-            num_started = bisect.bisect_right(pieces, position, key=lambda piece: piece.start)
-            if num_started and position < pieces[num_started - 1].end:
-                return pieces[num_started - 1]
+            num_started = bisect.bisect_right(ranges, position, key=lambda saved: saved.start)
+            if num_started and position < ranges[num_started - 1].end:
+                return ranges[num_started - 1]
             if not self._unopened:
                 problem = f"is missing elements of {name}, starting at {position}."
                 raise CheckpointError(str(self._path), problem, "Use another checkpoint.")
@@ -121,5 +121,5 @@ class SavedState(Mapping[str, Tensor]):
             name, _, start = key.rpartition("@")
             if name not in self:
                 raise CheckpointError(str(self._path), f"is missing the shape of {name}.", "Use another checkpoint.")
-            piece = _SavedPiece(int(start), int(start) + length, file, key)
-            bisect.insort(self._pieces[name], piece, key=lambda piece: (piece.start, piece.end))
+            saved = _SavedRange(int(start), int(start) + length, file, key)
+            bisect.insort(self._ranges[name], saved, key=lambda saved: (saved.start, saved.end))

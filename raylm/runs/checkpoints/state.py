@@ -1,7 +1,7 @@
 """Weights and optimizer state as a flat mapping of named tensors, independent of the strategy.
 
 `model/NAME` is a trainable weight, and `optimizer/NAME/KEY` is a tensor of its optimizer state. Scalars are 0-d
-tensors. Frozen weights are not in the state, because the base model has them. Each rank holds pieces of the tensors.
+tensors. Frozen weights are not in the state, because the base model has them. Each rank holds ranges of the tensors.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -21,7 +21,7 @@ EMA = "ema"
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class TensorRange:
     """Consecutive elements of a tensor in row-major order.
 
     Attributes:
@@ -37,11 +37,11 @@ class Piece:
     is_constant: bool = False
 
 
-def select_rank_pieces(state: Mapping[str, Tensor], *, rank: int, world_size: int) -> dict[str, Piece]:
+def select_rank_ranges(state: Mapping[str, Tensor], *, rank: int, world_size: int) -> dict[str, TensorRange]:
     """Selects the tensors a rank writes when all ranks hold full tensors, balancing the bytes across ranks."""
     by_size = sorted(state, key=lambda name: (-state[name].nbytes, name))
     owners = assign_owners({name: state[name].nbytes for name in by_size}, world_size)
-    return {name: Piece(state[name], 0, tuple(state[name].shape)) for name in state if owners[name] == rank}
+    return {name: TensorRange(state[name], 0, tuple(state[name].shape)) for name in state if owners[name] == rank}
 
 
 def assign_owners(sizes: Mapping[str, int], world_size: int) -> dict[str, int]:

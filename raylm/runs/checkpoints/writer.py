@@ -1,6 +1,6 @@
 """Writes checkpoints to a folder or to object storage while training continues.
 
-Each rank copies its pieces of the state into host memory. A thread streams them to the rank's shard, and then writes a
+Each rank copies its ranges of the state into host memory. A thread streams them to the rank's shard, and then writes a
 receipt. Rank 0 waits for all receipts and writes checkpoint.json, so a checkpoint counts only when it's complete. Each
 group of workers has a token that keeps out the files of a lost group. On disk, the token names a hidden folder that is
 renamed at the end. Object storage can't rename, so there it's part of the file names.
@@ -39,7 +39,7 @@ from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_p
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from raylm.runs.checkpoints.state import Piece
+    from raylm.runs.checkpoints.state import TensorRange
 
 _POLL_S = 0.05
 MAX_FILE_BYTES = 50 * 10**9
@@ -47,7 +47,7 @@ MAX_FILE_BYTES = 50 * 10**9
 
 
 class CheckpointWriter:
-    """Writes the pieces of one rank. If a write fails, the next call of any method raises the error."""
+    """Writes the ranges of one rank. If a write fails, the next call of any method raises the error."""
 
     def __init__(
         self,
@@ -94,11 +94,11 @@ class CheckpointWriter:
         if rank == 0:
             retry(_delete_leftovers, root)
 
-    def save(self, pieces: "Mapping[str, Piece]", meta: CheckpointMeta, *, last: bool = False) -> None:
+    def save(self, ranges: "Mapping[str, TensorRange]", meta: CheckpointMeta, *, last: bool = False) -> None:
         """Waits for the previous write, then starts writing a checkpoint.
 
         Args:
-            last: True if the pieces won't change before they're written, so they need no copy.
+            last: True if the ranges won't change before they're written, so they need no copy.
 
         Raises:
             CheckpointError: A checkpoint can't be written.
@@ -106,14 +106,14 @@ class CheckpointWriter:
         self.wait()
         self._started_at = time.monotonic()
         self.write_s = math.inf
-        shapes = {name: list(piece.shape) for name, piece in pieces.items()}
+        shapes = {name: list(tensor_range.shape) for name, tensor_range in ranges.items()}
         training_continues = self._asynchronous and not last
         changing: dict[str, Tensor] = {}
-        tensors: dict[str, Tensor] = {}  # in the order of `pieces`, which reading ahead relies on
-        for name, piece in pieces.items():
-            key = f"{name}@{piece.start}"
-            tensors[key] = piece.values.detach().flatten()
-            if training_continues and not piece.is_constant:
+        tensors: dict[str, Tensor] = {}  # in the order of `ranges`, which reading ahead relies on
+        for name, tensor_range in ranges.items():
+            key = f"{name}@{tensor_range.start}"
+            tensors[key] = tensor_range.values.detach().flatten()
+            if training_continues and not tensor_range.is_constant:
                 changing[key] = tensors[key]
         tensors = {key: tensor.cpu() for key, tensor in (tensors | _copy(changing)).items()}
         self._thread = threading.Thread(target=self._write, args=(tensors, shapes, meta), daemon=True)

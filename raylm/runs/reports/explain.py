@@ -25,7 +25,7 @@ from raylm.data.sources.resolve import list_files, name_files
 from raylm.data.sources.rows import read_selected_rows
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError, RunDirError
-from raylm.models.folder import resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import (
     find_outlier_rows,

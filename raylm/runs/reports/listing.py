@@ -11,7 +11,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError, RunDirError
 from raylm.models.export.probe import read_probe
-from raylm.models.folder import derive_model_name
+from raylm.models.files.folder import derive_model_name
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events
 from raylm.runs.reports.curves import read_series
 from raylm.runs.reports.overview import find_last_step, find_state, select_latest

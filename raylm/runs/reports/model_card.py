@@ -17,7 +17,7 @@ from raylm.config.deepspeed import find_overridden_settings
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import find_digest
-from raylm.models.folder import locate_model, sign_card
+from raylm.models.files.folder import locate_model, sign_card
 from raylm.runs.attempts import Attempt, DatasetRecord, describe_code_changes
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.environment import describe_host

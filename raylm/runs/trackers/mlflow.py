@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import flatten_settings
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
 from raylm.storage.urls import hide_secrets
-from raylm.utils.ray_jobs import make_job_paths_relative
 
 MAX_METRICS = 1000
 """MLflow's limit of metrics per request."""

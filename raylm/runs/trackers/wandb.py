@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.metrics import WandbConfig
 from raylm.config.train import TrainConfig
 from raylm.storage.urls import hide_secrets
-from raylm.utils.ray_jobs import make_job_paths_relative
 
 INIT_TIMEOUT_S = 30.0
 FINISH_TIMEOUT_S = 30.0

@@ -12,7 +12,7 @@ from raylm.config.serving import ServeConfig
 from raylm.engines.llama_cpp import needs_llama_cpp, serve_gguf
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ConfigError, ModelError, ServingError
-from raylm.models.folder import resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.serving.client import connect_to_server, read_client_key
 from raylm.serving.middleware.api_keys import read_api_key
 from raylm.storage.urls import to_local_path

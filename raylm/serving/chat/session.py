@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.chat import ChatConfig
 from raylm.errors import ConfigError
-from raylm.models.download import read_model_version
-from raylm.models.folder import derive_model_name, find_exported_model, list_model_files, locate_model
+from raylm.models.files.download import read_model_version
+from raylm.models.files.folder import derive_model_name, find_exported_model, list_model_files, locate_model
 from raylm.models.template_defaults import read_default_system
 from raylm.serving.chat.remote import connect_for_chat, stream_from_server
 from raylm.storage.filesystem import format_path, get_scheme

@@ -18,10 +18,10 @@ from raylm.config.shared import ModelConfig
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import SHORT_NAMES, choose_precision, warn_if_change_is_lost
 from raylm.errors import ModelError
-from raylm.models.dequantize import get_quantization, needs_conversion
-from raylm.models.download import fetch_adapter
 from raylm.models.export.probe import PROBE_FILE
-from raylm.models.folder import (
+from raylm.models.files.dequantize import get_quantization, needs_conversion
+from raylm.models.files.download import fetch_adapter
+from raylm.models.files.folder import (
     fetch_model_files,
     has_score_head,
     is_embedding_model,
@@ -30,13 +30,13 @@ from raylm.models.folder import (
     resolve_commit,
     resolve_model_folder,
 )
-from raylm.models.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids
+from raylm.models.files.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids
+from raylm.models.files.weight_files import find_original_files, is_converted
 from raylm.models.load import build_meta_model, check_quantization, load_for_generation, load_model_config
 from raylm.models.lora.files import check_not_merged, read_adapter
 from raylm.models.lora.load import attach_adapter
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_layers
 from raylm.models.tokenizer import load_processor, load_tokenizer
-from raylm.models.weight_files import find_original_files, is_converted
 from raylm.utils.cores import count_cores
 from raylm.utils.device import has_usable_gpu
 from raylm.utils.dtypes import DTYPES

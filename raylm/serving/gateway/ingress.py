@@ -22,6 +22,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from raylm.cluster.ray_internals import stream_over_grpc
 from raylm.serving.gateway.forward import ForwardedRequest, forward_response, make_forwarded_request
 from raylm.serving.middleware.access_log import open_replica_access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
@@ -42,7 +43,6 @@ from raylm.serving.middleware.metrics import make_request_counter
 from raylm.serving.plan import ServePlan
 from raylm.serving.proxy import listens_on_all_interfaces
 from raylm.utils.formatting import join_names
-from raylm.utils.ray_internals import stream_over_grpc
 from raylm.utils.ttl_cache import TtlCache
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from raylm.config.serving import ModelArgs
 from raylm.engines.precision import warn_if_adapter_is_lost
 from raylm.errors import ConfigError, ModelError, ServingError, StorageError
 from raylm.models.export.probe import digest_probe
-from raylm.models.folder import resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.files import (
     Shape,
     check_not_merged,

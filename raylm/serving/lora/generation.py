@@ -13,8 +13,8 @@ from pydantic import JsonValue
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.engine_hooks import Generate, wrap_generate
-from raylm.models.folder import fetch_model_files, read_json, resolve_model_folder
-from raylm.models.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids
+from raylm.models.files.folder import fetch_model_files, read_json, resolve_model_folder
+from raylm.models.files.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids
 
 if TYPE_CHECKING:
     from vllm import PromptType, RequestOutput, SamplingParams

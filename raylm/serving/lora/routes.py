@@ -21,7 +21,7 @@ from raylm.engines.openai_app import ServedModels
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.errors import ModelError, RaylmError, ServingError
 from raylm.models.export.probe import Probe, digest_probe
-from raylm.models.folder import resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.files import read_linear_shapes
 from raylm.models.template_defaults import read_default_variables
 from raylm.serving.engine_check import EngineCheck

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from raylm.errors import ModelError, ServingError, StorageError
 from raylm.models.export.probe import PROBE_FILE, Probe, parse_probe
-from raylm.models.generation_config import GENERATION_FILE
+from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.lora.files import (
     CONFIG_FILE,
     WEIGHTS_FILE,

@@ -1,6 +1,6 @@
 """The callback interface: the `Callback` base class, and the `Run` and `StepResult` passed to its methods.
 
-The training loop (worker/loop.py) only takes steps. Checkpointing, evaluation, logging, LISA and rollouts are all
+The training loop (worker/loop.py) only takes steps. Checkpoints, evaluation, logging, LISA and rollouts are all
 callbacks, built on the same interface as your own.
 """
 
@@ -13,6 +13,8 @@ from raylm.runs.metrics import EventsWriter, MetricsWriter, Phase
 
 if TYPE_CHECKING:
     import numpy as np
+    from peft import PeftModel
+    from transformers import PreTrainedModel
 
     from raylm.data.batching.batch import PackedBatch
     from raylm.optim.grad_scaler import LossScaler
@@ -82,11 +84,7 @@ class StepResult:
 
 @dataclass(slots=True)
 class Run:
-    """A training run on one rank.
-
-    `strategy.module.model` is the Transformers or PEFT model. Its weights are shards if `strategy.has_full_weights`
-    is false. `strategy` also has `rank`, `world_size`, `device` and `optimizer`.
-    """
+    """A training run on one rank. `strategy` has `rank`, `world_size`, `device` and `optimizer`."""
 
     job: "WorkerJob"
     strategy: "Strategy"
@@ -124,6 +122,11 @@ class Run:
     def config(self) -> TrainConfig:
         """The configuration. `config.run.output` is the absolute run directory."""
         return self.job.config
+
+    @property
+    def model(self) -> "PreTrainedModel | PeftModel":
+        """The Transformers or PEFT model. Its weights are shards unless `strategy.has_full_weights`."""
+        return self.strategy.module.model
 
     @property
     def is_over(self) -> bool:

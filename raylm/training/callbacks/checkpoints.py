@@ -10,7 +10,7 @@ import torch
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
 from raylm.runs.checkpoints.reader import SavedState
-from raylm.runs.checkpoints.state import Piece
+from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import Phase
@@ -88,9 +88,9 @@ class Checkpoints(Callback):
         run.show(Phase.SAVING)
         run.heartbeat(f"is saving step {run.step}")
         self._wait(run)
-        pieces = run.strategy.collect_pieces()
+        ranges = run.strategy.collect_ranges()
         if run.scaler and run.strategy.rank == 0:
-            pieces |= {name: Piece(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
+            ranges |= {name: TensorRange(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
         score = run.config.checkpoint.compute_score(run.metrics) if _can_be_best(run) else None
         metric = run.job.attempts[-1].score_name if run.job.attempts else run.config.checkpoint.metric
         loss = run.metrics.get("eval/loss")
@@ -103,7 +103,7 @@ class Checkpoints(Callback):
             window_start=self._find_window_start(run),
         )
         waits = run.is_over or not run.config.checkpoint.asynchronous
-        self._writer.save(pieces, meta, last=waits)
+        self._writer.save(ranges, meta, last=waits)
         if waits:
             self._wait(run)
 

@@ -81,7 +81,7 @@ class GradientCheck(Callback):
         """Warns about a small difference. Raises ModelError on all ranks after a gross one."""
         if run.is_over:
             return
-        model = unwrap_model(run.strategy.module.model)
+        model = unwrap_model(run.model)
         if run.config.objective.spec.scores and not any(p.requires_grad for p in model.base_model.parameters()):
             logger.info("the gradients were not checked: only the score head is trained, which needs no fast kernel")
             return
@@ -202,7 +202,7 @@ def _describe_remedy(run: Run) -> str:
 def _list_safer_settings(run: Run) -> Iterator[str]:
     """Yields settings that each turn off a possible cause of wrong gradients, the most likely cause first."""
     training = run.config.training
-    model = unwrap_model(run.strategy.module.model)
+    model = unwrap_model(run.model)
     attention = get_attention(model)
     if training.sequence_parallel_size > 1:
         yield "model.attention=eager and training.sequence_parallel_size=1"

@@ -8,7 +8,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import LoadedConfig
 from raylm.errors import ConfigError
 from raylm.training.callbacks.base import Callback
-from raylm.utils.imports import ObjectName, is_object_name, load_function
+from raylm.user_code.imports import ObjectName, is_object_name, load_function
 
 
 def load_callback(name: str) -> Callback:

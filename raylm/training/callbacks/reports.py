@@ -1,4 +1,4 @@
-"""Reports metrics and checkpoints to Ray Train, via training/launch/ray_reports.py.
+"""Reports metrics and checkpoints to Ray Train, via training/launch/ray_train.py.
 
 A report is a barrier across all ranks, and blocks until Ray Train's controller has fetched the previous report, so a
 run reports only about twice a minute. Rank 0 announces the next reporting step each time, so the steps in between need

@@ -111,13 +111,13 @@ class RolloutEvaluation(Callback):
     def _publish_weights(self, run: Run) -> PolicyWeights:
         """Writes the trainable weights for the engines, unless it has done so in this step. All ranks must call it."""
         if self._weights is None or self._weights.step != run.step:
-            pieces = {
-                name: replace(piece, values=piece.values.detach().to("cpu", self._dtype))
-                for name, piece in run.strategy.collect_pieces().items()
+            ranges = {
+                name: replace(tensor_range, values=tensor_range.values.detach().to("cpu", self._dtype))
+                for name, tensor_range in run.strategy.collect_ranges().items()
                 if name.startswith("model/")
             }
             torch.cuda.empty_cache()  # for engines that share the GPU
-            self._writer.save(pieces, CheckpointMeta(self._num_published))
+            self._writer.save(ranges, CheckpointMeta(self._num_published))
             self._weights = PolicyWeights(run.step, self._folder / format_checkpoint_name(self._num_published))
             self._num_published += 1
         return self._weights

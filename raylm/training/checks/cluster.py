@@ -7,6 +7,10 @@ from importlib import metadata
 from itertools import chain
 from pathlib import Path
 
+from raylm.cluster.connection import call_on_nodes, is_connected, list_other_nodes
+from raylm.cluster.placement import (
+    list_nodes,
+)
 from raylm.config.base import Mark
 from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
@@ -16,14 +20,10 @@ from raylm.errors import ClusterError, RaylmError
 from raylm.runs.run_dir import RunDir, resolve_storage_uri
 from raylm.storage.filesystem import ARROW_SCHEMES, get_scheme
 from raylm.storage.remote_path import RemotePath
-from raylm.training.code_fingerprints import list_code_files
 from raylm.training.job import Resources
 from raylm.training.launch.nodes import list_rollout_demands, make_unshared_error
-from raylm.utils.cluster import call_on_nodes, is_connected, list_other_nodes
+from raylm.training.resume.fingerprint import list_code_files
 from raylm.utils.formatting import join_names
-from raylm.utils.placement import (
-    list_nodes,
-)
 
 
 def check_cluster(config: TrainConfig, run: RunDir, resources: Resources) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import torch
 from torch import Tensor
 
 from raylm.config.shared import ModelConfig
@@ -19,17 +20,16 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import read_first_rows
 from raylm.data.templates.resolve import find_end_tokens
 from raylm.data.tokenization.prompts import collect_end_token_ids
-from raylm.models.folder import fetch_model_files, read_json, resolve_model_folder
-from raylm.models.generation_config import GENERATION_FILE
+from raylm.models.files.folder import fetch_model_files, read_json, resolve_model_folder
+from raylm.models.files.generation_config import GENERATION_FILE
+from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import build_meta_model
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
-from raylm.models.weight_files import find_original_files
 from raylm.storage.filesystem import get_scheme
-from raylm.training.checks.output_embeddings import read_output_embeddings
 
 if TYPE_CHECKING:
-    from transformers import PretrainedConfig, PreTrainedTokenizerBase
+    from transformers import PreTrainedConfig, PretrainedConfig, PreTrainedTokenizerBase
 
 logger = logging.getLogger(__name__)
 
@@ -40,6 +40,9 @@ _MAX_NEIGHBORS = 512
 """Number of embeddings to compare with the end tokens' embeddings."""
 _MAX_FILES = 32
 """Maximum number of files whose first rows are read to find out whether they are plain text."""
+_HEADS = ("lm_head.weight", "embed_out.weight", "output.weight")
+_EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "word_embeddings.weight", "embeddings.weight", "embed_in.weight")
+"""Ends of the names in the files, which can differ from the names of the modules."""
 
 
 def read_declared_end_ids(
@@ -138,7 +141,7 @@ def _select_untrained_tokens(
     vocab_size = model_config.get_text_config().vocab_size
     unused = {*tokenizer.added_tokens_decoder, *range(len(tokenizer), vocab_size)}.difference(end_ids)
     neighbors = sorted((token for token in unused if token < vocab_size), key=lambda token: abs(token - end_ids[0]))
-    embeddings = read_output_embeddings(weight_files, model_config, end_ids + neighbors[:_MAX_NEIGHBORS])
+    embeddings = _read_output_embeddings(weight_files, model_config, end_ids + neighbors[:_MAX_NEIGHBORS])
     if embeddings is None:
         return []
     return [token for index, token in enumerate(end_ids) if _has_copy(embeddings, index)]
@@ -189,3 +192,27 @@ def _describe_remedy(config: TrainConfig, token_ids: list[int], eos_token_id: in
     if eos_token_id is None or eos_token_id in token_ids:
         return remedy
     return f"{remedy} Or use a template that ends completions with the model's own end token: data.template=deepseek."
+
+
+def _read_output_embeddings(
+    files: Sequence[Path], hf_config: "PreTrainedConfig", token_ids: Sequence[int]
+) -> Tensor | None:
+    """Returns the weights of the output layer for some tokens, (tokens, hidden_size) fp32.
+
+    Returns None if the layer is quantized or has an unknown name.
+
+    Args:
+        files: The model's weight files.
+    """
+    from safetensors import safe_open
+
+    text_config = hf_config.get_text_config()
+    is_tied = any(getattr(part, "tie_word_embeddings", False) for part in (hf_config, text_config))
+    weight_names = _HEADS + _EMBEDDINGS if is_tied else _HEADS
+    endings = tuple(f".{name}" for name in weight_names)
+    for path in files:
+        with safe_open(path, framework="pt") as file:
+            for weight in (file.get_slice(name) for name in file.offset_keys() if f".{name}".endswith(endings)):
+                if weight.get_shape()[0] == text_config.vocab_size and weight.get_dtype() in ("F32", "F16", "BF16"):
+                    return torch.cat([weight[token : token + 1] for token in token_ids]).float()
+    return None

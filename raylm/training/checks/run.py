@@ -2,12 +2,12 @@
 
 from dataclasses import replace
 
+from raylm.cluster.connection import check_address
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.run_dir import check_run_dir
 from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.resolve import ResolvedRun, resolve
-from raylm.utils.cluster import check_address
 
 
 def check_run(config: TrainConfig) -> ResolvedRun:

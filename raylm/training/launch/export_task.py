@@ -11,6 +11,8 @@ from collections.abc import Collection, Sequence
 from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
+from raylm.cluster.connection import WORKER_ENVIRONMENT, get_results, is_on_cluster
+from raylm.cluster.placement import Node, Placement, list_nodes
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError
 from raylm.runs.control import REQUESTED
@@ -22,9 +24,7 @@ from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch.failures import describe_loss, explain_in_phase, record_failure
 from raylm.training.launch.file_sync import send_small_files, start_receiver
 from raylm.training.launch.nodes import count_cpus, wait_for_results
-from raylm.utils.cluster import WORKER_ENVIRONMENT, get_results, is_on_cluster
 from raylm.utils.cores import read_requested_threads
-from raylm.utils.placement import Node, Placement, list_nodes
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

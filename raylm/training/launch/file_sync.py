@@ -11,12 +11,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from raylm.cluster.connection import get_results, start_actor
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.storage.files import write_atomically
-from raylm.utils.cluster import get_results, start_actor
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

@@ -6,6 +6,8 @@ raylm owns: the command line's, and a sweep's actors.
 
 from functools import partial
 
+from raylm.cluster.connection import find_local_gpus, is_local, is_on_cluster, uses_local_ray
+from raylm.cluster.ray_internals import is_node_draining
 from raylm.config.train import TrainConfig
 from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
@@ -13,9 +15,7 @@ from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch.failures import explain_worker_errors, record_failure
 from raylm.training.launch.nodes import read_node_resources
 from raylm.training.worker.data import WorkerData
-from raylm.utils.cluster import find_local_gpus, is_local, is_on_cluster, uses_local_ray
 from raylm.utils.cores import count_cores
-from raylm.utils.ray_internals import is_node_draining
 
 
 def fits_in_process(config: TrainConfig) -> bool:

@@ -8,16 +8,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
-from raylm.config.engine import count_engine_gpus
-from raylm.config.shared import ClusterConfig
-from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, first_line
-from raylm.runs.run_dir import RunDir
-from raylm.training.job import Resources
-from raylm.utils.cluster import is_connected, uses_local_ray
-from raylm.utils.cores import count_cores, read_requested_threads
-from raylm.utils.formatting import format_count, join_names
-from raylm.utils.placement import (
+from raylm.cluster.connection import is_connected, uses_local_ray
+from raylm.cluster.placement import (
     Demand,
     Node,
     Placement,
@@ -28,7 +20,15 @@ from raylm.utils.placement import (
     should_use_gpus,
     sum_resource,
 )
-from raylm.utils.ray_internals import read_free_resources
+from raylm.cluster.ray_internals import read_free_resources
+from raylm.config.engine import count_engine_gpus
+from raylm.config.shared import ClusterConfig
+from raylm.config.train import TrainConfig
+from raylm.errors import ClusterError, first_line
+from raylm.runs.run_dir import RunDir
+from raylm.training.job import Resources
+from raylm.utils.cores import count_cores, read_requested_threads
+from raylm.utils.formatting import format_count, join_names
 
 logger = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Launches the worker function on Ray Train: the pieces that training/run.py passes to `TorchTrainer`."""
+"""Launches the worker function on Ray Train: what training/run.py passes to `TorchTrainer`."""
 
 import contextlib
 import os
@@ -8,8 +8,20 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster, quiet_ray, set_default_variables, uses_local_ray
+from raylm.cluster.placement import describe_resources
+from raylm.cluster.ray_internals import (
+    is_preempted,
+    keep_sigint_handler,
+    limit_elastic_workers,
+    make_controller_callback,
+    make_torch_config,
+    remove_placement_group_by_id,
+    skip_placement_group_cleaner,
+)
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, TrainingError, first_line
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
@@ -38,20 +50,8 @@ from raylm.training.launch.nodes import (
     read_node_resources,
     wait_for_results,
 )
-from raylm.training.launch.ray_reports import report_to_ray_train
 from raylm.training.launch.startup import import_model_code
-from raylm.utils.cluster import WORKER_ENVIRONMENT, is_on_cluster, quiet_ray, set_default_variables, uses_local_ray
 from raylm.utils.formatting import format_count
-from raylm.utils.placement import describe_resources
-from raylm.utils.ray_internals import (
-    is_preempted,
-    keep_sigint_handler,
-    limit_elastic_workers,
-    make_controller_callback,
-    make_torch_config,
-    remove_placement_group_by_id,
-    skip_placement_group_cleaner,
-)
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -104,7 +104,7 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
             world_size=world_size,
             is_node_preempted=is_preempted,
             host_share=job.resources.compute_host_share(read_node_resources()),
-            report=report_to_ray_train,
+            report=_report_to_ray_train,
             store_history=store_history,
         )
     return replace(result, node_id=ray.get_runtime_context().get_node_id())
@@ -324,4 +324,30 @@ def _find_cause(error: Exception, job: WorkerJob) -> Exception:
         "training",
         f"workers were lost more often than cluster.max_failures allows: {reason}",
         "Continue with training.resume=auto.",
+    )
+
+
+def _report_to_ray_train(metrics: dict[str, float], checkpoint: AnyPath | None) -> None:
+    """Calls `ray.train.report` for training/callbacks/reports.py.
+
+    Ray Train accepts only checkpoints in its own folder, and refuses to restore its state if one of them is missing.
+    But raylm deletes old checkpoints, and a copy would double the time and the space. So Ray Train gets a pointer that
+    is never deleted: a folder whose metadata holds the checkpoint's location. The location is in the metrics too,
+    because without a shared folder, the pointer exists only on rank 0's node.
+    """
+    from ray import train
+
+    if checkpoint is None:
+        train.report(metrics)
+        return
+    location = str(checkpoint)
+    folder = Path(train.get_context().get_storage().experiment_fs_path, checkpoint.name)
+    folder.mkdir(parents=True, exist_ok=True)
+    pointer = train.Checkpoint.from_directory(folder)
+    pointer.set_metadata({"checkpoint": location})
+    train.report(
+        {**metrics, "checkpoint": location},
+        pointer,
+        checkpoint_upload_mode=train.CheckpointUploadMode.NO_UPLOAD,
+        delete_local_checkpoint_after_upload=False,
     )

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from importlib import import_module
 
+from raylm.cluster.connection import connect_when_needed, require_ray
 from raylm.config.train import TrainConfig
-from raylm.utils.cluster import connect_when_needed, require_ray
 from raylm.utils.cores import count_cores
 
 

@@ -12,12 +12,20 @@ import torch
 from raylm.config.train import TrainConfig
 from raylm.data.estimate import DatasetEstimate, estimate_dataset
 from raylm.errors import ConfigError
-from raylm.models.checkpointing import resolve_checkpointing
-from raylm.models.nf4 import count_original_elements
-from raylm.models.structure import unwrap_model
-from raylm.training.auto_steps import choose_steps, describe_choice
+from raylm.models.attention.packed import resolve_attention
+from raylm.models.attention.sparse import has_sparse_attention
+from raylm.models.experts.quantized import replace_with_nf4_experts
+from raylm.models.gradient_checkpointing import resolve_checkpointing
+from raylm.models.load import build_meta_model, read_stored_dtype
+from raylm.models.nf4 import count_original_elements, quantize_weights
+from raylm.models.precision import convert_weights
+from raylm.models.prepare import prepare_model
+from raylm.models.structure import get_decoder_blocks, unwrap_model
+from raylm.objectives.module import LossModule
 from raylm.training.checks.cluster import check_device
-from raylm.training.datasets import check_validation_sets
+from raylm.training.data.auto_steps import choose_steps, describe_choice
+from raylm.training.data.datasets import check_validation_sets
+from raylm.training.data.run_length import plan_order, warn_about_run_length
 from raylm.training.passes import (
     estimate_passes,
     find_obstacle,
@@ -26,13 +34,12 @@ from raylm.training.passes import (
     warn_about_small_passes,
     warn_about_split_turns,
 )
-from raylm.training.planning.checkpointing import Setting, advise_checkpointing
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
+from raylm.training.planning.gradient_checkpointing import Setting, advise_checkpointing
+from raylm.training.planning.lisa import convert_parked_matrices, freeze_inactive_blocks
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
-from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.planning.plan import Plan
 from raylm.training.resolve import ResolvedRun
-from raylm.training.run_length import plan_order, warn_about_run_length
 from raylm.utils.device import resolve_precision
 
 PROCESS_BYTES = 600 * 2**20
@@ -210,3 +217,27 @@ def _find_memory_limit(device: torch.device, workers: int, memory_gib: float | N
     if device.type == "cuda":
         return total, source
     return total - PROCESS_BYTES, f"{source}, minus {PROCESS_BYTES / 2**30:.2f} for Python and its libraries"
+
+
+def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
+    """Returns the module of a training step on the meta device, and the number of parameters that the run
+    trains. With QLoRA, the experts are quantized, but not the linear modules: memory.py computes their size."""
+    model = build_meta_model(config.model, scores=config.objective.spec.scores)
+    model.to(read_stored_dtype(config.model, download=False))
+    attention = "sdpa" if has_sparse_attention(model.config) else "segments"
+    model.set_attn_implementation(resolve_attention(attention, torch.device("cpu")))
+    model.config.use_cache = False
+    # After a trace of a compiled block, PyTorch would never compile its code again in this process.
+    training = config.training.model_copy(update={"compile": False})
+    with torch.device("meta"):
+        model = prepare_model(model, config.model_copy(update={"training": training}))
+        if config.method.quantized:
+            replace_with_nf4_experts(get_decoder_blocks(model))
+        module = LossModule(model)
+    quantize_weights(model, torch.device("meta"))
+    convert_weights(module.model, precision)
+    trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
+    if config.training.method == "lisa":
+        freeze_inactive_blocks(module, config.lisa.num_active_layers)
+        convert_parked_matrices(module, config, precision)
+    return module, trainable

@@ -156,7 +156,7 @@ class _LiveMemoryMode(TorchDispatchMode):
     ) -> Any:
         kwargs = kwargs or {}
         if func is torch.ops.aten._to_copy.default and kwargs.get("non_blocking") and kwargs.get("device") == CPU:
-            self.offloaded += args[0].nbytes  # by models/checkpointing.py. A meta tensor has no values to copy
+            self.offloaded += args[0].nbytes  # by models/gradient_checkpointing.py. A meta tensor has no values to copy
             return torch.empty((), dtype=args[0].dtype).expand(args[0].shape)
         output = func(*args, **kwargs)
         for leaf in tree_leaves(output):

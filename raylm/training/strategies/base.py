@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from raylm.data.batching.batch import PackedBatch
 from raylm.objectives.load import FrozenModel, freeze_model
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.state import Piece, collect_state, read_full, restore_state, select_rank_pieces
+from raylm.runs.checkpoints.state import TensorRange, collect_state, read_full, restore_state, select_rank_ranges
 from raylm.training.strategies.parking import Parking
 
 if TYPE_CHECKING:
@@ -164,15 +164,15 @@ class Strategy:
             self.parking.train_only(names)
         select_trained(self.optimizer, self.module.named_trainable_parameters(), names)
 
-    def collect_pieces(self) -> dict[str, Piece]:
-        """Returns this rank's pieces of the trainable weights and the optimizer state (runs/checkpoints/state.py).
+    def collect_ranges(self) -> dict[str, TensorRange]:
+        """Returns this rank's ranges of the trainable weights and the optimizer state (runs/checkpoints/state.py).
 
-        If several ranks have the same tensor, only one returns it. The pieces are not copies, so the next step changes
+        If several ranks have the same tensor, only one returns it. The ranges are not copies, so the next step changes
         them. All ranks must call this method.
         """
         state = collect_state(self.module.named_trainable_parameters(), self.optimizer)
-        pieces = select_rank_pieces(state, rank=self.rank, world_size=self.world_size)
-        return self.parking.restore_pieces(pieces) if self.parking else pieces
+        ranges = select_rank_ranges(state, rank=self.rank, world_size=self.world_size)
+        return self.parking.restore_ranges(ranges) if self.parking else ranges
 
     def get_local_weights(self) -> list[Tensor]:
         """Returns this rank's shard of each trainable weight. After a write, call `refresh_gathered_weights`.
@@ -200,3 +200,7 @@ def select_trained(
         if name not in names:
             parameter.grad = None
             optimizer.state.pop(parameter, None)
+
+
+class SingleStrategy(Strategy):
+    """Training in a single process. All other strategies must give the same results."""

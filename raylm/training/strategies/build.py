@@ -6,10 +6,9 @@ from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.prefetch import BatchReader
 from raylm.objectives.module import LossModule
-from raylm.training.strategies.base import BuildOptimizer, Strategy
+from raylm.training.strategies.base import BuildOptimizer, SingleStrategy, Strategy
 from raylm.training.strategies.ddp import DdpStrategy
 from raylm.training.strategies.parking import Parking
-from raylm.training.strategies.single import SingleStrategy
 
 
 def build_strategy(

@@ -34,7 +34,13 @@ from raylm.models.precision import select_weights_kept_as_stored
 from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.models.vision import get_vision_modules
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.state import Piece, check_weight_shapes, read_range, restore_weights, select_rank_pieces
+from raylm.runs.checkpoints.state import (
+    TensorRange,
+    check_weight_shapes,
+    read_range,
+    restore_weights,
+    select_rank_ranges,
+)
 from raylm.training.strategies.base import BuildOptimizer, GradientVisitor, Strategy
 from raylm.training.strategies.sharded_optimizer import ParameterShard, RangeOptimizer, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
@@ -222,22 +228,22 @@ class DeepspeedStrategy(Strategy):
         super().train_only(names)
         self._sharded_optimizer.train_only(names)
 
-    def collect_pieces(self) -> dict[str, Piece]:
-        """Returns this rank's pieces of the trainable weights and the optimizer state."""
+    def collect_ranges(self) -> dict[str, TensorRange]:
+        """Returns this rank's ranges of the trainable weights and the optimizer state."""
         self._get_engine()  # determines the ranges of this rank
         trainable = self.module.named_trainable_parameters()
         if self._stage < 3:
             weights = {f"model/{name}": parameter.detach() for name, parameter in trainable}
-            return self._sharded_optimizer.collect_pieces() | select_rank_pieces(
+            return self._sharded_optimizer.collect_ranges() | select_rank_ranges(
                 weights, rank=self.rank, world_size=self.world_size
             )
-        pieces = self._sharded_optimizer.collect_pieces()
+        ranges = self._sharded_optimizer.collect_ranges()
         for name, parameter in trainable:
             start, length = self._ranges[name]
             if length:
                 values = parameter.ds_tensor.detach().flatten()[:length]
-                pieces[f"model/{name}"] = Piece(values, start, tuple(parameter.ds_shape))
-        return pieces
+                ranges[f"model/{name}"] = TensorRange(values, start, tuple(parameter.ds_shape))
+        return ranges
 
     def get_local_weights(self) -> list[Tensor]:
         """Returns this rank's shard of each trainable weight."""

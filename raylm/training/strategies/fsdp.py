@@ -36,7 +36,7 @@ from raylm.models.precision import convert_weights, select_autocast_matrices
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.load import FrozenModel
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.state import EMA, Piece, State, collect_state, get_shape, read_range, restore_state
+from raylm.runs.checkpoints.state import EMA, State, TensorRange, collect_state, get_shape, read_range, restore_state
 from raylm.training.strategies.base import BuildOptimizer, GradientVisitor, Strategy
 from raylm.training.strategies.parking import Parking
 from raylm.training.strategies.sharded_optimizer import ParameterShard, ShardedOptimizer
@@ -206,11 +206,11 @@ class FsdpStrategy(Strategy):
         if self._sharded_optimizer:
             self._sharded_optimizer.train_only(names)
 
-    def collect_pieces(self) -> dict[str, Piece]:
+    def collect_ranges(self) -> dict[str, TensorRange]:
         """Returns this rank's rows of the weights and the optimizer state. Rank 0 returns unsharded tensors."""
-        pieces: dict[str, Piece] = {}
+        ranges: dict[str, TensorRange] = {}
         if self._sharded_optimizer:
-            pieces = self._sharded_optimizer.collect_pieces()
+            ranges = self._sharded_optimizer.collect_ranges()
         for name, tensor in collect_state(self.module.named_trainable_parameters(), self.optimizer).items():
             shape = tuple(tensor.shape)
             start = 0
@@ -225,8 +225,8 @@ class FsdpStrategy(Strategy):
                 if self.rank:
                     continue
             if tensor.numel():
-                pieces[name] = Piece(tensor, start, shape)
-        return self.parking.restore_pieces(pieces) if self.parking else pieces
+                ranges[name] = TensorRange(tensor, start, shape)
+        return self.parking.restore_ranges(ranges) if self.parking else ranges
 
     def _find_shard_start(self, tensor: DTensor) -> int:
         """Returns the index of the first element that this rank has of a tensor that is sharded by rows."""

@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 from raylm.models.precision import convert_weights, select_autocast_matrices
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.state import Piece, ReadTensor, State, assign_owners
+from raylm.runs.checkpoints.state import ReadTensor, State, TensorRange, assign_owners
 from raylm.utils.dtypes import DTYPES
 
 
@@ -34,7 +34,7 @@ class Parking:
     """Converts the matrices of the decoder blocks when they are frozen or selected, and keeps their exact values.
 
     With FSDP, each rank keeps the values of its shards. With DDP, one rank keeps a matrix for all, and broadcasts it.
-    All ranks must call each method, except `restore_pieces`.
+    All ranks must call each method, except `restore_ranges`.
     """
 
     def __init__(self, module: LossModule, precision: str, *, is_sharded: bool) -> None:
@@ -69,16 +69,16 @@ class Parking:
         for block, matrices in self._names.items():
             self._unpark(block, [name for name in matrices if name in names and not self._is_trained(name)])
 
-    def restore_pieces(self, pieces: Mapping[str, Piece]) -> dict[str, Piece]:
-        """Returns this rank's pieces of the state with the exact values in place of the rounded ones."""
-        exact = dict(pieces)
+    def restore_ranges(self, ranges: Mapping[str, TensorRange]) -> dict[str, TensorRange]:
+        """Returns this rank's ranges of the state with the exact values in place of the rounded ones."""
+        exact = dict(ranges)
         for name in self._list_parked():
             key = f"model/{name}"
-            piece = exact.pop(key, None)
+            tensor_range = exact.pop(key, None)
             if name in self.host_values:
-                piece = self._make_piece(self.host_values[name], piece)
-            if piece:
-                exact[key] = replace(piece, is_constant=True)
+                tensor_range = self._make_range(self.host_values[name], tensor_range)
+            if tensor_range:
+                exact[key] = replace(tensor_range, is_constant=True)
         keys = (f"model/{name}" for name, _ in self._model.named_parameters())
         return {key: exact[key] for key in keys if key in exact} | exact  # in the order in which they're loaded
 
@@ -101,11 +101,11 @@ class Parking:
     def _list_parked(self) -> list[str]:
         return [name for name in self._owners if not self._is_trained(name)]
 
-    def _make_piece(self, values: Tensor | None, rounded: Piece | None) -> Piece | None:
+    def _make_range(self, values: Tensor | None, rounded: TensorRange | None) -> TensorRange | None:
         if values is None:
             return None
         if not self._is_sharded:
-            return Piece(values, 0, tuple(values.shape))
+            return TensorRange(values, 0, tuple(values.shape))
         return replace(rounded, values=values) if rounded else None
 
     def _keep(self, name: str, values: Tensor, *, copy: bool) -> None:

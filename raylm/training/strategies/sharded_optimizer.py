@@ -14,7 +14,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from raylm.runs.checkpoints.state import EMA, Piece, State, assign_owners, get_shape, list_optimizer_slots, read_range
+from raylm.runs.checkpoints.state import (
+    EMA,
+    State,
+    TensorRange,
+    assign_owners,
+    get_shape,
+    list_optimizer_slots,
+    read_range,
+)
 from raylm.training.strategies.base import BuildOptimizer, select_trained
 
 BUCKET_ELEMENTS = 16_000_000
@@ -35,7 +43,7 @@ class ParameterShard:
 class RangeOptimizer:
     """An elementwise optimizer for the ranges of this rank.
 
-    All ranks must call its methods with the same names of parameters, except `collect_pieces` and `load`.
+    All ranks must call its methods with the same names of parameters, except `collect_ranges` and `load`.
     """
 
     def __init__(
@@ -86,15 +94,15 @@ class RangeOptimizer:
         """Freezes all parameters except `names`, and deletes their optimizer state."""
         select_trained(self._optimizer, self._parameters.items(), names)
 
-    def collect_pieces(self) -> dict[str, Piece]:
-        """Returns the pieces of optimizer state on this rank (runs/checkpoints/state.py)."""
-        pieces = {}
+    def collect_ranges(self) -> dict[str, TensorRange]:
+        """Returns the ranges of optimizer state on this rank (runs/checkpoints/state.py)."""
+        ranges = {}
         for name, parameter in self._parameters.items():
             for key, value in self._optimizer.state.get(parameter, {}).items():
-                piece = self._make_piece(name, value if isinstance(value, Tensor) else torch.tensor(value))
-                if piece:
-                    pieces[f"optimizer/{name}/{key}"] = piece
-        return pieces
+                tensor_range = self._make_range(name, value if isinstance(value, Tensor) else torch.tensor(value))
+                if tensor_range:
+                    ranges[f"optimizer/{name}/{key}"] = tensor_range
+        return ranges
 
     def load(self, state: Mapping[str, Tensor]) -> None:
         """Restores this rank's part of the optimizer state. state: full tensors. Ignores averages of the weights."""
@@ -114,12 +122,12 @@ class RangeOptimizer:
             return state[key]
         return read_range(state, key, *self._ranges[name])
 
-    def _make_piece(self, name: str, value: Tensor) -> Piece | None:
+    def _make_range(self, name: str, value: Tensor) -> TensorRange | None:
         start, _ = self._ranges[name]
         if value.ndim:
-            return Piece(value, start, tuple(self._shapes[name]))
+            return TensorRange(value, start, tuple(self._shapes[name]))
         if start == 0:  # a step count is the same on all ranks, so only one returns it
-            return Piece(value, 0, ())
+            return TensorRange(value, 0, ())
         return None
 
     def _update(self, shards: Mapping[str, ParameterShard]) -> None:
@@ -167,8 +175,8 @@ class ShardedOptimizer(RangeOptimizer):
     def _read(self, state: State, name: str, key: str) -> Tensor:
         return state[key]
 
-    def _make_piece(self, name: str, value: Tensor) -> Piece | None:
-        return Piece(value, 0, tuple(value.shape))
+    def _make_range(self, name: str, value: Tensor) -> TensorRange | None:
+        return TensorRange(value, 0, tuple(value.shape))
 
     def _update(self, shards: Mapping[str, ParameterShard]) -> None:
         for bucket in self._split_into_buckets(shards):

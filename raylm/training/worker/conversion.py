@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from raylm.config.train import TrainConfig
-from raylm.models.weight_files import is_converted, resolve_weights_folder
+from raylm.models.files.weight_files import is_converted, resolve_weights_folder
 from raylm.objectives.roles import make_reward_model_use, make_teacher_use
 
 _POLL_S = 1.0

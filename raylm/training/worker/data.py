@@ -4,7 +4,9 @@ Every rank sees the same windows in the same order, plans the same passes, and t
 step has the same rows with any number of workers, which Ray Train's `get_dataset_shard` can't guarantee.
 """
 
-from collections.abc import Iterable, Iterator
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import TYPE_CHECKING
@@ -15,6 +17,8 @@ from raylm.data.batching.passes import EMPTY_PASS, Pass, plan_passes
 from raylm.data.batching.reader import FetchWindow, StepReader, StepRows, split_by_tokens
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable, gather_examples
+from raylm.errors import DataError, LateDataError
+from raylm.runs.metrics import Phase
 from raylm.training.callbacks.base import Run
 
 if TYPE_CHECKING:
@@ -24,6 +28,8 @@ if TYPE_CHECKING:
 
 _GROUP_ROUNDS = 8
 """Outside of training steps, about this many rounds of passes are planned together."""
+_SHORT_WAIT_S = 1.0
+"""Wait for data after which the progress line shows it."""
 
 
 @dataclass(slots=True)
@@ -33,7 +39,7 @@ class WorkerData:
     first_window: TokenTable
     order: BatchOrder
     fetch_window: FetchWindow | None = None
-    """Returns later windows from the feeder (training/feeder.py), if the run needs any."""
+    """Returns later windows from the feeder (training/data/feeder.py), if the run needs any."""
     evaluation: TokenTable | None = None
     """The validation rows. Each of their datasets is one validation set."""
     prompts: TokenTable | None = None
@@ -127,3 +133,37 @@ class WorkerData:
 
 def _count_group_tokens(run: Run) -> int:
     return _GROUP_ROUNDS * run.strategy.world_size * max(run.config.training.pass_tokens, run.config.max_seq_len)
+
+
+def receive_steps(run: Run, steps: Iterable[Sequence["PackedBatch"]]) -> Iterator[Sequence["PackedBatch"]]:
+    """Yields the micro-batches of each step. Shows a long wait in the progress line. All ranks must use it.
+
+    Raises:
+        LateDataError: A rank cannot read its data, such as a window with a bad row, or an image. All ranks raise it.
+    """
+    iterator = iter(steps)
+    while True:
+        batches = None
+        problem = None
+        try:
+            with _show_wait(run):
+                batches = next(iterator, None)
+        except DataError as error:
+            problem = error.args
+        if run.strategy.sum_numbers([problem is not None]).item():
+            raise LateDataError(*next(filter(None, run.strategy.gather(problem))))
+        if batches is None:
+            return
+        yield batches
+
+
+@contextmanager
+def _show_wait(run: Run) -> Iterator[None]:
+    """Changes the phase if the block takes long. The next step changes it back."""
+    timer = threading.Timer(_SHORT_WAIT_S, run.show, [Phase.WAITING_FOR_DATA])
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+        timer.join()

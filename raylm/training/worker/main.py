@@ -16,7 +16,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import LateDataError, UnscoredError
 from raylm.models.attention.switch import get_attention
-from raylm.models.checkpointing import resolve_checkpointing
+from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.sizes import list_head_dims
 from raylm.objectives.build import make_module
@@ -36,16 +36,15 @@ from raylm.training.callbacks.evaluation import Evaluation, evaluate
 from raylm.training.callbacks.heartbeat import Heartbeat
 from raylm.training.callbacks.load import load_callback
 from raylm.training.callbacks.metrics import Metrics
+from raylm.training.callbacks.prefix_sharing import PrefixSharingLog
 from raylm.training.callbacks.reports import Reports
 from raylm.training.callbacks.row_log import RowLog
-from raylm.training.callbacks.sharing import SharingLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
 from raylm.training.job import Report, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.build import build_strategy
-from raylm.training.worker.batches import receive_steps
 from raylm.training.worker.conversion import convert_models
-from raylm.training.worker.data import WorkerData
+from raylm.training.worker.data import WorkerData, receive_steps
 from raylm.training.worker.loop import train_loop
 from raylm.training.worker.memory import choose_experts_folder
 from raylm.training.worker.overview import log_overview
@@ -196,7 +195,7 @@ def build_callbacks(
         yield MovingAverage(training.ema_decay)
     yield Metrics()
     if run.strategy.rank == 0:
-        yield SharingLog(data.first_window, data.order)
+        yield PrefixSharingLog(data.first_window, data.order)
     if measures:
         yield Evaluation(*measures)
     can_generate = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.errors import ServingError, suggest_name
-from raylm.models.folder import derive_model_name
+from raylm.models.files.folder import derive_model_name
 from raylm.runs.run_dir import RunDir
 from raylm.ui.chat.runs import ChatRun, make_commands, read_chat_run
 from raylm.ui.chat.server import ChatServer, ListedModel

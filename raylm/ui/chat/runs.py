@@ -8,7 +8,7 @@ from pydantic import AliasPath, BaseModel, Field, ValidationError
 
 from raylm.config.load import read_yaml
 from raylm.errors import ConfigError
-from raylm.models.folder import is_adapter
+from raylm.models.files.folder import is_adapter
 from raylm.models.template_defaults import find_default_system
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.ui.folder import NotFoundError, locate

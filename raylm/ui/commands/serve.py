@@ -12,19 +12,19 @@ from dataclasses import dataclass
 
 from pydantic import JsonValue
 
+from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.placement import sum_resource
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ModelError, RaylmError
-from raylm.models.folder import derive_model_name, has_score_head, is_adapter, read_json
-from raylm.models.generation_config import GENERATION_FILE
+from raylm.models.files.folder import derive_model_name, has_score_head, is_adapter, read_json
+from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.template_defaults import read_default_variables
 from raylm.serving.plan import list_serving_nodes
 from raylm.serving.proxy import find_free_ports
 from raylm.serving.server import run_server
 from raylm.ui.commands.spec import BASE_SUFFIX, CommandReport, CommandSpec
-from raylm.utils.cluster import connect_to_ray
-from raylm.utils.placement import sum_resource
 
 logger = logging.getLogger(__name__)
 

@@ -12,18 +12,18 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from raylm.cluster.connection import count_usable_gpus
 from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ClusterError
 from raylm.runs.error_reports import BUG, report_error
 from raylm.runs.progress import show_phases
 from raylm.runs.run_dir import MARKER
-from raylm.runs.trackers.secrets import redact_secrets
+from raylm.runs.trackers.uploader import redact_secrets
 from raylm.serving.processes import clean_up_processes, kill_group_at_exit
 from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec, locate_evaluation
 from raylm.ui.fine_tuning.job_folder import list_job_folders
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK, STATE_FOLDER, check_no_link
-from raylm.utils.cluster import count_usable_gpus
 from raylm.utils.display import make_log_formatter
 
 logger = logging.getLogger(__name__)
@@ -84,8 +84,8 @@ def claim_gpus(folder: Path) -> Iterator[None]:
 
 def fetch_base(spec: CommandSpec) -> str | None:
     """Returns the base model for `against`, which takes no revision: a snapshot's folder if it differs from `main`."""
-    from raylm.models.folder import fetch_model_files
-    from raylm.models.weight_files import download_model
+    from raylm.models.files.folder import fetch_model_files
+    from raylm.models.files.weight_files import download_model
 
     if spec.base is None or spec.base_revision is None:
         return spec.base

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raylm.config.ui import UiConfig
 from raylm.errors import ClusterError, ConfigError, ErrorReport, RunDirError
-from raylm.models.folder import derive_model_name
+from raylm.models.files.folder import derive_model_name
 from raylm.runs.attempts import read_attempts
 from raylm.runs.control import STOP_FILE
 from raylm.runs.run_dir import MARKER, RunDir

@@ -6,12 +6,12 @@ import threading
 from collections.abc import Callable
 from typing import IO, TypeVar
 
+from raylm.cluster.connection import HEAD
+from raylm.cluster.ray_jobs import STOP_WAIT_VARIABLE
 from raylm.errors import ClusterError, first_line
 from raylm.serving.application import make_runtime_env
 from raylm.ui.fine_tuning.job_folder import JobFolder
 from raylm.ui.process import start_command
-from raylm.utils.cluster import HEAD
-from raylm.utils.ray_jobs import STOP_WAIT_VARIABLE
 
 T = TypeVar("T")
 

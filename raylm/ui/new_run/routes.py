@@ -1,28 +1,42 @@
 """The view `new`, and the parts that new_run.js loads into it. None of them writes to the runs folder."""
 
 import asyncio
+import logging
+import subprocess
 from pathlib import Path
-from typing import Annotated, get_args
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import TYPE_CHECKING, Annotated, get_args
 
 from fastapi import APIRouter, Query, Request
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import HTMLResponse
+from pydantic import JsonValue, TypeAdapter
 
+from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
+from raylm.errors import RaylmError
 from raylm.pages.render import render
 from raylm.ui.fine_tuning.fields import LABELS, add_form_labels
-from raylm.ui.fine_tuning.jobs import choose_run_dir, find_job
+from raylm.ui.fine_tuning.jobs import FineTuneJob, choose_run_dir, find_job
 from raylm.ui.fine_tuning.recipes import DEFAULT_RECIPE, LORA_RECIPES, RECIPES, get_default_recipe, list_models
 from raylm.ui.fine_tuning.request import ColumnKey, JobRequest
 from raylm.ui.fine_tuning.settings import check_job
 from raylm.ui.fine_tuning.uploads import SUFFIXES, UploadStore
-from raylm.ui.new_run.clone import DEFAULT_EVAL_RATIO, read_form_values
 from raylm.ui.new_run.first_rows import read_upload_start
-from raylm.ui.new_run.plan import compute_plan
+from raylm.ui.process import read_error, read_output, read_tail, start_command
 from raylm.utils.formatting import format_gib
+
+if TYPE_CHECKING:
+    from raylm.training.planning.plan import Plan
 
 _MAX_PREVIEW_TOKENS = 4096
 _Gib = Annotated[float | None, Query(ge=1, le=4096)]
+_DEFAULT_EVAL_RATIO = 0.1
+logger = logging.getLogger(__name__)
+
+_TIMEOUT_S = 300
+_DOES_NOT_FIT = 3
+"""Exit code of a plan that needs too much memory."""
 
 
 def create_router(config: UiConfig) -> APIRouter:
@@ -45,7 +59,7 @@ def create_router(config: UiConfig) -> APIRouter:
             lora_recipes=LORA_RECIPES,
             labels=LABELS,
             original=job.record.run_name if job else None,
-            values=read_form_values(job) if job else {"eval_ratio": DEFAULT_EVAL_RATIO},
+            values=_read_form_values(job) if job else {"eval_ratio": _DEFAULT_EVAL_RATIO},
         )
 
     @router.get("/rows")
@@ -86,6 +100,48 @@ def create_router(config: UiConfig) -> APIRouter:
 
 def _render_plan(config: UiConfig, request: JobRequest, gpu_memory_gib: float | None) -> str:
     yaml = check_job(config, request).format_yaml(choose_run_dir(config, request))
-    plan = compute_plan(yaml, gpu_memory_gib)
+    plan = _compute_plan(yaml, gpu_memory_gib)
     is_other_machine = config.cluster_address is not None and not gpu_memory_gib
     return render("ui/new_run/plan.html.jinja", plan=plan, is_other_machine=is_other_machine, gib=format_gib)
+
+
+def _read_form_values(job: FineTuneJob) -> dict[str, JsonValue]:
+    """Returns a job's values by control name. Anything left on `auto` is omitted, so it adapts to the new run."""
+    request = job.record.request
+    values = request.model_dump(exclude_none=True) | request.options.model_dump(exclude_none=True)
+    values["method"] = request.method.type if request.method else "supervised"
+    values["recipe"] = request.recipe or get_default_recipe(request.model)
+    if request.validation_file:  # the form only sends the split once the file is deselected
+        values["eval_ratio"] = _DEFAULT_EVAL_RATIO
+    if request.options.learning_rate_multiplier:  # only the API has it
+        values["learning_rate"] = float(read_yaml(job.folder.yaml)["optimizer"]["learning_rate"])
+    return values
+
+
+def _compute_plan(yaml: str, gpu_memory_gib: float | None) -> "Plan":
+    """Runs `raylm plan` in a subprocess, because measuring the device would leave a CUDA context in the server.
+
+    Args:
+        gpu_memory_gib: Plans for GPUs of this size. Default: for the devices of this machine.
+
+    Raises:
+        RaylmError: The command fails.
+    """
+    from raylm.training.planning.plan import Plan
+
+    command = ["raylm.cli", "plan", "--json", "run.yaml"]
+    if gpu_memory_gib:
+        command += ["cluster.use_gpu=true", f"--memory-gib={gpu_memory_gib}"]
+    with TemporaryDirectory(prefix="raylm-plan-") as folder, TemporaryFile() as stdout, TemporaryFile() as log:
+        (Path(folder) / "run.yaml").write_text(yaml, encoding="utf-8")
+        with start_command(command, stdout=stdout, log=log, cwd=Path(folder)) as process:
+            try:
+                exit_code = process.wait(_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                raise RaylmError("raylm plan", f"timed out after {_TIMEOUT_S} s.", "Try again.") from None
+        if exit_code not in (0, _DOES_NOT_FIT):
+            error = read_error("raylm plan", exit_code, stdout, read_tail(log))
+            logger.warning("raylm plan failed:\n%s", read_tail(log))
+            raise RaylmError(error.where or "raylm plan", error.problem, error.remedy)
+        return TypeAdapter(Plan).validate_python(read_output(stdout))

@@ -13,8 +13,9 @@ from raylm.config.serving import LimitsConfig
 from raylm.config.ui import UiConfig
 from raylm.serving.middleware.api_keys import ApiKey, find_key
 from raylm.serving.middleware.asgi import App, Message, Receive, Scope, Send
+from raylm.serving.middleware.hosts import describe_host_problem
+from raylm.storage.urls import ALL_INTERFACES
 from raylm.ui.errors import make_error_response
-from raylm.ui.server.addresses import describe_address_problem
 
 _OPEN_REQUESTS = (("GET", "/"), ("GET", "/plotly.min.js"))
 """Methods and routes that need no token. A browser sends none when it loads a page, and they contain no data."""
@@ -88,7 +89,7 @@ class AccessGuard:
 
     def _find_refusal(self, request: tuple[str, str], headers: Headers, limit: _BodyLimit) -> Response | None:
         """Returns the response to a request that is not allowed. Does not read its body. request: method and route."""
-        if problem := describe_address_problem(headers, self._config):
+        if problem := _describe_address_problem(headers, self._config):
             return make_error_response(403, problem)
         authorization = headers.get("authorization", "").encode("latin-1")
         if request not in _OPEN_REQUESTS and find_key([self._key], authorization) is None:
@@ -131,3 +132,23 @@ def _add_security_headers(send: Send, policy: str) -> Send:
         await send(message)
 
     return send_with_headers
+
+
+def _describe_address_problem(headers: Headers, config: UiConfig) -> str | None:
+    """Returns why a request is refused, and which setting would allow it. None if it is allowed.
+
+    This keeps other websites in the user's browser out. Their pages, even on another port of this machine, send their
+    own `Origin`, so it must match `Host` including the port.
+    """
+    allowed_hosts = (config.host.lower(), *config.allowed_hosts)
+    if problem := describe_host_problem(headers, allowed_hosts, any_interface=config.host in ALL_INTERFACES):
+        return problem
+    host = headers["host"].lower()
+    # Both schemes, because a reverse proxy may add TLS. Clients other than browsers send no origin.
+    allowed_origins = (f"http://{host}", f"https://{host}", *config.allowed_origins)
+    for origin in headers.getlist("origin"):
+        if origin.lower() not in allowed_origins:
+            return (
+                f"The origin {origin} is not allowed. If it's your reverse proxy's address, add it to allowed_origins."
+            )
+    return None

@@ -7,6 +7,9 @@ signal handlers alone.
 import asyncio
 import logging
 import os
+import re
+import secrets
+import stat
 import sys
 import threading
 import time
@@ -18,6 +21,9 @@ from urllib.parse import quote
 
 import uvicorn
 
+from raylm.cluster.connection import connect_to_ray, is_local
+from raylm.cluster.ray_internals import has_started_ray
+from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.config.ui import UiConfig
 from raylm.errors import ClusterError, ConfigError, ServingError
 from raylm.serving.middleware.api_keys import make_single_key
@@ -25,11 +31,7 @@ from raylm.serving.processes import clean_up_processes
 from raylm.storage.urls import LOOPBACK, make_local_url
 from raylm.ui.app import create_app
 from raylm.ui.server.guard import AccessGuard
-from raylm.ui.server.tokens import load_token
-from raylm.utils.cluster import connect_to_ray, is_local
 from raylm.utils.display import ReadableResult
-from raylm.utils.ray_internals import has_started_ray
-from raylm.utils.ray_jobs import check_outlasts_job
 from raylm.utils.sockets import bind_port
 
 logger = logging.getLogger(__name__)
@@ -37,6 +39,9 @@ logger = logging.getLogger(__name__)
 _POLL_S = 2.0
 _GRACE_S = 2
 """Seconds that open requests, such as streams, have to finish when the server stops."""
+_MIN_LENGTH = 32
+_MIN_DIFFERENT_CHARACTERS = 8
+_BEARER_TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*")  # RFC 6750, section 2.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +101,35 @@ def run_ui(config: UiConfig) -> Iterator[UiEndpoint]:
         _run_uvicorn(config.model_copy(update={"cluster_address": address}), token) as endpoint,
     ):
         yield endpoint
+
+
+def load_token(file: str | None) -> str:
+    """Returns the token from a file, or a new one. A missing file is created with owner-only permissions.
+
+    No environment variable sets it, because runs would inherit that, and Ray logs each job's variables.
+
+    Raises:
+        ConfigError: The file cannot be used or its token is weak. The message does not contain the token.
+    """
+    if file is None:
+        return _generate_token()
+    path = Path(file)
+    where = f"token_file {file}"
+    try:
+        if not path.exists():
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as stream:
+                stream.write(f"{_generate_token()}\n")
+        token = path.read_text(encoding="utf-8-sig", errors="replace").strip()
+    except OSError as error:
+        raise ConfigError(where, f"cannot be used: {error.strerror}.", "Choose a file in an existing folder.") from None
+    remedy = "Choose a new file name, and raylm will write a random token to it."
+    if len(token) < _MIN_LENGTH or len(set(token)) < _MIN_DIFFERENT_CHARACTERS:
+        raise ConfigError(where, f"has a weak token: it needs at least {_MIN_LENGTH} random characters.", remedy)
+    if not _BEARER_TOKEN.fullmatch(token):
+        raise ConfigError(where, "must contain only the token: letters, digits and . _ ~ + / -", remedy)
+    if path.stat().st_mode & stat.S_IROTH:  # not an error, because Kubernetes mounts secrets with this mode
+        logger.warning("%s can be read by all users. Run: chmod 600 %s", where, file)
+    return token
 
 
 @contextmanager
@@ -178,3 +212,7 @@ def _has_cluster(address: str | None) -> bool:
         problem = "cannot be used, because this process has already started its own Ray instance."
         raise ClusterError(f"Ray cluster {address}", problem, "Call raylm.connect(address) before other functions.")
     return False
+
+
+def _generate_token() -> str:
+    return secrets.token_urlsafe(32)

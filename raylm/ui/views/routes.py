@@ -1,5 +1,6 @@
 """The routes below /views that show runs, comparisons, the rows of a step, sweeps and evaluations."""
 
+import time
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -12,22 +13,23 @@ from pydantic_core import to_json
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.evaluation.page import TEMPLATE, read_evaluation_report
-from raylm.models.folder import derive_model_name
+from raylm.models.files.folder import derive_model_name
 from raylm.pages.render import render
+from raylm.runs.metrics import Phase, describe_phase, read_events
 from raylm.runs.reports.curves import build_panels
 from raylm.runs.reports.explain import explain_run
 from raylm.runs.reports.listing import compare_runs
-from raylm.runs.reports.overview import read_overview
+from raylm.runs.reports.overview import RunState, read_overview
 from raylm.runs.reports.run_report import render_run_details
 from raylm.runs.run_dir import MARKER
 from raylm.tuning.run import SWEEP_FILE
 from raylm.ui.commands.manager import CommandManager
 from raylm.ui.fine_tuning.checks import IMPORT_LOCK
+from raylm.ui.fine_tuning.fields import add_form_labels
 from raylm.ui.fine_tuning.jobs import FineTuneJob, find_job_of_run, list_jobs
+from raylm.ui.fine_tuning.state_folder import has_no_link
 from raylm.ui.folder import locate
 from raylm.ui.views.catalog import Catalog
-from raylm.ui.views.job_states import combine_states, name_job_state
-from raylm.ui.views.log import read_run_log
 from raylm.ui.views.sweeps import read_sweep
 
 MAX_COMPARED_RUNS = 10
@@ -35,6 +37,7 @@ MAX_COMPARED_RUNS = 10
 MAX_SHOWN_ROWS = 100
 
 RunNames = Annotated[list[str], Query(alias="run")]
+_MAX_LINES = 200
 
 
 def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
@@ -82,7 +85,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
         path = catalog.locate("run", name) if has_files else locate(catalog.folder, name)
         overview = read_overview(path, catalog.read_series(name) if has_files else {})
         if job:
-            overview = replace(overview, state=combine_states(job, overview.state))
+            overview = replace(overview, state=_combine_states(job, overview.state))
         return render(
             "ui/views/run.html.jinja",
             name=name,
@@ -90,7 +93,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             actions=commands.list_actions(path),
             title=path.name if name == "." else name,
             overview=overview,
-            log=read_run_log(path, job),
+            log=_read_run_log(path, job),
             job=job,
             read_only=config.read_only,
             has_files=has_files,
@@ -142,3 +145,30 @@ def _limit(names: list[str]) -> list[str]:
     if len(names) > MAX_COMPARED_RUNS:
         raise ConfigError("run", f"{len(names)} runs are selected.", f"Compare at most {MAX_COMPARED_RUNS}.")
     return names
+
+
+def name_job_state(job: FineTuneJob) -> str:
+    """Returns a job's state in the web UI's terms, where `pause` is called Stop."""
+    return {"succeeded": "done", "paused": "stopped"}.get(job.state, job.state)
+
+
+def _combine_states(job: FineTuneJob, run: RunState) -> RunState:
+    """Returns the state of a job with the phase of its run."""
+    name = name_job_state(job)
+    if name == "running":
+        return RunState(name, run.phase if run.name in ("running", "done") else Phase.STARTING)
+    if name == "failed":
+        return RunState(name, run.phase, add_form_labels(job.error))
+    return RunState(name, name)
+
+
+def _read_run_log(run_dir: Path, job: FineTuneJob | None) -> str:
+    """Returns the end of a job's output. Other runs wrote their output to a terminal, so they show their events."""
+    if job and has_no_link(job.folder.locate_log(job.history.attempt), job.run.path.parent):
+        return "\n".join(job.read_log_lines(_MAX_LINES))
+    lines = []
+    for event in read_events(run_dir)[-_MAX_LINES:]:
+        clock = time.strftime("%H:%M:%S", time.localtime(event["time"]))
+        message = f"warning: {event['warning']}" if "warning" in event else event.get("info", describe_phase(event))
+        lines.append(f"{clock} {message}")
+    return "\n".join(lines)

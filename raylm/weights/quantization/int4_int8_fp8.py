@@ -17,10 +17,10 @@ import torch
 from torch import Tensor, nn
 
 from raylm.errors import ModelError
+from raylm.models.files.weight_files import list_weight_files, map_weights_to_keys, read_headers
 from raylm.models.quantized_layers import COMPRESSED_TENSORS
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.models.vision import get_vision_modules
-from raylm.models.weight_files import list_weight_files, map_weights_to_keys, read_headers
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from raylm.cluster.ray_jobs import warn_about_job_files
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.shared import ModelConfig
@@ -30,7 +31,7 @@ from raylm.evaluation.settings import get_row_settings
 from raylm.models.export.read_back import read_back_derived
 from raylm.models.export.save import check_output_folder
 from raylm.models.export.shards import write_shards
-from raylm.models.folder import (
+from raylm.models.files.folder import (
     copy_model_files,
     find_exported_model,
     has_score_head,
@@ -39,18 +40,17 @@ from raylm.models.folder import (
     sign_card,
     write_model_folder,
 )
+from raylm.models.files.weight_files import list_weight_files
 from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import build_meta_model, check_not_quantized, load_for_sharding, load_model_config
 from raylm.models.quantized_layers import dequantize_weight, find_quantized_layers
 from raylm.models.rope import get_max_positions
-from raylm.models.weight_files import list_weight_files
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.runs.storage import open_existing_run
 from raylm.storage.remote_path import parse_path, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_percent
-from raylm.utils.ray_jobs import warn_about_job_files
 from raylm.weights.quantization.calibration import (
     CALIBRATION_TOKENS,
     MAX_ROW_TOKENS,

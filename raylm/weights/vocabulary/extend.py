@@ -9,16 +9,16 @@ from pathlib import Path
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError, ModelError
-from raylm.models.download import fetch_model
 from raylm.models.export.base_files import report_differences
 from raylm.models.export.save import check_output_folder
 from raylm.models.export.shards import iterate_unique_tensors, write_model
-from raylm.models.folder import find_exported_model, resolve_model_folder, write_model_folder
+from raylm.models.files.download import fetch_model
+from raylm.models.files.folder import find_exported_model, resolve_model_folder, write_model_folder
+from raylm.models.files.weight_files import check_conversion
 from raylm.models.load import load_as_stored, read_stored_dtype
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import copy_processor
 from raylm.models.vocabulary import extend_embeddings, read_vocab_size
-from raylm.models.weight_files import check_conversion
 from raylm.utils.display import ReadableResult
 from raylm.weights.vocabulary.corpus import iterate_texts
 from raylm.weights.vocabulary.tokenizer import VocabularyExtension, check_supports_merges
@@ -34,7 +34,7 @@ class VocabularyResult(ReadableResult):
 
     Attributes:
         tokens: Number of tokens from the configuration.
-        pieces: Number of tokens learned from the corpus.
+        learned_tokens: Number of tokens learned from the corpus.
         vocab_size_before: The embedding's original vocabulary size.
         vocab_size: Its new vocabulary size.
 
@@ -44,7 +44,7 @@ class VocabularyResult(ReadableResult):
 
     output: str
     tokens: int
-    pieces: int
+    learned_tokens: int
     first_new_id: int
     vocab_size_before: int
     vocab_size: int

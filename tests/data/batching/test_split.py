@@ -18,7 +18,7 @@ from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.data.tokenization.window_reader import tokenize_files
 from raylm.errors import DataError
-from raylm.training.datasets import open_reader, prepare_data, select_training_rows
+from raylm.training.data.datasets import open_reader, prepare_data, select_training_rows
 from raylm.training.resolve import resolve
 from tests.data.support import bot, chat, user, write_rows
 

@@ -11,7 +11,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.stats import compute_data_stats, format_data_stats
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.window_reader import WindowReader
-from raylm.training.datasets import prepare_data
+from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve
 from tests.data.duplicates.support import Writer
 from tests.data.support import chat, write_rows

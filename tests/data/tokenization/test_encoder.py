@@ -19,7 +19,7 @@ from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
-from raylm.models.gguf_tokenizer import load_gguf_tokenizer
+from raylm.models.files.gguf_tokenizer import load_gguf_tokenizer
 from tests.data.support import chat
 from tests.support.tiny_model import smollm2_gguf
 

@@ -14,10 +14,10 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig, TrainerConfig
 from raylm.data.batching.batch import collate
 from raylm.errors import ConfigError, ModelError
-from raylm.models.checkpointing import enable_checkpointing
 from raylm.models.experts.lora import find_expert_adapters
 from raylm.models.export.save import export_adapter
 from raylm.models.flops import list_matrices
+from raylm.models.gradient_checkpointing import enable_checkpointing
 from raylm.models.load import build_meta_model, load_model, load_model_config
 from raylm.models.lora import targets
 from raylm.models.lora.apply import add_lora

@@ -12,8 +12,8 @@ from raylm.config.trainer import LoraConfig, TrainerConfig
 from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
 from raylm.models.attention import packed
-from raylm.models.checkpointing import enable_checkpointing
 from raylm.models.experts.routers import ExpertChoices, find_routers
+from raylm.models.gradient_checkpointing import enable_checkpointing
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.load import merge_and_verify
 from raylm.objectives.module import LossModule, try_prefix_sharing, verify_model_outputs

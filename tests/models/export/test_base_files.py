@@ -21,9 +21,9 @@ from raylm.errors import ModelError
 from raylm.models.export import probe
 from raylm.models.export.base_files import report_differences
 from raylm.models.export.save import export_model
-from raylm.models.folder import read_json
+from raylm.models.files.folder import read_json
+from raylm.models.files.weight_files import find_weight_files
 from raylm.models.load import load_model
-from raylm.models.weight_files import find_weight_files
 from raylm.utils.display import details
 from raylm.weights.gguf_writer import write_gguf
 from tests.support.published_models import FORMS, Published, build_published, compare_with_base, read_tensors, store_as

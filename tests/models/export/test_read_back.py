@@ -16,6 +16,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 
 import raylm
 from raylm.cli import main
+from raylm.cluster.placement import Node
 from raylm.config.generate import GenerateConfig
 from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ModelError
@@ -23,13 +24,12 @@ from raylm.inference.generate import check_generation
 from raylm.models.export import read_back, save
 from raylm.models.export.comparison import compare_with_trainer
 from raylm.models.export.probe import read_probe
-from raylm.models.folder import resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
 from raylm.serving.verify import find_probes
 from raylm.training import export
-from raylm.utils.placement import Node
 from tests.support.small_updates import GENTLE, LORA, build_bf16_model, load, train_and_export
 from tests.training.support import ONE_PASS, read_checkpoint
 

@@ -19,7 +19,7 @@ from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
 from raylm.training.step import train_step
-from raylm.training.strategies.single import SingleStrategy
+from raylm.training.strategies.base import SingleStrategy
 from tests.support.tiny_model import build_tiny_model, merge
 
 

@@ -13,7 +13,7 @@ from websockets.sync.server import ServerConnection, serve
 
 from raylm.config.rollout import RolloutConfig
 from raylm.rollouts.agents.environments import load_environment
-from raylm.utils.imports import load_function
+from raylm.user_code.imports import load_function
 from tests.rollouts.agents.conversations import Message
 from tests.support.waiting import wait_until
 

@@ -22,7 +22,7 @@ from raylm.runs.checkpoints.layout import (
     select_best_checkpoint,
 )
 from raylm.runs.checkpoints.reader import SavedState
-from raylm.runs.checkpoints.state import Piece, select_rank_pieces
+from raylm.runs.checkpoints.state import TensorRange, select_rank_ranges
 from raylm.runs.checkpoints.writer import CheckpointWriter
 
 ROOT = Path(__file__).parents[3]
@@ -31,8 +31,8 @@ STATE = {"model/w": torch.arange(6.0).reshape(2, 3), "optimizer/w/step": torch.t
 
 
 def _save(root: Path, step: int, loss: float | None = None) -> Path:
-    pieces = {name: Piece(tensor, 0, tuple(tensor.shape)) for name, tensor in STATE.items()}
-    CheckpointWriter(root, asynchronous=False).save(pieces, CheckpointMeta(step, loss, score=loss))
+    ranges = {name: TensorRange(tensor, 0, tuple(tensor.shape)) for name, tensor in STATE.items()}
+    CheckpointWriter(root, asynchronous=False).save(ranges, CheckpointMeta(step, loss, score=loss))
     return root / f"step-{step:08d}"
 
 
@@ -83,13 +83,13 @@ from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.writer import CheckpointWriter
-from raylm.runs.checkpoints.state import Piece
+from raylm.runs.checkpoints.state import TensorRange
 
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (1_000_000, 1_000_000))  # the kernel refuses to write more
 writer = CheckpointWriter(Path(sys.argv[1]))
-writer.save({"a": Piece(torch.ones(200_000), 0, (200_000,))}, CheckpointMeta(step=1))
-writer.save({"a": Piece(torch.ones(400_000), 0, (400_000,))}, CheckpointMeta(step=2))
+writer.save({"a": TensorRange(torch.ones(200_000), 0, (200_000,))}, CheckpointMeta(step=1))
+writer.save({"a": TensorRange(torch.ones(400_000), 0, (400_000,))}, CheckpointMeta(step=2))
 try:
     writer.wait()
 except CheckpointError as error:
@@ -177,22 +177,22 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
         read_meta(path)
 
 
-def _pieces_of_three(rank: int) -> dict[str, Piece]:
+def _ranges_of_three(rank: int) -> dict[str, TensorRange]:
     """A tensor in ranges of different sizes, a tensor that only rank 2 has, and a step count."""
     flat = torch.arange(10.0)
     cut = [slice(0, 4), slice(4, 9), slice(9, 10)][rank]
-    pieces = {"model/w": Piece(flat[cut], cut.start, (5, 2))}
+    ranges = {"model/w": TensorRange(flat[cut], cut.start, (5, 2))}
     if rank == 2:
-        pieces["model/b"] = Piece(torch.ones(3), 0, (3,))
-    return pieces | ({"optimizer/w/step": Piece(torch.tensor(7.0), 0, ())} if rank == 0 else {})
+        ranges["model/b"] = TensorRange(torch.ones(3), 0, (3,))
+    return ranges | ({"optimizer/w/step": TensorRange(torch.tensor(7.0), 0, ())} if rank == 0 else {})
 
 
-def test_the_pieces_of_three_ranks_are_one_checkpoint(tmp_path: Path) -> None:
+def test_the_ranges_of_three_ranks_are_one_checkpoint(tmp_path: Path) -> None:
     """In any order. The checkpoint exists when rank 0 has finished, and its folder contains no other files."""
     writers = [CheckpointWriter(tmp_path, rank=rank, world_size=3, token="t") for rank in range(3)]
     for rank in (0, 2, 1):
         assert find_newest_checkpoint(tmp_path) is None
-        writers[rank].save(_pieces_of_three(rank), CheckpointMeta(4))
+        writers[rank].save(_ranges_of_three(rank), CheckpointMeta(4))
     for writer in writers:
         writer.wait()
     path = find_newest_checkpoint(tmp_path)
@@ -210,12 +210,12 @@ def test_the_pieces_of_three_ranks_are_one_checkpoint(tmp_path: Path) -> None:
 def test_files_of_a_group_that_died_do_not_mix_in(tmp_path: Path) -> None:
     """Rank 1 of two has written its part, and rank 0 has died. The next group saves the same step."""
     dead = CheckpointWriter(tmp_path, rank=1, world_size=2, token="first")
-    dead.save({"a": Piece(torch.zeros(2), 2, (4,))}, CheckpointMeta(1))
+    dead.save({"a": TensorRange(torch.zeros(2), 2, (4,))}, CheckpointMeta(1))
     dead.wait()
     assert len(list(tmp_path.iterdir())) == 1
     writers = [CheckpointWriter(tmp_path, rank=rank, world_size=2, token="second") for rank in (1, 0)]
     for rank, writer in ((1, writers[0]), (0, writers[1])):
-        writer.save({"a": Piece(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1))
+        writer.save({"a": TensorRange(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1))
         writer.wait()
     path = find_newest_checkpoint(tmp_path)
     assert path is not None
@@ -227,7 +227,7 @@ def test_a_rank_that_cannot_write_is_named_by_both(tmp_path: Path) -> None:
     writers = [CheckpointWriter(tmp_path, rank=rank, world_size=2, token="t") for rank in (0, 1)]
     (tmp_path / ".step-00000001.t" / format_state_file_name(1, 2)).mkdir(parents=True)
     for rank, writer in enumerate(writers):
-        writer.save({"a": Piece(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1))
+        writer.save({"a": TensorRange(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1))
     with pytest.raises(CheckpointError, match=r"cannot be written: .*directory"):
         writers[1].wait()
     with pytest.raises(CheckpointError, match=r"cannot be written: rank 1: .*directory"):
@@ -236,11 +236,11 @@ def test_a_rank_that_cannot_write_is_named_by_both(tmp_path: Path) -> None:
 
 
 def test_what_changes_while_it_is_written_is_not_in_it(tmp_path: Path) -> None:
-    """`save` copies the pieces before it returns, except for the last checkpoint."""
+    """`save` copies the ranges before it returns, except for the last checkpoint."""
     weights = torch.zeros(3_000_000)
     writer = CheckpointWriter(tmp_path)
     for step in (1, 2):
-        writer.save({"a": Piece(weights, 0, (3_000_000,))}, CheckpointMeta(step))
+        writer.save({"a": TensorRange(weights, 0, (3_000_000,))}, CheckpointMeta(step))
         weights += 1
     writer.wait()
     for step, value in ((1, 0.0), (2, 1.0)):
@@ -248,16 +248,19 @@ def test_what_changes_while_it_is_written_is_not_in_it(tmp_path: Path) -> None:
         assert SavedState(path, read_meta(path))["a"].unique().tolist() == [value]
 
 
-def test_constant_pieces_are_written_without_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_constant_ranges_are_written_without_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The thread does not start until both tensors have changed, so the file shows which one was copied."""
-    pieces = {"copied": Piece(torch.zeros(2), 0, (2,)), "constant": Piece(torch.zeros(2), 0, (2,), is_constant=True)}
+    ranges = {
+        "copied": TensorRange(torch.zeros(2), 0, (2,)),
+        "constant": TensorRange(torch.zeros(2), 0, (2,), is_constant=True),
+    }
     threads: list[threading.Thread] = []
     writer = CheckpointWriter(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", lambda thread: threads.append(thread))
-        writer.save(pieces, CheckpointMeta(1))
-    for piece in pieces.values():
-        piece.values.fill_(1)
+        writer.save(ranges, CheckpointMeta(1))
+    for tensor_range in ranges.values():
+        tensor_range.values.fill_(1)
     threads[0].start()
     writer.wait()
     path = tmp_path / "step-00000001"
@@ -265,10 +268,10 @@ def test_constant_pieces_are_written_without_a_copy(tmp_path: Path, monkeypatch:
     assert written == {"copied": [0, 0], "constant": [1, 1]}
 
 
-def test_pieces_that_are_missing_are_found(tmp_path: Path) -> None:
+def test_ranges_that_are_missing_are_found(tmp_path: Path) -> None:
     for step, start in ((1, 1), (2, 0)):
         writer = CheckpointWriter(tmp_path)
-        writer.save({"a": Piece(torch.ones(2), start, (4,))}, CheckpointMeta(step), last=True)
+        writer.save({"a": TensorRange(torch.ones(2), start, (4,))}, CheckpointMeta(step), last=True)
         writer.wait()
         path = tmp_path / f"step-{step:08d}"
         with pytest.raises(CheckpointError, match=r"is missing elements of a"):
@@ -277,9 +280,9 @@ def test_pieces_that_are_missing_are_found(tmp_path: Path) -> None:
 
 def test_ranks_share_what_all_hold_evenly() -> None:
     state = {str(n): torch.zeros(n + 1) for n in range(50)}
-    shares = [select_rank_pieces(state, rank=rank, world_size=4) for rank in range(4)]
+    shares = [select_rank_ranges(state, rank=rank, world_size=4) for rank in range(4)]
     assert sorted(name for share in shares for name in share) == sorted(state)
-    sizes = [sum(piece.values.numel() for piece in share.values()) for share in shares]
+    sizes = [sum(tensor_range.values.numel() for tensor_range in share.values()) for share in shares]
     assert max(sizes) - min(sizes) <= 50
 
 
@@ -288,7 +291,9 @@ def test_a_tensor_takes_memory_only_while_it_is_used(tmp_path: Path) -> None:
     def count_resident_bytes() -> int:
         return sum(mapping.rss for mapping in psutil.Process().memory_maps() if str(tmp_path) in mapping.path)
 
-    CheckpointWriter(tmp_path, asynchronous=False).save({"a": Piece(torch.ones(2**20), 0, (2**20,))}, CheckpointMeta(1))
+    CheckpointWriter(tmp_path, asynchronous=False).save(
+        {"a": TensorRange(torch.ones(2**20), 0, (2**20,))}, CheckpointMeta(1)
+    )
     state = SavedState(tmp_path / "step-00000001", read_meta(tmp_path / "step-00000001"))
     tensor = state["a"]
     assert count_resident_bytes() >= tensor.nbytes

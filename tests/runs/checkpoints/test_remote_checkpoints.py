@@ -10,7 +10,7 @@ from raylm.errors import CheckpointError, StorageError
 from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, list_checkpoints, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.shard import serialize_shard
-from raylm.runs.checkpoints.state import Piece
+from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.storage.remote_path import RemotePath
 from tests.support.s3_requests import record_checkpoint_downloads
@@ -22,7 +22,7 @@ def root(bucket: object) -> RemotePath:
 
 
 def save(writer: CheckpointWriter, value: float, *, step: int = 1, start: int = 0, size: int = 2) -> None:
-    writer.save({"a": Piece(torch.full((2,), value), start, (size,))}, CheckpointMeta(step, score=value))
+    writer.save({"a": TensorRange(torch.full((2,), value), start, (size,))}, CheckpointMeta(step, score=value))
 
 
 def read_last(root: RemotePath) -> list[float]:
@@ -35,8 +35,8 @@ def test_shards_are_safetensors_files(tmp_path: Path) -> None:
     tensors = {str(dtype): torch.arange(3).to(dtype) for dtype in dtypes}
     views = {"empty": torch.zeros(0), "strided": torch.arange(6.0)[1::2], "one": torch.arange(6.0)[2::9]}
     torch.testing.assert_close(load(b"".join(serialize_shard(tensors | views))), tensors | views)
-    pieces = {name: Piece(tensor, 0, (3,)) for name, tensor in tensors.items()}
-    CheckpointWriter(tmp_path, asynchronous=False).save(pieces, CheckpointMeta(1))
+    ranges = {name: TensorRange(tensor, 0, (3,)) for name, tensor in tensors.items()}
+    CheckpointWriter(tmp_path, asynchronous=False).save(ranges, CheckpointMeta(1))
     path = find_checkpoint(tmp_path, "last")
     for name, tensor in tensors.items():
         torch.testing.assert_close(SavedState(path, read_meta(path)).read_range(name, 1, 2), tensor[1:])
@@ -45,8 +45,8 @@ def test_shards_are_safetensors_files(tmp_path: Path) -> None:
 def test_a_large_shard_is_split_into_files(root: RemotePath, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raylm.runs.checkpoints.writer.MAX_FILE_BYTES", 16)
     tensors = {name: torch.full((2,), float(number)) for number, name in enumerate("abcde")}
-    pieces = {name: Piece(tensor, 0, (2,)) for name, tensor in tensors.items()}
-    CheckpointWriter(root, asynchronous=False).save(pieces, CheckpointMeta(1))
+    ranges = {name: TensorRange(tensor, 0, (2,)) for name, tensor in tensors.items()}
+    CheckpointWriter(root, asynchronous=False).save(ranges, CheckpointMeta(1))
     path = find_checkpoint(root, "last")
     assert len(read_meta(path).files) == 3
     torch.testing.assert_close(dict(SavedState(path, read_meta(path))), tensors)
@@ -98,12 +98,12 @@ TENSORS = dict(zip(NAMES, torch.arange(60 * 512.0).view(60, 512), strict=True))
 
 @pytest.fixture
 def sharded(root: RemotePath, monkeypatch: pytest.MonkeyPatch) -> SavedState:
-    """TENSORS, written by four ranks in pieces of 512 bytes, with four checksums each."""
+    """TENSORS, written by four ranks in ranges of 512 bytes, with four checksums each."""
     monkeypatch.setattr("raylm.runs.checkpoints.shard._CHECKED_BYTES", 128)
     writers = [CheckpointWriter(root, rank=rank, world_size=4, asynchronous=False) for rank in range(4)]
     for rank in (3, 2, 1, 0):
-        pieces = {name: Piece(tensor.chunk(4)[rank], 128 * rank, (512,)) for name, tensor in TENSORS.items()}
-        writers[rank].save(pieces, CheckpointMeta(1))
+        ranges = {name: TensorRange(tensor.chunk(4)[rank], 128 * rank, (512,)) for name, tensor in TENSORS.items()}
+        writers[rank].save(ranges, CheckpointMeta(1))
     path = find_checkpoint(root, "last")
     return SavedState(path, read_meta(path))
 
@@ -157,12 +157,12 @@ def test_a_damaged_object_is_found(position: int, sharded: SavedState, root: Rem
 
 
 def test_a_background_save_keeps_parked_weights_in_reading_order(root: RemotePath) -> None:
-    pieces = {name: Piece(TENSORS[name], 0, (512,), is_constant=name in NAMES[::2]) for name in NAMES[:30]}
+    ranges = {name: TensorRange(TENSORS[name], 0, (512,), is_constant=name in NAMES[::2]) for name in NAMES[:30]}
     writer = CheckpointWriter(root)
-    writer.save(pieces, CheckpointMeta(1))
+    writer.save(ranges, CheckpointMeta(1))
     writer.wait()
     path = find_checkpoint(root, "last")
     state = SavedState(path, read_meta(path))
     with record_checkpoint_downloads() as downloads:
-        assert all(torch.equal(state[name], TENSORS[name]) for name in pieces)
+        assert all(torch.equal(state[name], TENSORS[name]) for name in ranges)
     assert downloads.sizes[1:] == [30 * 2048]

@@ -13,7 +13,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.models.export.probe import Probe
 from raylm.models.export.save import export_model
-from raylm.models.folder import list_model_files
+from raylm.models.files.folder import list_model_files
 from raylm.runs.attempts import Attempt, DatasetRecord
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.reports.model_card import write_model_card

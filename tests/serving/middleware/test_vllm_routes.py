@@ -15,7 +15,7 @@ from raylm.config.serving import LimitsConfig
 from raylm.engines.versions import NEWER_UNSAFE_ROUTES, has_vllm_0_36
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
-from raylm.serving.sharing import SERVER_ROUTES
+from raylm.serving.other_applications import SERVER_ROUTES
 from tests.serving.middleware.vllm_support import MESSAGES, vllm_app
 
 KEYS = (ApiKey("main", hash_key("s3cret")),)

@@ -19,7 +19,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.reports.run_report import write_run_report
 from raylm.training.callbacks.base import Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.training.datasets import check_validation_sets
+from raylm.training.data.datasets import check_validation_sets
 from tests.data.support import make_length_table
 from tests.support.worker_data import GivenData
 from tests.training.support import Rows, make_config, make_plan, run_in_process

@@ -17,7 +17,7 @@ from raylm.errors import ModelError
 from raylm.models.fast_layers import FastLayer
 from raylm.objectives import gradients
 from raylm.objectives.module import LossModule
-from raylm.training.strategies.single import SingleStrategy
+from raylm.training.strategies.base import SingleStrategy
 from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED, ZERO3, run_check, train_checked
 from tests.support.gradient_faults import AGREE, plant_fault, record_messages, scale_gradient
 from tests.support.ranks import Ranks

@@ -23,7 +23,7 @@ from raylm.optim.grad_scaler import LossScaler
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.training.callbacks import Run
 from raylm.training.callbacks.hessian import _draw_uniforms, draw_labels, estimate_hessian
-from raylm.training.strategies.single import SingleStrategy
+from raylm.training.strategies.base import SingleStrategy
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 CPU = torch.device("cpu")

@@ -14,6 +14,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 import raylm
+from raylm.cluster.placement import Node, Placement
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, TrainingError
 from raylm.runs.checkpoints.layout import find_checkpoint
@@ -22,7 +23,6 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch import export_task
 from raylm.training.launch.export_task import choose_export_node, export_trained_model, run_export
-from raylm.utils.placement import Node, Placement
 from tests.support.conversations import PAIRS
 from tests.support.processes import command_line
 from tests.support.tiny_model import build_tiny_model

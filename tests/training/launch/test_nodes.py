@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raylm.cluster.placement import NODE_GROUP, Node
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
@@ -15,7 +16,6 @@ from raylm.training.checks.cluster import check_cluster, find_missing, list_work
 from raylm.training.job import Resources
 from raylm.training.launch.nodes import check_connections, choose_interface, find_resources, open_port, plan_resources
 from raylm.utils.device import check_gpu
-from raylm.utils.placement import NODE_GROUP, Node
 
 
 def _config(**cluster: object) -> TrainConfig:

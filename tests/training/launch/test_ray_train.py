@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 import torch
 
+from raylm.cluster.ray_internals import make_controller_callback
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
@@ -14,7 +15,6 @@ from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import Resources
 from raylm.training.launch.ray_train import _StartTimeout, supervise
-from raylm.utils.ray_internals import make_controller_callback
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.ray_head import BIN, head_node
 

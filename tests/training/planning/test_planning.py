@@ -28,7 +28,7 @@ from raylm.training.planning.memory import STRATEGY_VARIANTS, Memory, format_str
 from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.planning.plan import _format_parts, _format_totals, format_plan
 from raylm.training.step import train_step
-from raylm.training.strategies.single import SingleStrategy
+from raylm.training.strategies.base import SingleStrategy
 from tests.support import in_process
 from tests.support.conversations import PAIRS
 from tests.support.settings import PLAIN_FULL

@@ -10,8 +10,8 @@ import torch
 from safetensors.torch import save_file
 from transformers.models.qwen3_5 import modeling_qwen3_5
 
+from raylm.training.planning.estimate import build_meta_module
 from raylm.training.planning.memory import Memory
-from raylm.training.planning.meta_module import build_meta_module
 from tests.support.model_sizes import GIB, plan_memory, write_config
 from tests.training.support import make_config
 

@@ -29,7 +29,7 @@ class HeldWeights(Callback):
 
     def before_step(self, run: Run) -> None:
         """See Callback."""
-        *blocks, last = get_decoder_blocks(run.strategy.module.model)
+        *blocks, last = get_decoder_blocks(run.model)
         self._storages: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
         self._counts: list[int] = []
         self._hooks = [block.mlp.down_proj.base_layer.register_forward_pre_hook(self._watch) for block in blocks]

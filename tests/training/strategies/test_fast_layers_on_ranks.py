@@ -29,7 +29,7 @@ class GatheredWeights(Callback):
     def before_step(self, run: Run) -> None:
         """See Callback."""
         self._counts: list[int] = []
-        blocks = get_decoder_blocks(run.strategy.module.model)
+        blocks = get_decoder_blocks(run.model)
         self._layers = [
             layer for name, layer in blocks.named_modules() if isinstance(layer, nn.Linear) and "lora" not in name
         ]

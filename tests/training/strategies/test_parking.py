@@ -274,5 +274,5 @@ def test_the_reference_model_can_be_swapped_in_and_out(models: dict[str, Path]) 
     assert compute_loss() == initial_loss
     _overwrite_weights(strategy, current)
     torch.testing.assert_close(whole_state(strategy), state, rtol=0, atol=0)
-    constant = [name for name, piece in strategy.collect_pieces().items() if piece.is_constant]
+    constant = [name for name, tensor_range in strategy.collect_ranges().items() if tensor_range.is_constant]
     assert len(constant) == 2 * 7, "a checkpoint needs no copy of the matrices of two frozen blocks"

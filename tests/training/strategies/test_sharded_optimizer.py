@@ -43,7 +43,7 @@ def _cuts(world_size: int) -> dict[str, list[tuple[int, int]]]:
 
 def _step_cut(rank: int, world_size: int, optimizer_name: str, bucket_elements: int) -> Any:
     """Takes four steps with sharded weights, with one parameter frozen in the third step. Returns the new weights, the
-    pieces of the optimizer state, and its size."""
+    ranges of the optimizer state, and its size."""
     from raylm.optim.build import build_optimizer
     from raylm.training.strategies import sharded_optimizer
 
@@ -64,7 +64,7 @@ def _step_cut(rank: int, world_size: int, optimizer_name: str, bucket_elements: 
             if not (step == 3 and name == "layers.0.w.weight")
         }
         optimizer.step(parts, [{"lr": 0.1 / step}] * len(optimizer._optimizer.param_groups))
-    held = {name: piece.values.clone() for name, piece in optimizer.collect_pieces().items()}
+    held = {name: tensor_range.values.clone() for name, tensor_range in optimizer.collect_ranges().items()}
     return weights, held, num_elements(optimizer)
 
 
@@ -227,7 +227,11 @@ def _overflowing(rank: int, world_size: int, model: str, settings: list[str]) ->
     strategy = strategy_of(config_of(model, "sophia", settings), world_size)
     batch = collate([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])
     estimate_hessian(Run(None, strategy, scaler=LossScaler(initial=1e39), micro_batches=[batch]), seed=1)
-    held = sum(piece.values.numel() for key, piece in strategy.collect_pieces().items() if key.startswith("optimizer/"))
+    held = sum(
+        tensor_range.values.numel()
+        for key, tensor_range in strategy.collect_ranges().items()
+        if key.startswith("optimizer/")
+    )
     train_step(strategy, [batch], max_grad_norm=1.0, precision="fp32", step=1)
     return held
 

@@ -10,7 +10,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.metrics import Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
-from raylm.training.worker import batches
+from raylm.training.worker import data as worker_data
 from raylm.training.worker.main import train_worker
 from tests.support.ranks import Ranks
 from tests.support.waiting import wait_until
@@ -56,12 +56,12 @@ def test_the_progress_line_shows_a_wait_for_data_until_it_ends(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = make_config(tiny_model_dir, tmp_path, "training.max_steps=3")
-    monkeypatch.setattr(batches, "_SHORT_WAIT_S", 600)
+    monkeypatch.setattr(worker_data, "_SHORT_WAIT_S", 600)
 
     def on_read(step: int) -> None:
         if step == 1:
             wait_until(lambda: read_events(tmp_path)[-1]["phase"] == Phase.WAITING_FOR_DATA, "the wait is shown")
-        monkeypatch.setattr(batches, "_SHORT_WAIT_S", 0.01 if step == 0 else 600)  # for the next step
+        monkeypatch.setattr(worker_data, "_SHORT_WAIT_S", 0.01 if step == 0 else 600)  # for the next step
 
     data = GivenData(ROWS.to_table(), make_plan(config, ROWS), on_read=on_read)
     train_worker(make_job(config), data, CPU, rank=0, world_size=1)

@@ -25,7 +25,7 @@ from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, ServingError
 from raylm.ui.app import create_app
 from raylm.ui.server import run
-from raylm.ui.server.tokens import load_token
+from raylm.ui.server.run import load_token
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 

@@ -12,6 +12,7 @@ from transformers import AutoModelForCausalLM
 
 import raylm
 from examples.vision.tiny import build_model
+from raylm.cluster.placement import Node
 from raylm.config.serving import ServeConfig
 from raylm.config.shared import ModelConfig
 from raylm.engines.vllm_engine import load_engine
@@ -22,7 +23,6 @@ from raylm.models.quantized_layers import find_quantized_layers
 from raylm.serving.checks import check_quantization
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
-from raylm.utils.placement import Node
 from raylm.weights.quantization import int4_int8_fp8
 from raylm.weights.quantization.gptq import quantize_gptq
 from raylm.weights.quantization.int4_int8_fp8 import pack_int4, plan_layout, round_to_nearest, unpack_int4

@@ -20,7 +20,7 @@ from raylm.config.load import dump_yaml
 from raylm.errors import ConfigError, ModelError
 from raylm.evaluation import folder_loss
 from raylm.models.export.probe import read_probe
-from raylm.models.folder import list_model_files
+from raylm.models.files.folder import list_model_files
 from raylm.weights.quantization import quantize
 from tests.support.published_models import compare_with_base, read_tensors
 from tests.support.tiny_model import build_tiny_model, build_tokenizer

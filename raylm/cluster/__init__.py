@@ -1,0 +1,1 @@
+"""The Ray cluster: connecting to it, placing processes on its nodes, and running as a Ray job."""

@@ -1,0 +1,480 @@
+"""Connects to a Ray cluster, or starts Ray locally for the duration of a call."""
+
+import importlib.metadata
+import logging
+import os
+import shlex
+import shutil
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from functools import cache
+from pathlib import Path
+from types import ModuleType, TracebackType
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+from raylm.cluster.ray_internals import (
+    fetch_session_name,
+    has_started_ray,
+    ignore_uv_run,
+    keep_sigterm_handler,
+    list_local_clusters,
+)
+from raylm.errors import ClusterError, ClusterTokenError, first_line
+from raylm.utils.cores import count_cores
+from raylm.utils.sockets import create_short_link, shorten_for_socket
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
+    from ray.actor import ActorHandle
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+HEAD = "node:__internal_head__"
+"""The resource that marks a Ray cluster's head node. Its amount is 1."""
+_OWN_RAY = "RAYLM_OWN_RAY"
+_USAGE = "RAY_USAGE_STATS_ENABLED"
+LOCAL_ENVIRONMENT = {
+    _OWN_RAY: "1",
+    "RAY_worker_niceness": "0",  # default: 15, so other processes would slow down workers
+    "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
+    "RAY_TRAIN_V2_ENABLED": "1",
+    "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER": "0",  # would start a process per run to watch for preemption
+    _USAGE: "0",
+}
+WORKER_ENVIRONMENT = {
+    "OMP_WAIT_POLICY": "PASSIVE",  # busy waiting of threads makes a shared machine many times slower
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # applies to Transformers too
+}
+"""Environment variables for training processes. They must be set before PyTorch is imported."""
+_FALSE_ALARMS = (
+    "PYTHON worker processes have been started on node",  # several runs on a machine with few cores
+    "Task ServeController.graceful_shutdown failed",  # every `serve.shutdown()`
+)
+"""Messages that Ray would print on stdout. It reads their filter when it's imported, so that can't wait."""
+# Needed with Ray 2.61. Drop a message once Ray no longer prints it in normal use.
+os.environ.setdefault("RAY_DEDUP_LOGS_SKIP_REGEX", "|".join(_FALSE_ALARMS))
+_TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "Unauthorized", "Forbidden")
+"""Texts in Ray's errors if a cluster rejects the token, over Ray's protocol or HTTP."""
+_JOB_REMEDY = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
+_LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
+"""Longest path of a socket of a Ray without dashboard, relative to RAY_TMPDIR. The last number is a process id."""
+
+_WAIT_NOTICE_S = 30
+"""Seconds between log lines about a node that hasn't responded yet."""
+_GRACE_S = 10
+"""Seconds that this process has to end normally after its local Ray has died. Servers have less
+(serving/processes.py)."""
+
+
+@contextmanager
+def connect_to_ray(
+    address: str | None, *, num_cpus: int | None = None, environment: Mapping[str, str] | None = None
+) -> Iterator[ModuleType]:
+    """Yields the connected `ray` module.
+
+    Reuses an open connection, or connects to `address`, RAY_ADDRESS or this job's cluster. Otherwise, starts Ray
+    locally with `num_cpus` logical CPUs (default: one per core) and stops it when the last block using it exits.
+
+    Args:
+        environment: Variables for a local Ray instance.
+
+    Raises:
+        ClusterError: The cluster doesn't respond.
+    """
+    import ray
+
+    if not ray.is_initialized():
+        num_cpus = count_cores() if num_cpus is None else num_cpus
+        _CONNECTIONS.append(_Connection(_connect(ray, address, num_cpus, environment)))
+    elif address and address not in ("auto", "local") and has_started_ray():
+        logger.warning(
+            "This process already started its own Ray instance, so the cluster at %s is not used. Call "
+            "raylm.connect(address) or ray.init(address) before you create a Dataset.",
+            address,
+        )
+    with _CONNECTIONS[-1] if _CONNECTIONS else nullcontext():  # without one, the user has connected
+        yield ray
+
+
+@contextmanager
+def connect_when_needed(address: str | None, *, num_cpus: int | None = None) -> Iterator[None]:
+    """Like `connect_to_ray`, but connects only when this thread first calls `require_ray`."""
+    with ExitStack() as stack:
+        connect = cache(lambda: stack.enter_context(connect_to_ray(address, num_cpus=num_cpus)))
+        stack.callback(_CONNECT.reset, _CONNECT.set(connect))
+        yield
+
+
+def require_ray() -> None:
+    """Opens the connection that `connect_when_needed` deferred, if any. Raises ClusterError."""
+    _CONNECT.get()()
+
+
+_CONNECT: ContextVar[Callable[[], object]] = ContextVar("connect", default=lambda: None)
+
+
+class _Connection:
+    """A connection that several blocks use, such as calls in two threads. The last one that ends closes it."""
+
+    def __init__(self, context: AbstractContextManager[None]) -> None:
+        self._context = context
+        self._num_users = 0
+        context.__enter__()
+
+    def __enter__(self) -> None:
+        self._num_users += 1
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._num_users -= 1
+        if not self._num_users:
+            _CONNECTIONS.remove(self)
+            self._context.__exit__(kind, error, trace)
+
+
+_CONNECTIONS: list[_Connection] = []
+"""The open connections of this process. There are several only after a call of `ray.shutdown()` within a block."""
+
+
+@contextmanager
+def _connect(
+    ray: ModuleType, address: str | None, num_cpus: int, environment: Mapping[str, str] | None
+) -> Iterator[None]:
+    quiet_ray()
+    remote = _choose_address(address)
+    if remote:
+        remote = _resolve_dashboard_url(remote)
+        check_address(remote)
+        try:
+            with keep_sigterm_handler():
+                ray.init(address=remote, log_to_driver=False, logging_level=logging.WARNING)
+        except (ConnectionError, RuntimeError, ValueError, ray.exceptions.AuthenticationError) as error:
+            raise _make_connection_error(remote, error) from None
+        logger.info("connected to the Ray cluster at %s", remote)
+    else:
+        logger.info("starting a local Ray instance")
+        with set_default_variables({**LOCAL_ENVIRONMENT, **(environment or {})}):
+            _start_local(ray, num_cpus)
+    # Ray Data also reads _USAGE in this process, and would start an actor that collects usage statistics.
+    variables = {_OWN_RAY: "0"} if remote else {_OWN_RAY: "1", _USAGE: "0"}  # a parent process may have a local Ray
+    is_over = threading.Event()
+    gcs_address = ray.get_runtime_context().gcs_address
+    if not remote:
+        threading.Thread(target=_exit_after_ray, args=(ray, gcs_address, is_over), daemon=True).start()
+    try:
+        with set_default_variables(variables):
+            yield
+    except ray.exceptions.RayError:
+        if not remote and has_died(gcs_address):
+            _terminate()
+        raise
+    finally:
+        is_over.set()
+        ray.shutdown()
+
+
+def _exit_after_ray(ray: ModuleType, gcs_address: str, is_over: threading.Event) -> None:
+    """Ends this process a few seconds after its local Ray has died. Otherwise, each call to Ray would wait for a minute
+    and then abort. Ray dies if systemd sends SIGTERM to all processes of a unit."""
+    gone_s = 0
+    while gone_s < _GRACE_S:
+        if is_over.wait(1) or not ray.is_initialized():  # the caller may call ray.shutdown() within the block
+            return
+        gone_s += has_died(gcs_address)
+    _terminate()
+
+
+def _terminate() -> NoReturn:
+    sys.stderr.write("terminated: the local Ray instance exited. Checkpoints and finished parts are kept.\n")
+    os._exit(128 + signal.SIGTERM)
+
+
+def has_died(gcs_address: str) -> bool:
+    """Returns whether Ray's GCS has closed its port, as it does immediately on SIGTERM. Its process may still exist."""
+    host, _, port = gcs_address.rpartition(":")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), timeout=5).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)  # a busy machine causes other errors
+    return False
+
+
+def check_address(address: str | None) -> None:
+    """Raises ClusterError if Ray cannot connect to an address, by default RAY_ADDRESS, from this machine. Ray itself
+    needs a minute to notice that the machine is not a node. Does nothing if Ray is already connected."""
+    import psutil
+
+    address = _choose_address(address)
+    if not address or is_connected():
+        return
+    address = _resolve_dashboard_url(address)
+    if address.startswith("ray://"):
+        raise ClusterError(f"Ray cluster {address}", "raylm does not support Ray Client.", _JOB_REMEDY)
+    host, _, port = address.rpartition(":")
+    if not port.isdigit():  # `auto`
+        return
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), timeout=10).close()
+    except OSError as error:
+        raise _make_connection_error(address, error) from None
+    if not any(process.info["name"] == "raylet" for process in psutil.process_iter(["name"])):
+        raise ClusterError(f"Ray cluster {address}", "this machine is not one of its nodes.", _JOB_REMEDY)
+
+
+def _choose_address(address: str | None) -> str | None:
+    """Returns the address of the cluster, or None for a local Ray. As in Ray, RAY_ADDRESS also replaces `auto`."""
+    if address and address != "auto":
+        return address
+    return os.environ.get("RAY_ADDRESS") or address
+
+
+def _resolve_dashboard_url(address: str) -> str:
+    """Returns `HOST:PORT` of the cluster behind the URL of a dashboard, and other addresses unchanged.
+
+    Raises:
+        ClusterError: This machine isn't a node of that cluster. A port of this machine may be forwarded to another
+            cluster, so the host in the URL does not show that.
+    """
+    if not address.startswith(("http://", "https://")):
+        return address
+    clusters = list_local_clusters()
+    try:
+        session_name = fetch_session_name(address) if clusters else ""
+    except (OSError, ValueError, KeyError) as error:
+        raise _make_connection_error(address, error) from None
+    if session_name not in clusters:
+        problem = "is a dashboard address, and this machine is not a node of its cluster."
+        remedy = f"{_JOB_REMEDY} Or unset RAY_ADDRESS to run on this machine."
+        raise ClusterError(f"Ray cluster {address}", problem, remedy)
+    return clusters[session_name]
+
+
+def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: Any) -> dict[str, T]:
+    """Calls a function on each of the nodes with the given ids.
+
+    Waits as long as a node is alive, because installing a runtime_env can take minutes.
+
+    Returns:
+        The results by node id, except for lost nodes.
+
+    Raises:
+        ClusterError: A node fails to install the runtime_env.
+    """
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    remote = ray.remote(num_cpus=0, max_retries=0)(function)
+    calls = {
+        node: remote.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote(*arguments)
+        for node in nodes
+    }
+    names = {node["NodeID"]: f"{node['NodeManagerHostname']} ({node['NodeManagerAddress']})" for node in ray.nodes()}
+    results = {}
+    for node, call in calls.items():
+        where = f"node {names.get(node, node)}"
+        while not ray.wait([call], timeout=_WAIT_NOTICE_S)[0]:
+            logger.info("waiting for %s, which may still be installing the runtime_env", where)
+        try:
+            results[node] = ray.get(call)
+        except (ray.exceptions.NodeDiedError, ray.exceptions.TaskUnschedulableError):
+            logger.warning("Skipping %s, which has left the cluster.", where)
+        except ray.exceptions.RuntimeEnvSetupError as error:
+            remedy = "See runtime_env_setup-*.log in Ray's logs on that node."
+            raise ClusterError(where, "could not install the runtime_env.", remedy) from error
+    return results
+
+
+def start_actor(node: str, kind: type, *arguments: Any, **options: int) -> "ActorHandle":
+    """Starts an actor on the given node. It reserves no CPU and exits with this process.
+
+    Args:
+        options: Ray actor options, such as `max_restarts`.
+    """
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    on_node = NodeAffinitySchedulingStrategy(node, soft=False)
+    return ray.remote(num_cpus=0)(kind).options(scheduling_strategy=on_node, **options).remote(*arguments)
+
+
+def get_results(references: "Iterable[ObjectRef]") -> list[Any]:
+    """Returns the results of Ray tasks. Raises their own errors, without Ray's wrapper."""
+    import ray
+
+    try:
+        return list(ray.get(list(references)))
+    except ray.exceptions.RayTaskError as error:
+        raise (error.cause if isinstance(error.cause, Exception) else error) from None
+
+
+def list_other_nodes() -> list[dict[str, Any]]:
+    """Returns Ray's description of every node except this one."""
+    import ray
+
+    here = ray.get_runtime_context().get_node_id()
+    return [node for node in ray.nodes() if node["Alive"] and node["NodeID"] != here]
+
+
+def _make_connection_error(address: str, error: BaseException) -> ClusterError:
+    """Returns the error for a failed connection. Only the cause of Ray's error shows that a token was rejected."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if any(sign in f"{type(cause).__name__}: {cause}" for sign in _TOKEN_ERRORS):
+            return ClusterTokenError(
+                f"Ray cluster {address}",
+                "token authentication failed.",
+                "Set RAY_AUTH_MODE=token, and store the cluster's token in RAY_AUTH_TOKEN or ~/.ray/auth_token. "
+                "If the cluster has no token, set RAY_AUTH_MODE=disabled.",
+            )
+        cause = cause.__cause__ or cause.__context__
+    problem = " ".join(str(error).split()[:30]).rstrip(".")
+    remedy = "Install matching versions here." if "Version mismatch" in problem else "Start it, or unset RAY_ADDRESS."
+    return ClusterError(f"Ray cluster {address}", f"does not respond: {problem}.", remedy)
+
+
+def is_connected() -> bool:
+    """Returns whether this process is connected to Ray, without importing it."""
+    ray = sys.modules.get("ray")
+    return bool(ray and ray.is_initialized())
+
+
+def is_local(address: str | None) -> bool:
+    """Returns whether `connect_to_ray` would start a local Ray."""
+    return not (is_connected() or address or os.environ.get("RAY_ADDRESS"))
+
+
+def describe_connecting(address: str | None) -> str:
+    """Returns the progress text shown while `connect_to_ray` runs."""
+    return "starting Ray" if is_local(address) else "connecting to Ray"
+
+
+def uses_local_ray() -> bool:
+    """Returns whether this process uses a local Ray instance (without a dashboard) started by `connect_to_ray`."""
+    return os.environ.get(_OWN_RAY) == "1"
+
+
+def count_usable_gpus() -> int:
+    """Returns the number of local GPUs that PyTorch can use. Ray would also count old GPUs and old drivers.
+
+    Imports PyTorch only if its build supports GPUs. The import takes seconds, and 200 MiB while a server runs.
+    """
+    if importlib.metadata.version("torch").endswith("+cpu"):
+        return 0
+    import torch
+
+    from raylm.utils.device import has_usable_gpu
+
+    return torch.cuda.device_count() if has_usable_gpu() else 0
+
+
+def find_local_gpus() -> int:
+    """Returns `count_usable_gpus()`, and warns if this machine has only GPUs that PyTorch can't use."""
+    num_gpus = count_usable_gpus()
+    if not num_gpus and shutil.which("nvidia-smi") and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
+        logger.warning("PyTorch can't use this machine's GPUs, so raylm uses its CPUs (see docs/installation.md).")
+    return num_gpus
+
+
+def is_on_cluster() -> bool:
+    """Returns whether this process is connected to a cluster that it didn't start itself."""
+    return is_connected() and not uses_local_ray() and not has_started_ray()
+
+
+def _start_local(ray: ModuleType, num_cpus: int) -> None:
+    """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
+    user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
+    temp_dir = shorten_for_socket(user_folder, _LONGEST_SOCKET)
+    python = make_shell_safe_python()
+    num_gpus = find_local_gpus()
+    for attempt in (1, 2):
+        try:
+            with (
+                keep_sigterm_handler(),
+                ignore_uv_run(),
+                _keep_token_private(),
+                _set_executable(python),
+                _set_variables({"RAY_TMPDIR": temp_dir}),
+            ):
+                ray.init(
+                    address="local",
+                    num_cpus=num_cpus,
+                    num_gpus=num_gpus,
+                    include_dashboard=False,
+                    log_to_driver=False,
+                    logging_level=logging.WARNING,
+                )
+            return
+        except Exception as error:  # Ray raises a bare Exception here
+            ray.shutdown()
+            if attempt == 2:
+                problem = f"failed to start: {first_line(error)}"
+                raise ClusterError("local Ray", problem, "Free up memory, disk or CPU.") from error
+            logger.warning("The local Ray instance did not start in time, retrying: %s", error)
+
+
+def make_shell_safe_python() -> str:
+    """Returns a path to this Python that needs no quoting, through a link to its environment if necessary.
+
+    As of 2.61, Ray passes the path to bash unquoted, so no worker starts if it has a space. Setting `py_executable`
+    would miss Ray's own actors, and the libraries that vLLM puts in LD_PRELOAD, which has no quoting.
+    """
+    if shlex.quote(sys.executable) == sys.executable:
+        return sys.executable
+    python = Path(sys.executable)
+    environment = python.parent.parent
+    return str(create_short_link(str(environment)) / python.relative_to(environment))
+
+
+@contextmanager
+def _set_executable(python: str) -> Iterator[None]:
+    previous = sys.executable
+    sys.executable = python
+    try:
+        yield
+    finally:
+        sys.executable = previous
+
+
+@contextmanager
+def _keep_token_private() -> Iterator[None]:
+    """Keeps other users from reading the token that `ray.init` creates. Before Ray 2.60.1, it's world-readable."""
+    folder = Path(os.path.expanduser("~/.ray"))
+    with suppress(OSError):  # a read-only home, where Ray can't create a token either
+        folder.mkdir(exist_ok=True)
+        folder.chmod(0o700)
+    yield
+    with suppress(OSError):
+        (folder / "auth_token").chmod(0o600)
+
+
+def quiet_ray() -> None:
+    """Silences Ray's routine logging, such as the line for each dataset execution."""
+    import ray.data  # noqa: F401  (the import sets its log level)
+
+    for name in ("ray.data", "ray.train", "ray.tune"):
+        logging.getLogger(name).setLevel(logging.ERROR)
+
+
+def set_default_variables(values: Mapping[str, str]) -> AbstractContextManager[None]:
+    """Sets environment variables within the block, except those that are already set."""
+    return _set_variables({name: value for name, value in values.items() if name not in os.environ})
+
+
+@contextmanager
+def _set_variables(values: Mapping[str, str]) -> Iterator[None]:
+    previous = {name: os.environ[name] for name in values if name in os.environ}
+    os.environ.update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            os.environ.pop(name, None)
+        os.environ.update(previous)

@@ -1,0 +1,87 @@
+"""Support for running under `ray job submit`, where the working directory is temporary and shutdown has a deadline.
+
+Ray unpacks `--working-dir` into a folder whose name is a hash of all files, and deletes it after the job. Workers need
+absolute paths into this folder. Records that outlast the job get paths relative to it instead, which are valid in the
+next job and in the folder from which the job was submitted.
+"""
+
+import logging
+import os
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from raylm.errors import RunDirError
+from raylm.utils.display import is_ray_job
+
+logger = logging.getLogger(__name__)
+
+STOP_WAIT_VARIABLE = "RAY_JOB_STOP_WAIT_TIME_S"
+DEFAULT_STOP_WAIT_S = 3
+"""Ray's default time between SIGTERM and SIGKILL in `ray job stop`."""
+_JOB_PATH = re.compile(r"/.*?/runtime_resources/working_dir_files/[^/]+(?:/(?P<relative>.*))?")
+
+
+def read_stop_wait_s() -> int | None:
+    """Returns the seconds after which `ray job stop` kills this process, or None if it is not the driver of a job.
+
+    The driver inherits the variable from the job's supervisor, which applies it.
+    """
+    if not is_ray_job():
+        return None
+    value = os.environ.get(STOP_WAIT_VARIABLE, "").strip()
+    return int(value) if value.isdecimal() else DEFAULT_STOP_WAIT_S
+
+
+def is_in_job_folder(path: str | Path) -> bool:
+    """Returns whether a path is in the temporary working directory of a job."""
+    return _JOB_PATH.fullmatch(os.path.abspath(path)) is not None
+
+
+def make_job_paths_relative(value: Any) -> Any:
+    """Makes the paths in a JSON value relative to the working directory of a job, if they are in it. Also works in the
+    workers of the job, and for `file.py:name`."""
+    if isinstance(value, Mapping):
+        return {key: make_job_paths_relative(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(make_job_paths_relative(inner) for inner in value)
+    match = _JOB_PATH.fullmatch(value) if isinstance(value, str) else None
+    if match is None:
+        return value
+    return match["relative"] or "."
+
+
+def check_outlasts_job(output: str | Path, setting: str, *, is_default: bool = False) -> None:
+    """Raises RunDirError if Ray would delete an output with the working directory of a job.
+
+    Args:
+        setting: Its name in the message.
+        is_default: Whether the files are written by default, like evaluation results. If so, it only warns.
+    """
+    path = os.path.abspath(Path(output).expanduser())
+    if "://" in str(output) or not is_in_job_folder(path):
+        return
+    error = RunDirError(
+        setting,
+        f"{make_job_paths_relative(path)} is in a Ray job's temporary folder and would be deleted with it.",
+        "Use an absolute path on shared storage.",
+    )
+    if not is_default:
+        raise error
+    logger.warning("%s", error)
+
+
+def check_shared_folder(folder: str, setting: str, remedy: str = "Use an absolute path on shared storage.") -> None:
+    """Raises RunDirError if a job's workers would write to a relative or temporary folder. Even without
+    `--working-dir`, a job's folder exists on only one node."""
+    if is_ray_job() and not Path(folder).expanduser().is_absolute():
+        raise RunDirError(setting, f"{folder} is a relative path, but a Ray job runs in a temporary folder.", remedy)
+    check_outlasts_job(folder, setting)
+
+
+def warn_about_job_files(paths: Iterable[str]) -> None:
+    """Warns about a run's relative paths, which may refer to different files in another working directory."""
+    for path in paths:
+        if "://" not in path and not os.path.isabs(path):
+            logger.warning("The run read %s from its Ray job's folder. Using %s.", path, os.path.abspath(path))

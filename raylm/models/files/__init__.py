@@ -1,0 +1,1 @@
+"""A model's files: finding, downloading, checking and converting them, without loading the model."""

@@ -1,0 +1,482 @@
+"""Resolves `model.path` to a folder that Transformers and vLLM can load, and safely writes new model folders.
+
+GGUF files are dequantized once into a Hugging Face folder in the user's cache. vLLM's GGUF reader does not support
+every device, and training, serving and evaluation should use the same weights. The cost is two bytes of disk space
+per weight, or four for a file in f32. FP8 and MXFP4 files use the same cache (dequantize.py), but servers read the
+originals.
+"""
+
+import contextlib
+import fnmatch
+import hashlib
+import io
+import json
+import logging
+import math
+import re
+import shutil
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, cast
+
+from raylm.errors import ModelError
+from raylm.models.files.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri
+from raylm.models.files.generation_config import list_eos_token_ids
+from raylm.models.files.legacy_keys import add_config_keys, add_tokenizer_keys
+from raylm.storage.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
+from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.locks import is_locked, lock_file, work_folder
+from raylm.storage.remote_path import AnyPath, PathT, parse_path, to_location
+from raylm.storage.urls import to_local_path
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+logger = logging.getLogger(__name__)
+
+_RUNS = "runs/"
+"""Folder of runs in the default of `output`."""
+_EXPORTS = ("export", "best/export")
+"""The exported model's subfolder in a run directory and in a sweep directory."""
+_CONVERSION = "v3"
+"""Version of the GGUF conversion, which is part of the folder names. Increase it when the conversion changes, so that
+old folders are not reused."""
+_COMMIT = "_commit_hash"
+"""Attribute of a Transformers configuration. Transformers does not set it, and never writes it to config.json."""
+INDEX_FILE = "model.safetensors.index.json"
+_LARGE_BYTES = 32 * 2**20
+_SIGNATURE = "\n<!-- written by raylm: "
+SMALL_FILES = (
+    "*config.json",
+    "verify.json",
+    "added_tokens.json",
+    "*chat_template*",
+    "merges.txt",
+    "special_tokens_map.json",
+    "*.tiktoken",
+    "tokenizer*",
+    "*.model",
+    "vocab.*",
+)
+"""Patterns for the files of a model other than its weights and its code."""
+_MODEL_FILES = ("*.safetensors", "*.safetensors.index.json", *SMALL_FILES)
+
+
+@dataclass(frozen=True, slots=True)
+class ModelLocation:
+    """The resolved `model.path`: a Hub ID, a URI, or the absolute path of a folder or a GGUF file."""
+
+    kind: Literal["hub", "uri", "folder", "gguf"]
+    path: str
+
+
+def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
+    """Resolves `model.path` without loading the model.
+
+    Args:
+        needs_weights: False also accepts a folder with only the configuration and the tokenizer.
+
+    Raises:
+        ModelError: The path does not exist, or the folder has no configuration or no complete weights.
+    """
+    if get_scheme(path):
+        remote = open_model_uri(path)
+        _check_folder(remote, needs_weights=needs_weights)
+        return ModelLocation("uri", remote.url)
+    local = to_local_path(path)
+    if local.is_dir():
+        _check_folder(local, needs_weights=needs_weights)
+        return ModelLocation("folder", str(local.resolve()))
+    if local.is_file():
+        if local.suffix != ".gguf":
+            raise ModelError(path, "is a file, but not a .gguf file.", "Use a Hub ID, a model folder or a GGUF file.")
+        _refuse_pointers([local])
+        return ModelLocation("gguf", str(local.resolve()))
+    if path.startswith((".", "/", "~")) or path.count("/") > 1 or local.suffix == ".gguf":
+        raise ModelError(path, "there is no such file or folder.", "Use a Hub ID, a model folder or a GGUF file.")
+    if path.startswith(_RUNS):  # without this check, the Hub would be asked, which takes long
+        raise ModelError(path, "there is no such file or folder.", "Run `raylm runs` to list your runs.")
+    return ModelLocation("hub", path)
+
+
+def resolve_model_folder(path: str, revision: str | None = None, *, needs_weights: bool = True) -> str:
+    """Returns a Hub ID or a URI (see download.py) unchanged, and otherwise a local folder. Converts GGUF files.
+
+    Args:
+        needs_weights: See `locate_model`.
+    """
+    if get_scheme(path) and not needs_weights:  # saves requests: `fetch_model` checks the small files
+        return open_model_uri(path).url
+    location = locate_model(path, needs_weights=needs_weights)
+    if location.kind != "gguf":
+        return location.path
+    file = Path(location.path)
+    return str(convert_once(f"{file.stem}-{digest_file(file)[:12]}-{_CONVERSION}", partial(_convert_gguf, file)))
+
+
+def resolve_local_model(path: str) -> str:
+    """Returns a folder or Hub ID that Transformers and vLLM can load on this node. Downloads the weights at a URI."""
+    return resolve_model_folder(fetch_model(path, weights=True))
+
+
+def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
+    """Returns the folder `name` of the user's cache. Waits while another process converts the same model.
+
+    Args:
+        convert: Called with the folder if it does not exist. Must write into a `work_folder`, and rename the result.
+    """
+    cache = get_user_cache()
+    target = cache / name
+    for work in cache.glob(".*.[0-9]*"):  # for all models: a killed conversion may never be retried
+        if not is_locked(cache / "locks" / work.stem.removeprefix(".")):
+            shutil.rmtree(work, ignore_errors=True)
+    if not target.is_dir():
+        with lock_file(cache / "locks" / name, wait_s=math.inf):
+            if not target.is_dir():
+                convert(target)
+    return target
+
+
+def fetch_model_files(names: Sequence[str], model: str, revision: str | None = None) -> str:
+    """Returns the folder with small files of a model, such as its configuration. Downloads them if necessary.
+
+    Returns the Hub ID if its download fails; the library that loads it reports why.
+
+    Args:
+        model: Folder, URI or Hub ID.
+    """
+    if get_scheme(model) or Path(model).is_dir():
+        return fetch_model(model, weights=False)
+    from transformers.utils import cached_file
+
+    folder = model
+    for name in names:
+        with contextlib.suppress(OSError):  # not every model has all of these files
+            folder = str(Path(cached_file(model, name, revision=revision)).parent)
+    return folder
+
+
+def find_exported_model(path: str) -> str:
+    """Returns the exported model's path for a run or sweep directory. Returns other paths unchanged."""
+    folder = open_model_uri(path) if get_scheme(path) else to_local_path(path)
+    for name in _EXPORTS:
+        export = folder / name
+        if (export / "config.json").is_file():
+            return to_location(export.resolve() if isinstance(export, Path) else export)
+    return path
+
+
+def derive_model_name(path: str) -> str:
+    """Returns the last part of a path or Hub ID without .gguf. The exported model of a run or sweep has the name of its
+    directory: `runs/sft/export` becomes sft."""
+    if get_scheme(path):
+        path = format_path(path)
+    folder = re.sub(r"(?<=[^/])(/best)?/export$", "", str(Path(path).expanduser().absolute()))
+    return Path(folder).name.removesuffix(".gguf")
+
+
+def find_downloaded_commit(path: str, revision: str | None = None) -> str | None:
+    """Returns the commit of a Hub model. Returns `revision` for other models, and if the model is not downloaded."""
+    from transformers.utils.hub import try_to_load_from_cache
+
+    if get_scheme(path) or locate_model(path, needs_weights=False).kind != "hub":
+        return revision
+    config_file = try_to_load_from_cache(path, "config.json", revision=revision)
+    return Path(config_file).parent.name if isinstance(config_file, str) else revision
+
+
+def record_origin(hf_config: "PreTrainedConfig", path: str, revision: str | None) -> None:
+    """Records a loaded config's origin, which exports copy extra files from and adapters name as their base. It's never
+    a quantized model's bf16 copy, which exists only on this machine."""
+    hf_config.name_or_path = resolve_model_folder(path, revision, needs_weights=False)
+    setattr(hf_config, _COMMIT, find_downloaded_commit(path, revision))
+
+
+def get_loaded_commit(hf_config: "PreTrainedConfig") -> str | None:
+    """Returns the commit that `record_origin` has recorded for a Hub model."""
+    return getattr(hf_config, _COMMIT, None)
+
+
+def resolve_commit(path: str, revision: str | None = None) -> str | None:
+    """Resolves a Hub model's revision to its current commit and downloads its config. Returns `revision` for other
+    models, or if the download fails."""
+    if get_scheme(path) or locate_model(path, needs_weights=False).kind != "hub":
+        return revision
+    fetch_model_files(["config.json"], path, revision)
+    return find_downloaded_commit(path, revision)
+
+
+def has_score_head(architectures: Sequence[str] | None) -> bool:
+    """Returns whether `architectures` of a model's config.json names a reward model or another classifier."""
+    return any(name.endswith("ForSequenceClassification") for name in architectures or ())
+
+
+def is_embedding_model(model: str) -> bool:
+    """Returns whether a folder or Hub model has the files of sentence-transformers, or a class without an output
+    layer."""
+    if (Path(fetch_model_files(["modules.json"], model)) / "modules.json").is_file():
+        return True
+    names = read_config_json(model).get("architectures") or ()
+    if not (configs := {name.removesuffix("Model") + "Config" for name in names if name.endswith("Model")}):
+        return False
+    from transformers.models.auto.auto_mappings import CONFIG_MAPPING_NAMES  # the table of models would import PyTorch
+
+    return not configs.isdisjoint(CONFIG_MAPPING_NAMES.values())
+
+
+def list_model_files(folder: PathT) -> list[PathT]:
+    """Returns the files in a model or adapter folder that an export writes. Other files, such as a license or a
+    conversion to another format, belong to the user."""
+    files = [path for path in folder.glob("*") if any(fnmatch.fnmatch(path.name, pattern) for pattern in _MODEL_FILES)]
+    card = folder / "README.md"
+    if card.is_file() and card.read_text() == sign_card(card.read_text().rpartition(_SIGNATURE)[0]):
+        files.append(card)
+    return cast("list[PathT]", files)
+
+
+def sign_card(card: str) -> str:
+    """Adds a digest to a model card, so that a card the user has edited isn't overwritten."""
+    return f"{card}{_SIGNATURE}{hashlib.sha256(card.encode()).hexdigest()[:16]} -->\n"
+
+
+def list_code_files(folder: Path) -> set[Path]:
+    """Returns the Python files with the classes of a model and its tokenizer, and those that they import."""
+    classes = json.dumps([read_json(file).get("auto_map") for file in folder.glob("*config.json")])
+    # REPOSITORY--module.Class has no file here
+    modules = re.findall(r'"(\w+)\.\w+"', classes)
+    files = set[Path]()
+    while modules:
+        path = folder / f"{modules.pop()}.py"
+        if path.is_file() and path not in files:
+            files.add(path)
+            modules += re.findall(r"^\s*from\s+\.(\w+)", path.read_text(encoding="utf-8"), re.MULTILINE)
+    return files
+
+
+def list_small_files(folder: Path) -> list[Path]:
+    """Returns the files of a model other than its weights: configuration, tokenizer, chat templates and code."""
+    paths = [path for path in (*list_model_files(folder), *list_code_files(folder)) if ".safetensors" not in path.name]
+    return [file for path in paths for file in (path, *path.rglob("*")) if file.is_file()]
+
+
+def copy_model_files(source: Path, target: Path) -> None:
+    """Copies the files of `list_small_files` into the folder `target`."""
+    for file in list_small_files(source):
+        copy = target / file.relative_to(source)
+        copy.parent.mkdir(exist_ok=True)  # further chat templates have a folder
+        shutil.copyfile(file, copy)
+
+
+def read_config_json(model: str, revision: str | None = None) -> dict[str, Any]:
+    """Returns the content of config.json of a folder or Hub model; empty if there is none."""
+    return read_json(Path(fetch_model_files(["config.json"], model, revision)) / "config.json")
+
+
+def read_hidden_size(path: str, revision: str | None = None) -> int | None:
+    """Returns the width of a model's text decoder, or None if its config.json doesn't say."""
+    config = read_config_json(resolve_model_folder(path, revision, needs_weights=False), revision)
+    config = config.get("text_config") or config
+    sizes = (config.get(key) for key in ("hidden_size", "n_embd", "n_embed", "d_model"))
+    return next((size for size in sizes if isinstance(size, int)), None)
+
+
+def read_json(file: AnyPath) -> dict[str, Any]:
+    """Reads a JSON file of a model. Returns an empty dictionary if it does not exist.
+
+    Raises:
+        ModelError: For invalid JSON.
+    """
+    if not file.is_file():
+        return {}
+    try:
+        content: dict[str, Any] = json.loads(file.read_bytes().decode())
+    except ValueError as error:
+        raise ModelError(str(file), f"is not valid JSON: {error}.", "Copy the model folder again.") from None
+    return content
+
+
+def is_adapter(folder: str) -> bool:
+    """Returns whether a folder or URI contains a PEFT adapter."""
+    return (parse_path(folder) / "adapter_config.json").is_file()
+
+
+def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
+    names = sorted(file.name for file in folder.glob("*"))
+    if not names and not folder.is_dir():
+        raise ModelError(str(folder), "there are no objects at this URI.", "Check the bucket and the path.")
+    if set(names).isdisjoint(MODEL_CONFIGS):
+        export = next((name for name in _EXPORTS if (folder / name / "config.json").is_file()), None)
+        remedy = ""
+        if export:
+            remedy = f"Its model is {folder / export}."
+        elif (folder / "checkpoints").is_dir():
+            remedy = f"Export this run's model: raylm export {folder}"
+        elif (folder / "adapter" / "adapter_config.json").is_file():
+            remedy = f"Merge its adapter into a model: raylm adapter merge {folder / 'adapter'} --output FOLDER"
+        raise ModelError(str(folder), "has no config.json, so it is not a model folder.", remedy)
+    if isinstance(folder, Path):
+        # tokenizer.model and similar files are read only if there is no tokenizer.json.
+        used = [name for name in names if "tokenizer.json" not in names or name.endswith((".safetensors", ".json"))]
+        _refuse_pointers([folder / name for pattern in _MODEL_FILES for name in fnmatch.filter(used, pattern)])
+    if fnmatch.filter(names, "*.safetensors"):
+        if "adapter_config.json" not in names:  # models/lora/files.py checks adapters
+            check_weight_files(folder)
+        return
+    if any(folder.glob("*.bin")) or any(folder.glob("*.pt")):
+        raise ModelError(str(folder), *ONLY_PICKLE)
+    if needs_weights:
+        raise ModelError(str(folder), "has no weights (*.safetensors).", "Copy the complete model folder.")
+
+
+def _refuse_pointers(files: Sequence[Path]) -> None:
+    """Raises ModelError for the first file that is a Git LFS pointer."""
+    for file in files:
+        with contextlib.suppress(OSError), file.open("rb") as stream:  # the code that needs the file reports OSError
+            if is_lfs_pointer(stream.read(len(LFS_START))):
+                raise ModelError(str(file), *LFS_POINTER)
+
+
+def check_weight_files(folder: AnyPath) -> None:
+    """Raises ModelError if a file of weights is missing or incomplete, for example after an interrupted copy."""
+    from safetensors import SafetensorError, safe_open
+
+    files: list[AnyPath] = list(folder.glob("*.safetensors"))
+    listed = read_json(folder / INDEX_FILE).get("weight_map", {})
+    missing = sorted({*listed.values()} - {file.name for file in files})
+    if missing:
+        raise ModelError(str(folder), f"has no {missing[0]}, which its index lists.", "Copy the complete model folder.")
+    for file in sorted(file for file in files if isinstance(file, Path)):  # objects are checked after the download
+        try:
+            with safe_open(file, framework="np"):  # compares the size of the file with its header
+                pass
+        except SafetensorError as error:
+            raise ModelError(str(file), f"is incomplete or damaged: {error}.", "Copy the file again.") from None
+
+
+@contextmanager
+def hide_deepspeed() -> Iterator[None]:
+    """Prevents Transformers from importing DeepSpeed when it saves a model. The import takes more than a second, and
+    logs a warning on machines without a GPU."""
+    sys.modules.setdefault("deepspeed", None)  # type: ignore[arg-type]  # importlib.util.find_spec then finds none
+    try:
+        yield
+    finally:
+        if sys.modules.get("deepspeed") is None:
+            sys.modules.pop("deepspeed", None)
+
+
+@contextmanager
+def write_model_folder(target: Path, hf_config: "PreTrainedConfig | None" = None) -> Iterator[Path]:
+    """Yields a temporary folder, which replaces `target` when the block ends without an error. Files that the user has
+    added to `target` are kept. If a process was killed while it replaced `target`, the next call restores it.
+
+    Args:
+        hf_config: The Transformers configuration that the block writes. config.json then keeps the keys of its base.
+    """
+
+    def keep_files(work: Path) -> None:
+        replaced = work / "replaced"
+        if not replaced.exists():
+            return
+        if not target.exists():
+            replaced.rename(target)
+            return
+        for path in set(replaced.iterdir()) - set(list_model_files(replaced)):
+            if not (target / path.name).exists():
+                path.rename(target / path.name)
+
+    with work_folder(target, keep_files) as work:
+        scratch = work / "new"
+        with hide_deepspeed():
+            yield scratch
+        check_weight_files(scratch)
+        _add_legacy_keys(scratch, hf_config)
+        config_file = scratch / "config.json"
+        mode = config_file.stat().st_mode if config_file.is_file() else 0o644
+        for file in scratch.rglob("*.safetensors"):  # created for their owner only
+            file.chmod(mode)
+        if target.exists():
+            target.rename(work / "replaced")
+        scratch.rename(target)
+
+
+def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None:
+    """Adds the keys that Transformers 4 reads (models/files/legacy_keys.py)."""
+    config = read_json(folder / "config.json")
+    tokenizer_config = read_json(folder / "tokenizer_config.json")
+    base = {}
+    if hf_config is not None and hf_config.name_or_path:
+        with contextlib.suppress(ValueError):  # a folder that was deleted is no valid Hub ID
+            base = read_config_json(hf_config.name_or_path, get_loaded_commit(hf_config))
+    add_config_keys(config, base, hf_config)
+    add_tokenizer_keys(tokenizer_config)
+    for name, content in (("config.json", config), ("tokenizer_config.json", tokenizer_config)):
+        if content:
+            (folder / name).write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+
+
+def digest_file(file: Path) -> str:
+    """Returns a file's SHA-256. Large files' digests are cached by path, size and timestamps, because every process in
+    a run needs them and hashing 40 GB takes minutes."""
+    stat = file.stat()
+    if stat.st_size < _LARGE_BYTES:
+        return hashlib.sha256(file.read_bytes()).hexdigest()
+    cache_key = f"{file.resolve()}:{stat.st_size}:{stat.st_mtime_ns}:{stat.st_ctime_ns}"  # a copy can keep the mtime
+    cache_file = get_user_cache() / "hashes" / hashlib.sha256(cache_key.encode()).hexdigest()[:24]
+    if cache_file.is_file():
+        return cache_file.read_text()
+    if stat.st_size > 2**30:
+        logger.info("computing the digest of %s (first use only)", file)
+    with file.open("rb") as handle:
+        digest = hashlib.file_digest(handle, "sha256").hexdigest()
+    with contextlib.suppress(OSError):  # the cache may be read-only
+        cache_file.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(cache_file, digest)
+    return digest
+
+
+def _convert_gguf(file: Path, target: Path) -> None:
+    """Dequantizes a GGUF file into the folder `target`."""
+    import gguf
+    import torch
+    from transformers import AutoModelForCausalLM, GgufConfig
+
+    from raylm.models.files.gguf_tokenizer import load_gguf_tokenizer, read_end_of_turn_ids
+
+    tokenizer = load_gguf_tokenizer(file)
+    logger.info("converting %s, once", file.name)
+    # bf16 would round away the small changes of a training for which a file has a wider type.
+    types = {tensor.tensor_type.name for tensor in gguf.GGUFReader(file).tensors if len(tensor.shape) > 1}
+    dtype = {("F32",): torch.float32, ("F16",): torch.float16}.get(tuple(types), torch.bfloat16)
+    with contextlib.redirect_stderr(io.StringIO()), write_model_folder(target) as scratch:  # stderr: progress bars
+        model = AutoModelForCausalLM.from_pretrained(
+            str(file.parent),
+            gguf_file=file.name,
+            trust_remote_code=False,
+            dtype=dtype,
+            quantization_config=GgufConfig(dequantize=True),
+        )
+        # Until `save_pretrained` stops converting the weights back to GGUF, as it does in Transformers 5.19.
+        model._weight_conversions = None
+        ends = list_eos_token_ids(model.generation_config.eos_token_id)
+        model.generation_config.eos_token_id = list(dict.fromkeys([*ends, *read_end_of_turn_ids(file)])) or None
+        model.save_pretrained(scratch)
+        tokenizer.save_pretrained(scratch)
+
+
+@contextmanager
+def hide_progress_bars() -> Iterator[None]:
+    """Hides Transformers' progress bars within the block, since they would garble the progress line."""
+    from transformers.utils import logging
+
+    was_enabled = logging.is_progress_bar_enabled()
+    logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            logging.enable_progress_bar()

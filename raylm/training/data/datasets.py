@@ -1,0 +1,413 @@
+"""Prepares a run's data: splits it into windows, tokenizes the first window, and reads the validation set.
+
+A run with `training.max_steps` needs only the first window to start. Otherwise, the schedule needs the number of steps,
+so all windows are read once, which fills the cache. Their counts are stored with the run for when it resumes.
+"""
+
+import hashlib
+import json
+import logging
+import shutil
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+
+import numpy as np
+
+from raylm.config.objective import ROW_KINDS, SUPERVISED
+from raylm.config.train import TrainConfig
+from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
+from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
+from raylm.data.cache import Cache, compute_key, resolve_cache_root
+from raylm.data.convert import format_standalone_rows
+from raylm.data.sources.raw_tables import make_row_keys
+from raylm.data.sources.windows import count_rows_before
+from raylm.data.tokenization.piece_tokenizer import PromptOptions
+from raylm.data.tokenization.report import DataReport
+from raylm.data.tokenization.table import TokenTable
+from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset, tokenize_files
+from raylm.errors import DataError
+from raylm.models.files.folder import read_json
+from raylm.runs.fingerprint import Model, fingerprint_adapter, fingerprint_content
+from raylm.runs.metrics import EventsWriter, Phase
+from raylm.runs.run_dir import (
+    COUNTS_FILE,
+    EVAL_SUMMARY_FILE,
+    HELD_OUT_FILE,
+    REJECTED_EVAL_FILE,
+    REJECTED_FILE,
+    SUMMARY_FILE,
+    RunDir,
+)
+from raylm.storage.files import write_atomically
+from raylm.storage.filesystem import format_path
+from raylm.training.data.auto_steps import choose_steps
+from raylm.training.data.run_length import build_order, estimate_order, plan_order
+from raylm.training.resolve import ResolvedRun
+from raylm.utils.formatting import format_count, format_labeled
+
+logger = logging.getLogger(__name__)
+
+ROWS_KEY = "data.train (rows)"
+
+_MAX_STORED_ROWS = 1000
+
+
+@dataclass(frozen=True)
+class PreparedData:
+    """The data that a run reads before its first step."""
+
+    config: TrainConfig
+    dataset: WindowedDataset
+    """The training rows. In online RL, they are prompts."""
+    table: TokenTable
+    """The first window, without the evaluation rows."""
+    report: DataReport
+    """Counts of the windows that were read."""
+    held_out: HeldOutRows | None = None
+    """With `data.eval_ratio`, the rows that no window may train on."""
+    counts: tuple[list[int], ...] = ()
+    """If several windows were read, the number of training examples that each one has from each dataset."""
+    digests: tuple[str, ...] = ()
+    """If several windows were read, the digest of each one's tokens."""
+    evaluation: TokenTable | None = None
+    """The validation rows. Each of their datasets is one validation set."""
+    prompts: TokenTable | None = None
+    """The prompts of the evaluation rows, if the run generates rollouts for them."""
+
+    @property
+    def is_fully_read(self) -> bool:
+        """Whether all windows were read and checked. Otherwise, only the first one was."""
+        return len(self.dataset.windows) == 1 or bool(self.counts)
+
+    def resolve_auto(self, config: TrainConfig) -> TrainConfig:
+        """Returns the configuration with the batch size, epochs and pass size that `auto` chooses for this data."""
+        return choose_steps(config, self.table, scale=len(self.dataset.windows))
+
+    @property
+    def needs_counts(self) -> bool:
+        """Whether the number of steps is unknown until the other windows have been read."""
+        return not (self.is_fully_read or self._estimate_order())
+
+    @cached_property
+    def order(self) -> BatchOrder:
+        """Which examples each step trains on."""
+        config = self.resolve_auto(self.config)
+        if self.counts:
+            return replace(build_order(config, self._count_epoch), num_windows=len(self.counts))
+        order = plan_order(config, self.table) if self.is_fully_read else self._estimate_order()
+        assert order is not None, "the windows have not been counted"
+        return order
+
+    @property
+    def tokens_per_step(self) -> float:
+        """The average number of tokens in a step, judging by the first window."""
+        epoch_tokens = self.order.num_windows * self.table.sum_weighted(self.table.lengths)
+        return epoch_tokens / max(1, self.order.steps_per_epoch[0])
+
+    @property
+    def needs_feeder(self) -> bool:
+        """Whether the run reads more than its first window."""
+        order = self.order
+        num_examples = count_epoch_examples(self.table.count_examples(), self.table.weights, epoch=0)
+        return order.num_windows > 1 and num_examples < order.num_steps * order.global_batch_size
+
+    def write_summary(self, run: RunDir, report: DataReport) -> None:
+        """Writes data.json: the counts of the training rows that were read, and the run's size."""
+        summary = {
+            **report.summarize(),
+            "num_windows": self.order.num_windows,
+            "num_steps": self.order.num_steps,
+            "num_epochs": self.order.num_epochs or len(self.order.steps_per_epoch),
+            "examples_per_step": self.order.global_batch_size,
+        }
+        write_atomically(run.path / SUMMARY_FILE, json.dumps(summary, indent=1))
+
+    def _estimate_order(self) -> BatchOrder | None:
+        return estimate_order(self.resolve_auto(self.config), self.table, num_windows=len(self.dataset.windows))
+
+    def _count_epoch(self, epoch: int) -> int:
+        dataset = self.dataset
+        rows_before = count_rows_before(dataset.windows, dataset.settings.files, len(dataset.sources))
+        return sum(
+            count_epoch_examples(counts, replace(self.table.weights, rows_before=before), epoch)
+            for counts, before in zip(self.counts, rows_before, strict=True)
+        )
+
+
+def prepare_data(
+    resolved: ResolvedRun, folder: Path, scratch: Path, *, run: RunDir | None = None, evaluates: bool = True
+) -> PreparedData:
+    """Tokenizes the data that a run needs to start, with Ray Data (data/pipeline.py).
+
+    Args:
+        folder: For the rejected rows and other reports.
+        scratch: For copies of rows that are not cached. It must exist until the run ends.
+        run: Where an earlier attempt may have stored its counts of the windows.
+        evaluates: False skips the evaluation data. Held-out rows still aren't trained on.
+
+    Raises:
+        DataError: The data can't be read or used.
+    """
+    config = resolved.config
+    data_config = config.data
+    EventsWriter(folder).write(Phase.TOKENIZING)
+    dataset = open_dataset(
+        data_config.train,
+        resolved.train_files,
+        data_config,
+        resolved.tokenizer,
+        scratch=scratch,
+        prompts=_get_prompt_options(resolved) if config.objective.is_online else None,
+    )
+    reader = open_reader(config, dataset)
+    window, report = reader.read(0)
+    report.write_rejected(folder / REJECTED_FILE)
+    report.check_unused_content()
+    report.check_malformed(data_config.on_bad_row)
+    report.check_kind("data.train", config.objective)
+    _check_prompts(config, window)
+    if len(dataset.windows) > 1 and data_config.shuffle:  # then the first window is a fair sample of the rest
+        report.check_bad_ratio("data.train", data_config.max_bad_ratio, is_partial=True)
+    held_out = None
+    if data_config.eval_ratio:
+        later_windows = (table for table, _ in reader.read_all(first=1))
+        sample = reader.read_sample() if len(dataset.windows) > 1 else window
+        held_out, eval_table = select_held_out(window, data_config.eval_ratio, later_windows, sample=sample)
+    data = PreparedData(config, dataset, *select_training_rows(config, window, report, held_out), held_out)
+    if data.needs_counts:
+        counted = _load_counts(data, run, folder) if run and config.training.resume else None
+        data = counted or _count_windows(data, reader, folder)
+    data.report.check(
+        "data.train",
+        on_bad_row=data_config.on_bad_row,
+        max_bad_ratio=data_config.max_bad_ratio,
+        is_partial=not data.is_fully_read,
+    )
+    part = "" if data.is_fully_read else f"window 1 of {len(dataset.windows):,}: "
+    logger.info("%s", format_labeled([("data", part + data.report.describe())]))
+    if data_config.train_ratio < 1:
+        if len(dataset.windows) == 1 and not len(data.table.lengths):
+            raise DataError("data.train_ratio", "leaves no rows to train on.", "Raise it, or add data.")
+        logger.info("data.train_ratio: training on %.3g%% of the training rows", 100 * data_config.train_ratio)
+    if not evaluates:
+        return data
+    if held_out is None:
+        return _read_evaluation(resolved, folder, data)
+    if data.is_fully_read and data.report.for_evaluation == data.report.used:
+        raise DataError("data.eval_ratio", "leaves no rows to train on.", "Add data, or use data.eval.")
+    num_rows = format_count(len(np.unique(eval_table.rows)), "row")
+    logger.info("%s", format_labeled([("validation", f"{num_rows}, held out from the data")]))
+    if config.objective.spec.row_kind == SUPERVISED:
+        _write_held_out(dataset, held_out, eval_table, folder / HELD_OUT_FILE)
+    one_set = replace(eval_table.weights, sources=np.zeros_like(eval_table.weights.sources))
+    return _add_evaluation(data, replace(eval_table, weights=one_set))
+
+
+def open_reader(config: TrainConfig, dataset: WindowedDataset, *, is_background: bool = False) -> WindowReader:
+    """Returns the reader of the training rows. is_background: whether workers train at the same time."""
+    mismatches = {kind: config.objective.describe_kind_mismatch(kind) for kind in ROW_KINDS}
+    wrong_kinds = {
+        kind: f"is a different kind of row: {mismatch[0]}" for kind, mismatch in mismatches.items() if mismatch
+    }
+    return WindowReader(dataset, "raylm-train", is_background=is_background, wrong_kinds=wrong_kinds)
+
+
+def warn_about_unused_content(report: DataReport) -> bool:
+    """Warns if a later window has a column with unused content, and returns whether it does.
+
+    This doesn't stop the run: one window can't show how often the column is filled in the whole file, and a run can't
+    be resumed with different `columns`.
+    """
+    for content in report.unused_content[:1]:
+        error = content.to_error()
+        logger.warning("%s: %s The run continues without this content.", error.where, error.problem)
+    return bool(report.unused_content)
+
+
+def select_training_rows(
+    config: TrainConfig, table: TokenTable, report: DataReport, held_out: HeldOutRows | None
+) -> tuple[TokenTable, DataReport]:
+    """Returns the sequences of a window that are trained on, and its report with the number of held-out rows."""
+    if held_out is not None and (is_held_out := held_out.find(table)).any():
+        report = replace(report, for_evaluation=len(np.unique(table.rows[is_held_out])))
+        table = table.take(~is_held_out)
+    if config.data.train_ratio < 1:
+        table = table.take(select_part(table, config.data.train_ratio, seed=config.data.split_seed))
+    return table, report
+
+
+def fingerprint_data(dataset: WindowedDataset, table: TokenTable) -> dict[str, str]:
+    """Returns the digest of the training data.
+
+    Later windows aren't tokenized yet, so data with several windows is also compared by its text.
+
+    Args:
+        table: The training rows of the first window.
+    """
+    lengths = hashlib.sha256(table.unit_lengths.tobytes()).hexdigest()
+    texts = []
+    if len(dataset.windows) > 1:
+        texts = [dataset.digest_source(index) for index in range(len(dataset.settings.config.train))]
+    return {ROWS_KEY: compute_key(table.compute_digest(), lengths, table.count_loss_tokens(), texts)}
+
+
+def fingerprint_unordered_rows(dataset: WindowedDataset, table: TokenTable) -> str:
+    """Returns a digest of each dataset's training rows in any order. Empty if `table` is one of several windows."""
+    if len(dataset.windows) > 1:
+        return ""
+    columns = (table.digests, table.unit_lengths, table.stored["loss_tokens"], table.weights.sources)
+    values = np.stack([np.asarray(column).astype(np.uint64) for column in columns])
+    return hashlib.sha256(values[:, np.lexsort(values)].tobytes()).hexdigest()
+
+
+def _write_held_out(dataset: WindowedDataset, held_out: HeldOutRows, table: TokenTable, file: Path) -> None:
+    """Saves the evaluated rows as text, so that any model can be scored on them. If there are many, it keeps those
+    with the lowest hashes."""
+    keys, first_sequences = np.unique(make_row_keys(table.stored["file"], table.stored["index"]), return_index=True)
+    order = np.argsort(held_out.get_hashes(table)[first_sequences], kind="stable")
+    source = dataset.piece_source
+    rows = source.read_rows(dataset.pieces, keys[order[:_MAX_STORED_ROWS]])
+    text = format_standalone_rows(rows, source.files, source.config.role_map).encode()
+    if not file.is_file() or file.read_bytes() != text:  # `raylm evaluate` would take a new file for other data
+        write_atomically(file, text)
+
+
+def _count_windows(data: PreparedData, reader: WindowReader, folder: Path) -> PreparedData:
+    """Reads, checks and counts all windows after the first, and stores the result for `_load_counts`."""
+    logger.info(
+        "data.train: reading all %s to count the steps. With training.max_steps instead of training.num_epochs, "
+        "training starts after the first window",
+        format_count(len(data.dataset.windows), "window"),
+    )
+    report = data.report
+    counts = [data.table.count_examples()]
+    digests = [data.table.compute_digest()]
+    has_warned = False
+    for window, window_report in reader.read_all(first=1):
+        window_report.write_rejected(folder / REJECTED_FILE, append=True)
+        window_report.check_malformed(data.config.data.on_bad_row)
+        has_warned = has_warned or warn_about_unused_content(window_report)
+        table, window_report = select_training_rows(data.config, window, window_report, data.held_out)
+        counts.append(table.count_examples())
+        digests.append(table.compute_digest())
+        report = report.add(window_report)
+    stored = {
+        "key": _compute_counts_key(data),
+        "report": report.summarize(),
+        "uses_fallback_template": report.uses_fallback_template,
+        "counts": counts,
+        "digests": digests,
+    }
+    write_atomically(folder / COUNTS_FILE, json.dumps(stored))
+    return replace(data, report=report, counts=tuple(counts), digests=tuple(digests))
+
+
+def _load_counts(data: PreparedData, run: RunDir, folder: Path) -> PreparedData | None:
+    """Returns the result of an earlier attempt's `_count_windows`, if it had the same data."""
+    stored = read_json(run.path / COUNTS_FILE)
+    if stored.get("key") != _compute_counts_key(data):
+        return None
+    if (run.path / REJECTED_FILE).is_file():
+        shutil.copyfile(run.path / REJECTED_FILE, folder / REJECTED_FILE)
+    report = replace(DataReport.from_summary(stored["report"]), uses_fallback_template=stored["uses_fallback_template"])
+    return replace(data, report=report, counts=tuple(stored["counts"]), digests=tuple(stored["digests"]))
+
+
+def _compute_counts_key(data: PreparedData) -> str:
+    settings = data.config.data.model_dump(mode="json", exclude={"train", "eval", "cache", "template"})
+    return compute_key(fingerprint_data(data.dataset, data.table), settings)
+
+
+def _get_prompt_options(resolved: ResolvedRun) -> PromptOptions:
+    from raylm.rollouts.checks import find_prompt_use
+
+    config = resolved.config
+    assert config.rollout is not None
+    use = find_prompt_use(config.rollout, agent_ignores_columns=resolved.agent_ignores_columns)
+    return PromptOptions(config.max_seq_len - config.rollout.max_tokens, use)
+
+
+def _check_prompts(config: TrainConfig, table: TokenTable) -> None:
+    """Raises ConfigError if a table has prompts, and they lack an argument of a reward function."""
+    if config.rollout and len(table.lengths) and "row" in table.stored.column_names:
+        from raylm.rollouts.checks import check_reward_arguments
+
+        check_reward_arguments(config.rollout, table.stored["row"][0].as_py())
+
+
+def _tokenize_evaluation(resolved: ResolvedRun, *, as_prompts: bool) -> tuple[TokenTable, DataReport]:
+    config = resolved.config
+    table, report = tokenize_files(
+        config.data.eval,
+        config.data,
+        resolved.tokenizer,
+        files=resolved.eval_files,
+        prompts=_get_prompt_options(resolved) if as_prompts else None,
+    )
+    _check_prompts(config, table)
+    return table, report
+
+
+def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) -> PreparedData:
+    """Adds the rows of `data.eval`. Warns of those that are also training rows of the first window."""
+    config = resolved.config
+    if not resolved.eval_files:
+        return data
+    table, report = _tokenize_evaluation(resolved, as_prompts=config.objective.is_online)
+    report.write_rejected(folder / REJECTED_EVAL_FILE)
+    report.check("data.eval", on_bad_row=config.data.on_bad_row, max_bad_ratio=config.data.max_bad_ratio)
+    report.check_kind("data.eval", config.objective)
+    logger.info("%s", format_labeled([("validation", report.describe())]))
+    write_atomically(folder / EVAL_SUMMARY_FILE, json.dumps(report.summarize(), indent=1))
+    if config.objective.spec.row_kind == SUPERVISED:
+        _warn_about_overlap(table.digests, data.table.digests, "sequences")
+    else:  # a labeled completion is stored with the completion of another row, so its copies differ
+        _warn_about_overlap(table.prompts, data.table.prompts, "prompts")
+    if config.rollout and not config.objective.is_online:
+        prompts, report = _tokenize_evaluation(resolved, as_prompts=True)
+        if not len(prompts.lengths):
+            raise DataError(
+                "data.eval", f"no row has a usable prompt: {report.describe()}", "Remove the rollout section."
+            )
+        data = replace(data, prompts=prompts)
+    return _add_evaluation(data, table)
+
+
+def _warn_about_overlap(eval_digests: np.ndarray, train_digests: np.ndarray, unit: str) -> None:
+    if num_copies := int(np.isin(eval_digests, train_digests).sum()):
+        overlap = f"{num_copies} of {len(eval_digests)} {unit}"
+        logger.warning("%s of data.eval are also in data.train, so eval/loss is too low", overlap)
+
+
+def _add_evaluation(data: PreparedData, table: TokenTable) -> PreparedData:
+    if data.config.objective.is_online:
+        return replace(data, prompts=table)
+    check_validation_sets(data.config, table)
+    return replace(data, evaluation=table)
+
+
+def check_validation_sets(config: TrainConfig, table: TokenTable) -> None:
+    """Raises DataError if a dataset in `data.eval` has no usable rows."""
+    for source, count in zip(config.data.eval, table.count_examples(), strict=False):
+        if not count:
+            where = f"data.eval: {format_path(source.path)}"
+            raise DataError(where, "has no usable rows.", "Remove it, or check data.max_rows.")
+
+
+def make_reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
+    """Returns the caches of reference log-probabilities: one in the run directory, and one for all runs of the same
+    model if there is a data cache."""
+    if not config.objective.spec.needs_reference:
+        return ()
+    model = config.model
+    key = "reference-" + compute_key(
+        fingerprint_content(Model(model.path, model.revision, "sample")),
+        model.model_dump(mode="json", exclude={"path"}),
+        fingerprint_adapter(config.lora.adapter),
+        config.method.quantized,
+        config.training.fast_layers,
+    )
+    root = resolve_cache_root(config.data.cache)
+    run_cache = Cache(str(run.reference), key)
+    return (run_cache, Cache(root, key)) if root else (run_cache,)

@@ -1,0 +1,84 @@
+"""Pins what could otherwise drift between the attempts of a run: Hub commits, the date, and chosen defaults."""
+
+from collections.abc import Mapping
+from datetime import date
+
+from raylm.config.base import BaseConfig
+from raylm.config.data import SourceConfig
+from raylm.config.rollout import RewardConfig
+from raylm.config.train import TrainConfig
+from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.models.files.folder import find_exported_model, resolve_commit
+from raylm.runs.attempts import Attempt
+from raylm.storage.hub_files import get_commit
+from raylm.training.data.auto_steps import replace_auto
+
+
+def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
+    """Fills in what the user left open with the values of the attempt that's being resumed."""
+    stored = earlier.settings
+    data = config.data.model_copy(update={"chunk_len": config.data.chunk_len or stored["data"]["chunk_len"]})
+    optimizer = config.optimizer
+    if "date" not in data.model_fields_set:
+        data = data.model_copy(update={"date": date.fromisoformat(stored["data"]["date"])})
+    if optimizer.learning_rate == "auto":
+        optimizer = optimizer.model_copy(update={"learning_rate": stored["optimizer"]["learning_rate"]})
+    return replace_auto(
+        config.model_copy(update={"data": data, "optimizer": optimizer}),
+        global_batch_size=stored["training"]["global_batch_size"],
+        num_epochs=stored["training"]["num_epochs"],
+    )
+
+
+class HubPins:
+    """Resolves each Hub branch or tag only once in a run's life, like a lock file."""
+
+    def __init__(self, commits: Mapping[str, str]) -> None:
+        """commits: `Attempt.commits` of the attempt that's being resumed."""
+        self.commits = dict(commits)
+
+    def pin_datasets(
+        self, sources: tuple[SourceConfig, ...], setting: str
+    ) -> tuple[tuple[SourceConfig, ...], tuple[SourceFile, ...]]:
+        """Returns the datasets with commits as their revisions, and their files. Raises DataError."""
+        files = list_files(self._apply(sources), setting)
+        for file in files:
+            source = sources[file.source]
+            self._record(source.path, source.revision, get_commit(file.path))
+        return self._apply(sources), tuple(files)
+
+    def pin_models(self, config: TrainConfig) -> TrainConfig:
+        """Returns the configuration with commits as the revisions of the policy, the teacher and reward models."""
+        model = config.model
+        objective = config.objective
+        sections: dict[str, BaseConfig] = {
+            "model": model.model_copy(update={"revision": self._resolve_model(model.path, model.revision)})
+        }
+        if objective.teacher:
+            commit = self._resolve_model(objective.teacher, objective.teacher_revision)
+            sections["objective"] = objective.model_copy(update={"teacher_revision": commit})
+        if config.rollout:
+            rewards = tuple(map(self._pin_reward, config.rollout.rewards))
+            sections["rollout"] = config.rollout.model_copy(update={"rewards": rewards})
+        return config.model_copy(update=sections)
+
+    def _apply(self, sources: tuple[SourceConfig, ...]) -> tuple[SourceConfig, ...]:
+        return tuple(one.model_copy(update={"revision": self._look_up(one.path, one.revision)}) for one in sources)
+
+    def _pin_reward(self, source: RewardConfig) -> RewardConfig:
+        if source.is_function:
+            return source
+        commit = self._resolve_model(find_exported_model(source.path), source.revision)
+        return source.model_copy(update={"revision": commit})
+
+    def _resolve_model(self, path: str, revision: str | None) -> str | None:
+        commit = resolve_commit(path, self._look_up(path, revision))
+        self._record(path, revision, commit)
+        return commit
+
+    def _look_up(self, path: str, revision: str | None) -> str | None:
+        return self.commits.get(f"{path}@{revision or 'main'}", revision)
+
+    def _record(self, path: str, revision: str | None, commit: str | None) -> None:
+        if commit and commit != revision:
+            self.commits[f"{path}@{revision or 'main'}"] = commit

@@ -1,0 +1,255 @@
+"""Begins an attempt: one start of a run, whether it's new or resumed.
+
+The settings are compared with the earlier attempt before the data is read, and the data afterward. Only then does the
+run directory change, so a refused attempt changes nothing.
+"""
+
+import logging
+import shutil
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from raylm.config.data import DataConfig
+from raylm.data.sources.objects import DataObject
+from raylm.data.sources.resolve import name_files
+from raylm.data.templates.resolve import log_fallback_template
+from raylm.errors import CheckpointError
+from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
+from raylm.runs.attempts import (
+    Attempt,
+    DatasetRecord,
+    append_attempt,
+    describe_changes,
+    describe_code_changes,
+    read_attempts,
+)
+from raylm.runs.changes import SAME_STEPS
+from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
+from raylm.runs.fingerprint import fingerprint_content
+from raylm.runs.metrics import EventsWriter, Phase
+from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
+from raylm.runs.storage import take_over
+from raylm.runs.trackers.uploader import has_unsent_metrics
+from raylm.storage.urls import hide_secrets
+from raylm.training.data.auto_steps import choose_online_steps, describe_choice
+from raylm.training.data.datasets import (
+    ROWS_KEY,
+    PreparedData,
+    fingerprint_data,
+    fingerprint_unordered_rows,
+    make_reference_caches,
+)
+from raylm.training.data.run_length import describe_steps, warn_about_run_length
+from raylm.training.job import Resources, WorkerJob
+from raylm.training.resolve import ResolvedRun
+from raylm.training.result import has_all_results, read_end_event
+from raylm.training.resume.copies import check_lazy_objects
+from raylm.training.resume.fingerprint import (
+    describe_changed_piece,
+    fingerprint_inputs,
+    write_piece_list,
+)
+from raylm.training.resume.point import ResumePoint, describe_resume, find_resume_point
+from raylm.training.resume.score_name import name_score
+from raylm.utils.formatting import format_labeled
+
+logger = logging.getLogger(__name__)
+
+
+def check_resume(resolved: ResolvedRun, run: RunDir) -> ResumePoint:
+    """Returns where the run starts. Raises RaylmError if its settings don't match the attempt that it continues."""
+    point = find_resume_point(resolved.config, run)
+    _check_unchanged(resolved, run, point, fingerprint_inputs(resolved.config))
+    return point
+
+
+def is_finished(
+    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData, objects: Sequence[DataObject]
+) -> bool:
+    """Returns whether a resumed run has nothing left to train, export or send to its trackers.
+
+    Raises:
+        CheckpointError: No step is left, but the model was trained with other settings or rows. That includes the rows
+            of `objects`, the datasets passed from Python.
+    """
+    if not point.history:
+        return False
+    config = data.resolve_auto(resolved.config)
+    last = [*point.history, *read_attempts(run.path)][-1]
+    resolved = replace(resolved, config=config)
+    attempt = _describe_attempt(resolved, point, data, number=last.number)
+    if attempt.unordered_rows and attempt.unordered_rows == last.unordered_rows:  # only new attempts need the order
+        attempt = replace(attempt, fingerprint={**attempt.fingerprint, ROWS_KEY: last.fingerprint[ROWS_KEY]})
+    end = read_end_event(run) or {}
+    has_ended = end.get("steps") == point.step
+    if point.step < attempt.num_steps and not (has_ended and _stays_stopped(end.get("reason"), last, attempt)):
+        return False
+    _check_unchanged(resolved, run, point, attempt.fingerprint, data)
+    _check_same_training(run, point, attempt)
+    check_lazy_objects(objects, config, run)
+    wants_same_model = attempt.score_name == last.score_name and attempt.settings["export"] == last.settings["export"]
+    return has_ended and wants_same_model and has_all_results(config, run) and not has_unsent_metrics(config, run.path)
+
+
+def begin_attempt(
+    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData, resources: Resources
+) -> WorkerJob:
+    """Records a new attempt in the locked run directory, and returns the workers' job.
+
+    Raises:
+        CheckpointError: The data doesn't match the attempt that it continues.
+    """
+    from raylm.training.passes import warn_about_idle_workers
+
+    config = data.resolve_auto(data.config)
+    if choice := describe_choice(resolved.config, config, has_auto_rate=resolved.has_auto_rate, short_names=True):
+        logger.info("%s", format_labeled([("auto", choice)]))
+    resolved = replace(resolved, config=config)
+    logger.info("%s", format_labeled([("steps", describe_steps(data.order))]))
+    warn_about_run_length(config, data.order.num_steps)
+    warn_about_idle_workers(config, data.table, data.order)
+    earlier = read_attempts(run.path) if config.training.resume else []
+    attempt = _describe_attempt(resolved, point, data, number=len(earlier))
+    _check_unchanged(resolved, run, point, attempt.fingerprint, data)
+    job = replace(_make_job(resolved, run, point, data, attempt), resources=resources)
+    if attempt.uses_fallback_template:
+        log_fallback_template(hide_secrets(config.model.path))
+    _log_resume(job, point, earlier)
+    take_over(run)
+    begin_run(config, run)
+    set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
+    append_attempt(run.path, attempt)
+    _clear_outdated_windows(job, len(data.dataset.windows))
+    write_piece_list(run, data.dataset)
+    data.write_summary(run, data.report)
+    EventsWriter(run.path).write(Phase.STARTING_WORKERS)
+    return job
+
+
+def _stays_stopped(reason: str | None, last: Attempt, attempt: Attempt) -> bool:
+    """Returns whether the reason that ended the last attempt early also applies to the new one."""
+    if reason in (None, REQUESTED, TIME_LIMIT) or attempt.score_name != last.score_name:
+        return False
+    if reason == NO_IMPROVEMENT:
+        patience = attempt.settings["training"]["early_stopping_patience"]
+        return bool(patience and patience <= last.settings["training"]["early_stopping_patience"])
+    return attempt.code.get("training.callbacks") == last.code.get("training.callbacks")
+
+
+def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt) -> None:
+    """Raises CheckpointError if an attempt without any steps asks for changes that only a step could apply."""
+    trained = point.history[-1]
+    changes = trained.compare(attempt.settings, attempt.fingerprint, SAME_STEPS)
+    # Offline runs use the rollout section only for evaluation.
+    sections = ("objective.", "rollout.") if attempt.is_online else ("objective.",)
+    code = {setting: digest for setting, digest in trained.code.items() if setting.startswith(sections)}
+    changes += describe_code_changes(code, attempt.code)
+    if attempt.num_steps not in (trained.num_steps, point.step):
+        changes.append(f"the number of steps was {trained.num_steps} and is now {attempt.num_steps}")
+    if not changes:
+        return
+    extension = f"set training.max_steps above {point.step}"
+    if point.step < attempt.num_steps:
+        extension = "raise training.early_stopping_patience or remove the callback that stopped it"
+    raise CheckpointError(
+        str(run.store),
+        f"training ended at step {point.step}, so these changes would have no effect: {'; '.join(changes)}.",
+        f"Undo them, or start over with training.resume=null and a new output. To train further, {extension}.",
+    )
+
+
+def _check_unchanged(
+    resolved: ResolvedRun,
+    run: RunDir,
+    point: ResumePoint,
+    fingerprint: Mapping[str, str],
+    data: PreparedData | None = None,
+) -> None:
+    """Raises CheckpointError if a run does not fit the checkpoint or the recorded rollouts that it would train on.
+
+    Args:
+        data: To name the rows that have changed.
+    """
+    settings = dump_stored_settings(resolved.config)
+    try:
+        point.check(run, settings, fingerprint)
+    except CheckpointError as error:
+        if data is None:
+            raise
+        earlier_run = point.checkpoint.parent.parent if point.origin and point.checkpoint else run.store
+        change = describe_changed_piece(earlier_run, data.dataset)
+        raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
+    rollout = resolved.config.rollout
+    if rollout and rollout.replay:
+        check_replayed_run(rollout.replay, dump_stored_settings(choose_online_steps(resolved.config)), fingerprint)
+
+
+def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
+    """Deletes the window records of attempts that this one doesn't continue, which may have had other data."""
+    run = job.run
+    marker = run.windows / f"started-{job.attempts[0].time}"
+    if not marker.is_file():
+        shutil.rmtree(run.windows, ignore_errors=True)
+    if num_windows > 1:
+        run.windows.mkdir(exist_ok=True)
+        marker.touch()
+
+
+def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedData, *, number: int) -> Attempt:
+    config = resolved.config
+    versions = [fingerprint_content(file) for file in resolved.train_files]
+    return Attempt(
+        number=number,
+        first_step=point.step,
+        num_steps=data.order.num_steps,
+        settings=dump_stored_settings(config),
+        code=resolved.code,
+        commits=resolved.commits,
+        score_name=name_score(resolved, data),
+        uses_fallback_template=data.report.uses_fallback_template,
+        origin=point.origin,
+        time=round(time.time(), 3),
+        fingerprint=fingerprint_inputs(config) | fingerprint_data(data.dataset, data.table),
+        unordered_rows=fingerprint_unordered_rows(data.dataset, data.table),
+        datasets=tuple(_describe_datasets(data)),
+        files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
+    )
+
+
+def _describe_datasets(prepared: PreparedData) -> Iterator[DatasetRecord]:
+    for index, source in enumerate(prepared.report.sources):
+        num_rows = source.used if prepared.is_fully_read else None
+        yield DatasetRecord(source.path, num_rows, prepared.dataset.digest_source(index)[:16])
+
+
+def _make_job(
+    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData, attempt: Attempt
+) -> WorkerJob:
+    config = resolved.config
+    # Workers read no data files, and Ray shows their arguments in its dashboard.
+    data_config = DataConfig.model_validate(hide_secrets(config.data.model_dump(mode="json")))
+    return WorkerJob(
+        config=config.model_copy(update={"data": data_config}),
+        run=run,
+        num_steps=data.order.num_steps,
+        steps_per_epoch=data.order.steps_per_epoch,
+        start_from=point.checkpoint,
+        attempts=(*point.history, replace(attempt, files={})),
+        longest_example=0 if config.objective.is_online else int(data.table.lengths.max(initial=0)),
+        reference_caches=make_reference_caches(config, run),
+    )
+
+
+def _log_resume(job: WorkerJob, point: ResumePoint, earlier: list[Attempt]) -> None:
+    """Logs what has changed since the last attempt, and the step with which the run continues."""
+    attempt = job.attempts[-1]
+    before = [*point.history, *earlier]
+    if before:
+        for change in describe_changes(before[-1], attempt):
+            logger.info("since the last start: %s", change)
+    if not point.checkpoint:
+        return
+    previous_num_steps = before[-1].num_steps if before else None
+    progress = describe_resume(job.config, point.step, job.num_steps, previous_num_steps)
+    logger.info("resuming from %s: %s", point.checkpoint, progress)

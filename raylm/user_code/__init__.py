@@ -1,0 +1,1 @@
+"""Finds, loads and fingerprints users' own code, such as rewards, losses and callbacks."""

@@ -1,0 +1,165 @@
+"""A local Ray that ends before its session."""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import ray
+from ray._private.utils import check_version_info
+
+from raylm.cluster.connection import (
+    _keep_token_private,
+    _make_connection_error,
+    _set_variables,
+    call_on_nodes,
+    check_address,
+    connect_to_ray,
+    set_default_variables,
+)
+from raylm.errors import ClusterError
+
+PROGRAM = """
+import os
+import signal
+import time
+import psutil
+from raylm.cluster import connection
+
+connection._GRACE_S = 1
+signal.signal(signal.SIGTERM, lambda *_: None)
+with connection.connect_to_ray(None, num_cpus=1) as ray:
+    os.killpg(0, signal.SIGTERM)
+    time.sleep(2)
+    print("Ray has ended" if connection.has_died(ray.get_runtime_context().gcs_address) else "Ray runs", flush=True)
+    ray.shutdown()
+    time.sleep(3)
+print("continues", flush=True)
+first = connection.connect_to_ray(None, num_cpus=1)
+first.__enter__()
+with connection.connect_to_ray(None, num_cpus=1):
+    first.__exit__(None, None, None)  # Ray stays up for the other block
+    next(child for child in psutil.Process().children(recursive=True) if "gcs_server" in child.name()).kill()
+    time.sleep(30)
+"""
+
+
+@pytest.mark.slow
+def test_a_process_ends_after_its_ray_has_died_but_not_after_a_shutdown() -> None:
+    """Ray does not get a signal that is sent to the process group, for example by `timeout`."""
+    command = [sys.executable, "-c", PROGRAM]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, process_group=0)
+    assert done.stdout == "Ray runs\ncontinues\n", done.stderr
+    assert done.returncode == 128 + signal.SIGTERM, done.stderr
+    assert "the local Ray instance exited" in done.stderr
+
+
+@pytest.fixture
+def not_connected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As if no other test of this process had connected to a cluster."""
+    monkeypatch.setattr("ray.is_initialized", lambda: False)
+
+
+@pytest.mark.usefixtures("not_connected")
+@pytest.mark.parametrize(
+    ("address", "problem"),
+    [
+        ("ray://10.0.0.1:10001", "raylm does not support Ray Client. Submit the command as a job"),
+        ("http://10.0.0.1:8265", "this machine is not a node of its cluster. Submit the command as a job"),
+    ],
+)
+def test_addresses_that_only_other_programs_can_use(
+    address: str, problem: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.cluster.connection.list_local_clusters", dict)  # other tests may run a node
+    with pytest.raises(ClusterError, match=re.escape(problem)):
+        check_address(address)
+
+
+@pytest.mark.usefixtures("not_connected")
+def test_a_cluster_that_does_not_respond() -> None:
+    with pytest.raises(ClusterError, match=r"does not respond: .*refused.* Start it, or unset RAY_ADDRESS"):
+        check_address("127.0.0.1:9")
+
+
+def test_a_cluster_with_another_version_of_ray_is_described() -> None:
+    cluster = {"ray_version": "2.1.0", "python_version": "3.9.1"}
+    with pytest.raises(RuntimeError) as raised:
+        check_version_info(cluster, "10.0.0.2")
+    said = str(_make_connection_error("10.0.0.1:6379", raised.value))
+    assert "The cluster was started with: Ray: 2.1.0 Python: 3.9.1 This process on 10.0.0.2 was started with: " in said
+
+
+@pytest.mark.usefixtures("ray_cluster")
+@pytest.mark.parametrize(("address", "warns"), [("10.0.0.1:6379", True), ("auto", False), (None, False)])
+def test_an_address_that_is_not_used_is_reported(
+    address: str | None, warns: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """As after `ray.data.read_parquet`, which starts a Ray if there is none."""
+    with connect_to_ray(address, num_cpus=1):
+        assert ("the cluster at 10.0.0.1:6379 is not used" in caplog.text) == warns
+
+
+@pytest.mark.usefixtures("ray_cluster")
+def test_a_slow_node_is_awaited_and_a_lost_one_is_skipped(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.cluster.connection._WAIT_NOTICE_S", 0.01)
+    caplog.set_level("INFO", "raylm")
+    [node] = ray.nodes()
+    lost = ray.NodeID.from_random().hex()
+    assert call_on_nodes([node["NodeID"], lost], lambda: time.sleep(0.5)) == {node["NodeID"]: None}
+    assert f"waiting for node {node['NodeManagerHostname']}" in caplog.text
+    assert f"Skipping node {lost}" in caplog.text
+
+
+@pytest.mark.parametrize("has_folder", [False, True])
+def test_other_users_can_never_read_a_new_token(
+    has_folder: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    token = tmp_path / ".ray/auth_token"
+    if has_folder:
+        token.parent.mkdir(mode=0o755)
+    with _keep_token_private():
+        token.touch(mode=0o644)
+        assert token.parent.stat().st_mode & 0o777 == 0o700
+    assert token.stat().st_mode & 0o777 == 0o600
+
+
+def test_protecting_the_token_needs_no_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "missing"))
+    with _keep_token_private():
+        assert not list(tmp_path.iterdir())
+
+
+def test_the_users_variables_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAY_TMPDIR", "long")
+    with _set_variables({"RAY_TMPDIR": "short"}), set_default_variables({"RAY_TMPDIR": "default", "RAYLM_NEW": "1"}):
+        assert (os.environ["RAY_TMPDIR"], os.environ["RAYLM_NEW"]) == ("short", "1")
+    assert (os.environ["RAY_TMPDIR"], os.environ.get("RAYLM_NEW")) == ("long", None)
+
+
+UV_PROGRAM = """
+import sys
+from raylm.cluster.connection import connect_to_ray
+
+with connect_to_ray(None, num_cpus=1) as ray:
+    assert not ray.get_runtime_context().runtime_env
+    print(ray.get(ray.remote(lambda: sys.prefix).remote()))
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("ray_dir")
+def test_under_uv_run_a_local_ray_uses_the_same_environment(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(UV_PROGRAM)
+    uv = shutil.which("uv", path=Path(sys.executable).parent) or "uv"
+    command = [uv, "run", "--no-project", "--offline", "--python", sys.executable, "program.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.stdout.strip() == sys.prefix, done.stderr

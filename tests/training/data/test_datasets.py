@@ -1,0 +1,130 @@
+"""The data that a run prepares before its first step: held-out rows, evaluation sets, and rows for the reference."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from raylm.config.train import TrainConfig
+from raylm.data.batching.reader import StepReader
+from raylm.data.tokenization.table import gather_sequences
+from raylm.data.tokenization.window_reader import WindowReader
+from raylm.errors import DataError
+from raylm.runs.run_dir import RunDir
+from raylm.training.data.datasets import PreparedData, make_reference_caches, prepare_data
+from raylm.training.data.run_length import plan_order
+from raylm.training.resolve import resolve
+from tests.data.support import make_texts, write_rows
+from tests.support.conversations import PAIRS
+from tests.support.tiny_model import build_tiny_model
+from tests.training.support import make_config
+
+
+def prepare(config: TrainConfig, folder: Path) -> PreparedData:
+    return prepare_data(resolve(config), folder, folder / "scratch")
+
+
+def _evaluated(data: PreparedData, number: int = 0) -> list[tuple[int, ...]]:
+    """Returns the sequences of a validation set."""
+    assert data.evaluation
+    rows = np.flatnonzero(data.evaluation.weights.sources == number)
+    return [tuple(ids.tolist()) for ids in gather_sequences(data.evaluation, rows).input_ids]
+
+
+def test_evaluation_data_are_kept_by_set(
+    tiny_model_dir: Path, write_dataset: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    sets = [str(write_dataset(PAIRS[:9], "a.json")), str(write_dataset(PAIRS[9:12], "b.json"))]
+    config = make_config(tiny_model_dir, tmp_path, f"data.eval={json.dumps(sets)}", f"data.train={sets[0]}")
+    data = prepare(config, tmp_path)
+    trained = {tuple(ids.tolist()) for ids in gather_sequences(data.table, np.arange(9)).input_ids}
+    assert set(_evaluated(data)) == trained
+    assert len(_evaluated(data, 1)) == 3
+    assert "9 of 12 sequences of data.eval are also in data.train" in caplog.text
+
+
+def test_copies_of_labeled_completions_in_the_evaluation_data_are_found(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """They are stored with the answer of the next row, which differs."""
+    rows = [json.dumps({"prompt": f"q{n}", "completion": f"a{n}", "label": n % 2 == 0}) for n in range(6)]
+    for name, chosen in (("train", rows), ("eval", rows[1::2])):
+        (tmp_path / f"{name}.jsonl").write_text("\n".join(chosen))
+    paths = [f"data.{name}={tmp_path / name}.jsonl" for name in ("train", "eval")]
+    config = make_config(tiny_model_dir, tmp_path, "objective.name=kto", *paths)
+    prepare(config, tmp_path)
+    assert "3 of 3 prompts of data.eval are also in data.train" in caplog.text
+
+
+def test_evaluation_data_from_the_training_files_are_not_trained_on(
+    tiny_model_dir: Path, write_dataset: Any, tmp_path: Path
+) -> None:
+    settings = [f"data.train={write_dataset(PAIRS[:9])}", "data.eval_ratio=0.3"]
+    config = make_config(tiny_model_dir, tmp_path, *settings)
+    first, again = (prepare(config, tmp_path) for _ in range(2))
+    trained = {
+        tuple(ids.tolist()) for ids in gather_sequences(first.table, np.arange(len(first.table.lengths))).input_ids
+    }
+    assert _evaluated(first) == _evaluated(again)
+    assert 0 < first.report.for_evaluation == 9 - len(trained)
+    assert not trained & set(_evaluated(first))
+
+
+def test_a_pair_stays_together_and_is_read_once_for_its_reference(
+    tiny_model_dir: Path, write_dataset: Any, tmp_path: Path
+) -> None:
+    """A run of two steps needs reference log-probabilities only for its own rows."""
+    pairs = [
+        {"prompt": question, "chosen": answer, "rejected": f"no {number}", "margin": number}
+        for number, (question, answer) in enumerate(PAIRS)
+    ]
+    settings = [f"data.train=[{{path: {write_dataset(pairs)}, format: preference}}]", "objective.name=dpo"]
+    config = make_config(tiny_model_dir, tmp_path, *settings, "training.max_steps=2")
+    store = prepare(config, tmp_path).table
+    plan = plan_order(config, store)
+    found: dict[int, float] = {}
+    for batch in StepReader(store, plan).iter_steps():
+        pairs_of_batch = gather_sequences(store, batch.rows)
+        assert (
+            len(pairs_of_batch.input_ids)
+            == 2 * len(pairs_of_batch.digests)
+            == 2 * len(pairs_of_batch.margins_or_labels)
+        )
+        assert len(pairs_of_batch.digests) == 16
+        found |= dict(zip(pairs_of_batch.digests.tolist(), pairs_of_batch.margins_or_labels.tolist(), strict=True))
+    assert len(found) == 32
+    trained = plan.list_examples(store, epoch=0)[:32]
+    assert {int(value) for value in found.values()} == set(store.rows[trained].tolist())
+    known = np.array(sorted(found)[:3], np.uint64)
+    batches = StepReader(store, plan).iter_missing_rows(known, num_tokens=256)
+    assert sorted(digest for batch in batches for digest in store.digests[batch.rows].tolist()) == sorted(found)[3:]
+
+    own, shared = make_reference_caches(config, RunDir(tmp_path))
+    assert own.key == shared.key
+    other = build_tiny_model(tmp_path / "other", initializer_range=0.2)
+    assert make_reference_caches(make_config(other, tmp_path, *settings), RunDir(tmp_path))[0].key != own.key
+
+
+def test_too_many_bad_rows_in_the_first_window_fail_before_others_are_read(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows = [{"prompt": f"q{number}", "completion": "a" * (80 if number % 2 else 1)} for number in range(400)]
+    settings = [f"data.train={write_rows(tmp_path / 'rows.jsonl', rows)}", "data.window_bytes=10000"]
+    monkeypatch.setattr(WindowReader, "read_all", lambda *_, **__: pytest.fail("the other windows were read"))
+    with pytest.raises(DataError, match=r"of 1?\d\d rows are rejected \(too_long"):
+        prepare(make_config(tiny_model_dir, tmp_path, *settings), tmp_path)
+
+
+def test_stored_counts_are_used_only_for_the_same_data(tiny_model_dir: Path, tmp_path: Path) -> None:
+    def count_steps(num_rows: int, weight: float) -> tuple[int, ...]:
+        file = write_rows(tmp_path / "rows.jsonl", make_texts(range(num_rows)))
+        settings = [f"data.train=[{{path: {file}, weight: {weight}}}]", "data.window_bytes=1000", "data.shuffle=false"]
+        settings += ["training.global_batch_size=1", "training.resume=auto"]
+        resolved = resolve(make_config(tiny_model_dir, tmp_path, *settings))
+        return prepare_data(resolved, tmp_path, tmp_path / "scratch", run=RunDir(tmp_path)).order.steps_per_epoch
+
+    assert count_steps(120, 1) == (120, 120)
+    assert count_steps(160, 1) == (160, 160)
+    assert count_steps(160, 1.5) == (240, 240)

@@ -1,0 +1,370 @@
+"""What a start records, and what it refuses. No worker starts in these tests."""
+
+import json
+import os
+import re
+import shutil
+from collections.abc import Callable
+from datetime import date
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.data.tokenization.window_reader import WindowReader
+from raylm.errors import CheckpointError, RunDirError
+from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
+from raylm.runs.checkpoints.layout import CheckpointMeta
+from raylm.runs.checkpoints.state import TensorRange
+from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.runs.metrics import MetricsWriter
+from raylm.runs.run_dir import open_run_dir
+from raylm.runs.storage import keep_history_stored
+from raylm.storage.locks import work_folder
+from raylm.training.callbacks import Run
+from raylm.training.checks.run import check_run
+from raylm.training.data.datasets import prepare_data
+from raylm.training.job import Resources, WorkerJob
+from raylm.training.resolve import ResolvedRun
+from raylm.training.resume.start import begin_attempt, check_resume
+from raylm.training.worker.data import WorkerData
+from tests.support.fake_hub import FakeHub
+from tests.support.settings import PLAIN_FULL
+from tests.support.tiny_model import build_tiny_model
+
+pytestmark = pytest.mark.usefixtures("ray_cluster")
+
+Start = Callable[..., WorkerJob]
+RESUME = {"training.resume": "auto"}
+GRPO = {"objective.name": "grpo", "rollout": {"rewards": "rewards.py:first", "max_tokens": 8}}
+
+
+def write_rows(file: Path, word: str, count: int = 8) -> None:
+    rows = [{"prompt": f"{word} {number}", "completion": "yes"} for number in range(count)]
+    file.write_text("\n".join(map(json.dumps, rows)))
+
+
+def begin(resolved: ResolvedRun) -> WorkerJob:
+    with open_run_dir(resolved.config) as run, work_folder(run.scratch) as scratch:
+        point = check_resume(resolved, run)
+        data = prepare_data(resolved, run.start, scratch, run=run)
+        return begin_attempt(resolved, run, point, data, Resources())
+
+
+@pytest.fixture
+def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
+    """Starts a run in the folder `run`, and ends it before its workers."""
+    monkeypatch.chdir(tmp_path)
+    write_rows(tmp_path / "rows.jsonl", "hello")
+    write_rows(tmp_path / "other.jsonl", "world")
+    (tmp_path / "rewards.py").write_text("def first(completions): ...\ndef second(completions): ...")
+    base = {
+        **PLAIN_FULL,
+        "model.path": str(tiny_model_dir),
+        "data.train": "rows.jsonl",
+        "data.max_seq_len": 64,
+        "run.output": "run",
+    }
+
+    def start(*changes: dict[str, Any]) -> WorkerJob:
+        config = load_config(TrainConfig, base)
+        for overrides in changes:
+            config = load_config(TrainConfig, config, overrides)
+        return begin(check_run(config))
+
+    return start
+
+
+def take_step(job: WorkerJob) -> None:
+    metrics = MetricsWriter(job.run.path, start_step=0)
+    metrics.write(1, {"train/loss": 1.0})
+    metrics.close()
+
+
+def save(job: WorkerJob, step: int) -> Path:
+    writer = CheckpointWriter(job.run.checkpoints, asynchronous=False, step_file=job.run.saved_step)
+    meta = CheckpointMeta(step, attempts=job.attempts)
+    writer.save({"weight": TensorRange(torch.zeros(1), 0, (1,))}, meta)
+    return job.run.checkpoints / f"step-{step:08d}"
+
+
+def read_files(folder: Path) -> dict[Path, bytes]:
+    files = [file for file in folder.iterdir() if file.is_file() and not file.name.startswith(".")]
+    return {file: file.read_bytes() for file in files}
+
+
+@pytest.mark.parametrize(
+    ("change", "key"),
+    [
+        ({"data.train": "other.jsonl"}, "the content of data.train"),
+        ({"rollout.rewards": "rewards.py:second"}, "rollout.rewards"),
+        ({"rollout.temperature": 0.5}, "rollout.temperature"),
+        ({"model.path": "other-model"}, "model.path"),
+        ({"data.system": "Be brief."}, "data.system"),
+    ],
+)
+def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
+    start: Start, tmp_path: Path, change: dict[str, Any], key: str
+) -> None:
+    build_tiny_model(tmp_path / "other-model", hidden_size=128)
+    job = start(GRPO)
+    job.run.rollouts.mkdir()
+    (job.run.rollouts / "batch-000000.feather").write_text("a round")
+    before = read_files(job.run.path)
+    with pytest.raises(CheckpointError, match=rf"run: can't be resumed: {key}.*a new output"):
+        start(GRPO, RESUME, change)
+    with pytest.raises(CheckpointError, match=rf"run: can't be replayed: {key}.*remove rollout\.replay"):
+        start(GRPO, {"rollout.replay": "run", "run.output": "again"}, change)
+    assert read_files(job.run.path) == before
+
+
+@pytest.mark.parametrize("data", [{}, {"data.window_bytes": 2000}])
+def test_the_choice_of_auto_is_stored_and_survives_a_resume(start: Start, tmp_path: Path, data: dict[str, Any]) -> None:
+    write_rows(tmp_path / "rows.jsonl", "hello", 160)
+    job = start(data)
+    stored = load_config(TrainConfig, job.run.path / "config.yaml")
+    assert (stored.training.global_batch_size, stored.training.micro_batch_tokens) == (2, 1024)
+    assert stored.training.num_epochs == pytest.approx(2.5, abs=0.3 if data else 0), "the first window is a sample"
+    save(job, 1)
+    resumed = start(data, RESUME, {"cluster.num_workers": 3, "training.micro_batch_tokens": 32})
+    assert job.num_steps == resumed.num_steps == round(80 * stored.training.num_epochs)
+
+
+@pytest.mark.parametrize("has_checkpoint", [True, False])
+def test_a_resumed_run_does_not_count_its_windows_again(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_checkpoint: bool
+) -> None:
+    file = tmp_path / "rows.jsonl"
+    write_rows(file, "hello", 160)
+    file.write_text(file.read_text().replace('"hello 2"', f'"{"7" * 80}"').replace("hello 150", "8" * 80))
+    settings = {"data.window_bytes": 2000, "data.shuffle": False, "training.global_batch_size": 2}
+    job = start(settings, {"training.num_epochs": 1})
+    if has_checkpoint:
+        save(job, 1)
+    monkeypatch.setattr(WindowReader, "read_all", lambda *_, **__: pytest.fail("the other windows were read"))
+    for epochs in (1, 2):
+        assert start(settings, RESUME, {"training.num_epochs": epochs}).num_steps == 79 * epochs
+        rejected = (job.run.path / "rejected.jsonl").read_text().splitlines()
+        assert [json.loads(line)["line"] for line in rejected] == [3, 151]
+        assert json.loads((job.run.path / "data.json").read_text())["used"] == 158
+
+
+def test_rollouts_can_be_replayed_with_another_objective(start: Start) -> None:
+    job = start(GRPO)
+    job.run.rollouts.mkdir()
+    (job.run.rollouts / "batch-000000.feather").write_text("a round")
+    changes = {"objective.name": "dr_grpo", "training.method": "lora", "data.date": "2020-01-02"}
+    start(GRPO, {"rollout.replay": "run", "run.output": "again"}, changes)
+
+
+def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) -> None:
+    """For example after its model did not fit into memory, in a job script that always resumes."""
+    start(RESUME)
+    job = start(RESUME, {"training.method": "lora"})
+    take_step(job)
+    with pytest.raises(CheckpointError, match=r'training\.method was "lora" and is now "full"'):
+        start(RESUME)
+
+
+def test_each_attempt_is_recorded_and_its_changes_are_logged(
+    start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    save(start(GRPO, {"data.date": "2026-01-02", "training.max_steps": 5}), 3)
+    with (tmp_path / "run" / ATTEMPTS_FILE).open("a") as file:
+        file.write('{"number": 1, "first_st')  # the disk was full
+    (tmp_path / "rewards.py").write_text("def first(completions): return []")
+    with caplog.at_level("INFO", "raylm"):
+        job = start(GRPO, RESUME, {"optimizer.learning_rate": 0.5, "training.max_steps": 7})
+    first, second = read_attempts(job.run.path)
+    assert [(one.number, one.first_step, one.num_steps) for one in (first, second)] == [(0, 0, 5), (1, 3, 7)]
+    assert list(second.files) == [str(tmp_path / "rows.jsonl")]
+    assert [attempt.num_steps for attempt in job.attempts] == [5, 7]
+    assert job.config.data.date == date(2026, 1, 2)
+    for change in ("optimizer.learning_rate was", "and is now 0.5", "the code of rollout.rewards has changed"):
+        assert change in caplog.text
+
+
+def test_the_date_stays_also_before_the_first_checkpoint(start: Start) -> None:
+    take_step(start({"data.date": "2026-01-02"}))
+    assert start(RESUME).config.data.date == date(2026, 1, 2)
+
+
+@pytest.mark.parametrize("resume", ["auto", "other/checkpoints/step-00000002"])
+@pytest.mark.parametrize("result", ["export/config.json", "adapter/adapter_config.json", "saved_step.txt"])
+def test_results_are_not_replaced_because_the_checkpoints_are_deleted(start: Start, result: str, resume: str) -> None:
+    save(start({"run.output": "other"}), 2)
+    run = start().run
+    (run.path / result).parent.mkdir(exist_ok=True)
+    (run.path / result).write_text("500")
+    before = read_files(run.path)
+    with pytest.raises(
+        RunDirError, match=r"but no checkpoint to continue from.*run\.overwrite=true training\.resume=null"
+    ):
+        start({"training.resume": resume})
+    assert read_files(run.path) == before
+    start({"training.resume": resume}, {"run.overwrite": True, "training.resume": None})
+    assert not (run.path / result).exists()
+
+
+@pytest.mark.parametrize("changes", [{}, RESUME])
+def test_results_in_object_storage_are_not_replaced_either(
+    start: Start, bucket: Any, changes: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    bucket.put_object(Key="runs/run/.raylm-run", Body=b"")
+    bucket.put_object(Key="runs/run/export/config.json", Body=b"{}")
+    with pytest.raises(RunDirError, match=r"s3://data/runs/run: .*run\.overwrite=true"):
+        start({"run.storage_path": "s3://data/runs"}, changes)
+
+
+def test_a_run_from_the_checkpoint_of_another_returns_there_until_it_has_its_own(start: Start) -> None:
+    origin = save(start({"run.output": "other"}), 2)
+    take_step(start({"training.resume": "other/checkpoints/step-00000002"}))
+    job = start(RESUME)
+    assert job.start_from == origin
+    assert [attempt.first_step for attempt in job.attempts] == [0, 2]
+    with pytest.raises(RunDirError, match=f"contains a run that started from {origin}"):
+        start({"training.resume": str(shutil.copytree(origin, origin.with_name("step-00000003")))})
+
+
+@pytest.mark.parametrize("data", [{}, {"data.window_bytes": 256, "training.max_steps": 2}])
+def test_the_digest_of_a_pattern_depends_on_the_content_of_its_files(
+    start: Start, tmp_path: Path, data: dict[str, Any]
+) -> None:
+    def digests() -> list[str]:
+        job = start({"data.train": ["parts/*.jsonl", "rows.jsonl"], "run.overwrite": True}, data)
+        return [dataset.digest for dataset in job.attempts[-1].datasets]
+
+    (tmp_path / "parts").mkdir()
+    write_rows(tmp_path / "parts/a.jsonl", "one")
+    before = digests()
+    write_rows(tmp_path / "parts/a.jsonl", "one")
+    assert digests() == before
+    write_rows(tmp_path / "parts/a.jsonl", "two")
+    assert [new == old for new, old in zip(digests(), before, strict=True)] == [False, True]
+
+
+WINDOWS = {"data.piece_bytes": 1000, "data.window_bytes": 1000, "training.max_steps": 9}
+
+
+@pytest.mark.parametrize("settings", [WINDOWS, {"data.piece_bytes": 4000}], ids=["windows", "one window"])
+def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
+    start: Start, tmp_path: Path, settings: dict[str, Any]
+) -> None:
+    file = tmp_path / "rows.jsonl"
+    write_rows(file, "hello", count=80)
+    original = file.read_text()
+    job = start(settings)
+    save(job, 2)
+    before = read_files(job.run.path)
+    for number in (0, 33, 79):
+        status = file.stat()
+        file.write_text(original.replace(f'"hello {number}"', f'"hallo {number}"'))
+        os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
+        with pytest.raises(CheckpointError, match=r"the content of data\.train") as caught:
+            start(settings, RESUME)
+        lines = re.search(r"The first change is in \S+rows\.jsonl:(\d+)-(\d+)\.", str(caught.value))
+        assert lines, caught.value
+        assert int(lines[1]) <= number + 1 <= int(lines[2])
+    assert read_files(job.run.path) == before
+    (tmp_path / "moved").mkdir()
+    (tmp_path / "moved/rows.jsonl").write_text(original)
+    assert start(settings, RESUME, {"data.train": "moved/rows.jsonl", "data.cache": False}).start_from
+
+
+def test_records_of_windows_are_kept_only_for_the_same_data(start: Start, tmp_path: Path) -> None:
+    write_rows(tmp_path / "rows.jsonl", "hello", count=80)
+    write_rows(tmp_path / "other.jsonl", "world", count=80)
+    origin = {"training.resume": str(save(start(WINDOWS, {"run.output": "other"}), 2))}
+    record = start(WINDOWS, {"data.train": "other.jsonl"}).run.windows / "000001.sha256"
+    record.touch()  # the feeder writes it while the model loads
+    start(WINDOWS, origin)
+    assert not record.exists()
+    record.touch()
+    start(WINDOWS, origin, {"optimizer.learning_rate": 0.5, "training.max_steps": 20})
+    assert record.exists()
+
+
+def test_unused_content_of_a_later_window_does_not_stop_the_count_of_steps(
+    start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    rows = [{"prompt": f"question {number}", "completion": "yes"} for number in range(260)]
+    for row in rows[220:]:
+        row["context"] = "This is a text that the model should see first."
+    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    start({"data.piece_bytes": 4000, "data.window_bytes": 4000, "data.shuffle": False})
+    assert caplog.text.count("The run continues without this content") == 1
+
+
+def test_recorded_rollouts_are_not_replayed_on_other_prompts_of_a_later_window(start: Start, tmp_path: Path) -> None:
+    file = tmp_path / "rows.jsonl"
+    write_rows(file, "hello", count=80)
+    settings = {**GRPO, **WINDOWS, "data.shuffle": False}
+    job = start(settings)
+    job.run.rollouts.mkdir()
+    (job.run.rollouts / "batch-000000.feather").write_text("a generation batch")
+    start(settings, {"rollout.replay": "run", "run.output": "same"})
+    file.write_text(file.read_text().replace("hello 79", "hallo 79"))
+    with pytest.raises(CheckpointError, match=r"the content of data\.train"):
+        start(settings, {"rollout.replay": "run", "run.output": "again"})
+
+
+def test_a_checkpoint_of_online_training_points_to_the_start_of_its_generation_batch(start: Start) -> None:
+    """An epoch has 4 steps, so the generation batch of the steps 4 to 6 begins in the first epoch."""
+    settings = {"rollout.steps_per_generation": 3, "training.global_batch_size": 2, "training.max_steps": 9}
+    job = start(GRPO, settings)
+    prepared = prepare_data(check_run(job.config), job.run.path, job.run.path / "scratch")
+    data = WorkerData(prepared.table, prepared.order)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raylm.rollouts.engine.start_engines", lambda *_, **__: [])
+        data.start_collector(Run(job, None))._steps.get_step(8)
+    assert [data.find_window_start(Run(job, None, step=step))[0] for step in (3, 4, 5, 6)] == [0, 0, 0, 1]
+
+
+def test_a_changed_piece_is_named_on_another_machine(
+    start: Start, bucket: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = {"run.storage_path": "s3://data/runs"}
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "first"))
+    job = start(settings)
+    with keep_history_stored(job.run):
+        save(job, 2)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "second"))
+    write_rows(tmp_path / "rows.jsonl", "hallo")
+    with pytest.raises(CheckpointError, match=r"The first change is in \S+rows\.jsonl:1-8"):
+        start(settings, RESUME)
+
+
+def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_model_dir: Path, tmp_path: Path) -> None:
+    settings = {"model.path": str(tiny_model_dir), "data.train": "*.jsonl", "data.max_seq_len": 64}
+    resolved = check_run(load_config(TrainConfig, settings))
+    write_rows(tmp_path / "a.jsonl", "late")
+    job = begin(resolved)
+    assert json.loads((job.run.path / "data.json").read_text())["used"] == 16
+    assert [Path(path).name for path in read_attempts(job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
+
+
+def test_a_resumed_run_keeps_its_hub_dataset_s_commit(start: Start, hub: FakeHub, tmp_path: Path) -> None:
+    first = hub.commit({"train.jsonl": (tmp_path / "rows.jsonl").read_bytes()})
+    settings = {"data.train": "hf://org/rows"}
+    save(start(settings), 1)
+    second = hub.commit({"train.jsonl": (tmp_path / "other.jsonl").read_bytes()})
+    assert start(settings, {"training.resume": "auto"}).config.data.train[0].revision == first
+    assert start(settings, {"run.output": "new"}).config.data.train[0].revision == second
+
+
+def test_a_hub_dataset_works_offline_after_one_run(
+    start: Start, hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = hub.commit({"train.jsonl": (tmp_path / "rows.jsonl").read_bytes()})
+    settings = {"data.train": "hf://org/rows", "data.cache": False}
+    save(start(settings), 1)
+    hub.requests.clear()
+    start(settings, {"training.resume": "auto"})
+    assert not hub.requests, "an outage can't stop a resume"
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    for change in ({"training.resume": "auto"}, {"run.output": "new"}):
+        assert start(settings, change).config.data.train[0].revision == commit
