@@ -1,7 +1,7 @@
 """The fingerprint of a run: a digest of each input, keyed by the setting that names it.
 
 Each attempt stores it, so that inputs may move but not change (`Attempt.compare`). The user's code and reward models
-may change, and have their own digests (`fingerprint_code`). A list of the data's pieces lets a failed resume say which
+may change, and have their own digests (`digest_code`). A list of the data's pieces lets a failed resume say which
 rows changed.
 """
 
