@@ -39,7 +39,7 @@ from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.urls import has_hidden_argument, to_local_path
 from raylm.training.callbacks.load import load_callback
-from raylm.training.resume.fingerprint import digest_code
+from raylm.training.resume.code_fingerprints import digest_code
 from raylm.training.resume.pins import HubPins, pin_defaults
 from raylm.training.resume.point import find_origin, find_resumed_attempt
 from raylm.user_code.imports import load_function

@@ -1,31 +1,26 @@
 """The fingerprint of a run: a digest of each input, keyed by the setting that names it.
 
 Each attempt stores it, so that inputs may move but not change (`Attempt.compare`). The user's code and reward models
-may change, and have their own digests (`digest_code`). A list of the data's pieces lets a failed resume say which
-rows changed.
+may change, and have their own digests (code_fingerprints.py). A list of the data's pieces lets a failed resume say
+which rows changed.
 """
 
 import json
-import shlex
 from contextlib import suppress
 from itertools import zip_longest
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from raylm.config.base import Mark
-from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import LoraConfig
 from raylm.data.cache import compute_key
+from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.errors import StorageError
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_json, resolve_model_folder
 from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.runs.fingerprint import (
-    Code,
     Model,
-    digest_rewards,
     fingerprint_adapter,
     fingerprint_content,
     fingerprint_engine_files,
@@ -34,11 +29,6 @@ from raylm.runs.fingerprint import (
 from raylm.runs.run_dir import PIECES_FILE, RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath
-from raylm.storage.urls import hide_arguments
-from raylm.user_code.code_files import find_code_files
-
-if TYPE_CHECKING:
-    from raylm.data.tokenization.window_reader import WindowedDataset
 
 
 def fingerprint_inputs(config: TrainConfig) -> dict[str, str]:
@@ -74,27 +64,13 @@ def fingerprint_export_inputs(config: TrainConfig, *, with_weights: bool) -> dic
     return fingerprint
 
 
-def digest_code(config: TrainConfig) -> dict[str, str]:
-    """Returns a digest for each setting that names code or a reward model. Moving the files doesn't change it."""
-    digests = {setting: fingerprint_content(Code(names)) for setting, names in _collect_code_names(config).items()}
-    if config.rollout and config.rollout.rewards:
-        digests["rollout.rewards"] = digest_rewards(config.rollout.rewards)
-    return digests
-
-
-def list_code_files(config: TrainConfig) -> list[Path]:
-    """Returns the code files that the settings name by path. Ray ships modules with the job's folder."""
-    names = [name for names in _collect_code_names(config).values() for name in names]
-    return [file for name in names if Path(name).is_absolute() for file in find_code_files(name)]
-
-
-def write_piece_list(run: RunDir, dataset: "WindowedDataset") -> None:
+def write_piece_list(run: RunDir, dataset: WindowedDataset) -> None:
     """Writes the position and the digest of each piece of the training data."""
     content = {"piece_bytes": dataset.settings.config.max_piece_bytes, "pieces": _describe_pieces(dataset)}
     write_atomically(run.path / PIECES_FILE, json.dumps(content))
 
 
-def describe_changed_piece(earlier_run: AnyPath, dataset: "WindowedDataset") -> str:
+def describe_changed_piece(earlier_run: AnyPath, dataset: WindowedDataset) -> str:
     """Describes the first data piece that differs from an earlier run. Empty if nothing differs or there's no list to
     compare with.
 
@@ -106,14 +82,6 @@ def describe_changed_piece(earlier_run: AnyPath, dataset: "WindowedDataset") -> 
         if content["piece_bytes"] == dataset.settings.config.max_piece_bytes:
             return _describe_first_difference(content["pieces"], _describe_pieces(dataset))
     return ""
-
-
-def _collect_code_names(config: TrainConfig) -> dict[str, list[str]]:
-    """Returns the functions and classes in each setting that has some, or the words of a command."""
-    names = read_marked(config, Mark.CODE)
-    if config.rollout and config.rollout.agent and config.rollout.is_command:
-        names["rollout.agent"] = shlex.split(hide_arguments(shlex.join(config.rollout.command)))
-    return names
 
 
 def _describe_first_difference(earlier: list[list[str]], current: list[list[str]]) -> str:
@@ -130,7 +98,7 @@ def _describe_first_difference(earlier: list[list[str]], current: list[list[str]
     return ""
 
 
-def _describe_pieces(dataset: "WindowedDataset") -> list[list[str]]:
+def _describe_pieces(dataset: WindowedDataset) -> list[list[str]]:
     """Returns the position and the digest of each piece."""
     files = dataset.settings.files
     return [[piece.describe(files[piece.file].path), piece.digest] for piece in dataset.pieces]
