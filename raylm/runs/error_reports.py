@@ -4,8 +4,7 @@ import errno
 import re
 
 from raylm.errors import ErrorReport, RaylmError, first_line
-from raylm.runs.trackers.uploader import redact_secrets
-from raylm.storage.urls import hide_secrets
+from raylm.storage.urls import hide_secrets, redact_secrets
 
 BUG = "Bug"
 """The kind of an unexpected exception."""

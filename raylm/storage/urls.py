@@ -38,6 +38,9 @@ _SECRET_OPTION = re.compile(rf"-{_SECRET_NAME}", re.IGNORECASE)
 _SECRET_VALUE = re.compile(rf"({_SECRET_NAME}[\"']?\s*[=:]\s*).+", re.IGNORECASE | re.DOTALL)
 _KNOWN_KEY = re.compile(r"\b(sk-|hf_|ghp_|xox[bp]-)[\w-]{8,}")
 """Keys of OpenAI and similar services, Hugging Face, GitHub and Slack."""
+_SECRET_VARIABLE = re.compile(r"KEY|TOKEN|SECRET|PASSWORD|PASSWD|CREDENTIAL", re.IGNORECASE)
+_MIN_SECRET_LENGTH = 6
+"""Minimum length of a secret. Shorter values could occur in a message by chance."""
 
 
 def to_local_path(location: str | Path) -> Path:
@@ -156,3 +159,16 @@ def has_hidden_argument(command: str) -> bool:
 def has_hidden_part(url: str) -> bool:
     """Returns whether `hide_secrets` has removed a part of a URL."""
     return url.endswith(f"?{_HIDDEN}") or f"://{_HIDDEN}@" in url
+
+
+def redact_secrets(text: str) -> str:
+    """Removes user names and passwords from URLs, and replaces the values of secret environment variables."""
+    text = re.sub(r"([\w+.-]+://)[^/\s'\"]*@", r"\1", text)
+    secrets = [
+        value
+        for name, value in os.environ.items()
+        if _SECRET_VARIABLE.search(name) and len(value) >= _MIN_SECRET_LENGTH
+    ]
+    for value in sorted(secrets, key=len, reverse=True):
+        text = text.replace(value, "***")
+    return text

@@ -28,6 +28,7 @@ from raylm.runs.trackers.mlflow import MlflowTracker, resolve_tracking_uri
 from raylm.runs.trackers.tensorboard import TensorBoardTracker
 from raylm.runs.trackers.wandb import WandbTracker, is_offline
 from raylm.storage.files import write_atomically
+from raylm.storage.urls import redact_secrets
 
 logger = logging.getLogger(__name__)
 
@@ -37,9 +38,6 @@ RETRY_S = 60.0
 """Seconds between attempts to reach a tracker after an error."""
 CLOSING_S = 60.0
 """Maximum time that a finished run waits for its trackers."""
-_NAMES = re.compile(r"KEY|TOKEN|SECRET|PASSWORD|PASSWD|CREDENTIAL", re.IGNORECASE)
-_MIN_LENGTH = 6
-"""Minimum length of a secret. Shorter values could occur in a message by chance."""
 
 
 class Tracker(Protocol):
@@ -213,12 +211,3 @@ def _read_state(tracker_name: str, metrics_config: MetricsConfig, run_dir: Path)
         if stored["place"] == destination:
             return dict(stored)
     return {"place": destination, "run_id": None, "sent": {}}
-
-
-def redact_secrets(text: str) -> str:
-    """Removes user names and passwords from URLs, and replaces the values of secret environment variables."""
-    text = re.sub(r"([\w+.-]+://)[^/\s'\"]*@", r"\1", text)
-    secrets = [value for name, value in os.environ.items() if _NAMES.search(name) and len(value) >= _MIN_LENGTH]
-    for value in sorted(secrets, key=len, reverse=True):
-        text = text.replace(value, "***")
-    return text

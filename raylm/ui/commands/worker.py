@@ -18,9 +18,9 @@ from raylm.errors import ClusterError
 from raylm.runs.error_reports import BUG, report_error
 from raylm.runs.progress import show_phases
 from raylm.runs.run_dir import MARKER
-from raylm.runs.trackers.uploader import redact_secrets
 from raylm.serving.processes import clean_up_processes, kill_group_at_exit
 from raylm.storage.locks import is_locked, lock_file
+from raylm.storage.urls import redact_secrets
 from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec, locate_evaluation
 from raylm.ui.fine_tuning.job_folder import list_job_folders
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK, STATE_FOLDER, check_no_link

@@ -20,7 +20,8 @@ from raylm.errors import ConfigError
 from raylm.runs.metrics import EventsWriter, read_metrics
 from raylm.runs.reports.run_report import write_run_report
 from raylm.runs.trackers import uploader
-from raylm.runs.trackers.uploader import check_trackers, redact_secrets, send_metrics
+from raylm.runs.trackers.uploader import check_trackers, send_metrics
+from raylm.storage.urls import redact_secrets
 from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for
 
 pytestmark = pytest.mark.usefixtures("own_trackers")
