@@ -12,6 +12,8 @@ BUG = "Bug"
 
 def report_error(error: BaseException) -> ErrorReport:
     """Returns an exception as data. raylm's own messages have no secrets, but those of other libraries may."""
+    if isinstance(cause := getattr(error, "cause", None), Exception):  # a RayTaskError's first line only names the task
+        return report_error(cause)
     if isinstance(error, RaylmError):
         return ErrorReport(type(error).__name__, error.where, error.problem, error.remedy, error.faults)
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):

@@ -2,12 +2,16 @@
 
 import errno
 import json
+import pickle
 from unittest.mock import Mock
 
 import pytest
+from ray.exceptions import RayTaskError
 
 from raylm.cli import main
 from raylm.cli.entry import _build_parser
+from raylm.errors import ConfigError, SettingFault
+from raylm.runs.error_reports import report_error
 from tests.cli.commands import iter_commands
 
 
@@ -52,3 +56,12 @@ def test_a_full_disk_is_no_bug(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     monkeypatch.setattr("raylm.cli.training.locate_schema", Mock(side_effect=OSError(errno.ENOSPC, "Full", "a")))
     assert main(["config", "schema", "train", "--json"]) == 2
     assert json.loads(capsys.readouterr().out)["error"]["kind"] == "DiskFull"
+
+
+@pytest.mark.parametrize(
+    "error", [ValueError("no luck"), ConfigError("a.yaml", "is bad.", faults=[SettingFault("seed", "is missing.")])]
+)
+def test_an_error_in_a_ray_task_is_reported_like_a_local_one(error: Exception) -> None:
+    cause = pickle.loads(pickle.dumps(error))
+    remote = RayTaskError("task", f"Traceback (most recent call last):\n{error!r}", cause, "ray::task", 1, "127.0.0.1")
+    assert report_error(remote.as_instanceof_cause()) == report_error(error)
