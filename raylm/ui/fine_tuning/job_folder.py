@@ -9,13 +9,12 @@ lock            locked while a process of the job exists, so a killed job never 
 """
 
 import signal
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
 from pydantic import BaseModel
 
-from raylm.errors import ErrorReport
 from raylm.runs.metrics import EventsWriter, Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.ui.fine_tuning.request import JobRequest
@@ -41,7 +40,7 @@ class JobEvent(BaseModel):
 
     phase: JobState
     time: float
-    error: ErrorReport | None = None
+    error: str = ""
     is_ray_job: bool = False
 
 
@@ -112,14 +111,12 @@ class JobFolder:
         """Returns the content of events.jsonl."""
         return JobHistory([JobEvent.model_validate(line) for line in read_events(self.path)])
 
-    def append(self, phase: JobState, *, error: ErrorReport | None = None, is_ray_job: bool = False) -> None:
+    def append(self, phase: JobState, *, error: str = "", is_ray_job: bool = False) -> None:
         """Appends an event that happens now."""
-        EventsWriter(self.path).write_message(
-            phase=phase, error=asdict(error) if error else None, is_ray_job=is_ray_job
-        )
+        EventsWriter(self.path).write_message(phase=phase, error=error, is_ray_job=is_ray_job)
 
-    def find_outcome(self, exit_code: int | None) -> tuple[JobState, ErrorReport | None]:
-        """Returns the state after the last attempt, and its error.
+    def find_outcome(self, exit_code: int | None) -> tuple[JobState, str]:
+        """Returns the state after the last attempt, and its error message or "".
 
         Args:
             exit_code: The exit code of `raylm train`; negative for a signal, and None if the runner was killed.
@@ -129,15 +126,15 @@ class JobFolder:
         events = read_events(self.locate_run(self.read_record()).path)
         # An earlier end is of another run, which the command line has written into the same directory.
         if start and any(event["phase"] == Phase.DONE and event["time"] >= start.time for event in events):
-            return "succeeded", None
+            return "succeeded", ""
         is_terminated = exit_code in (-signal.SIGTERM, 128 + signal.SIGTERM)
         if exit_code == 0 or (is_terminated and history.find("stopping", "cancelled")):
-            return "paused", None  # exit code 0 also after a stop that did not come from the server
+            return "paused", ""  # exit code 0 also after a stop that did not come from the server
         log = read_tail(self.locate_log(history.attempt))
         error = read_error("raylm train", exit_code, self.locate_result(history.attempt), log)
         if error.kind == "Killed":
             error = replace(error, remedy="Resume the job from its last checkpoint.")
-        return "failed", error
+        return "failed", str(error)
 
 
 def list_job_folders(root: Path) -> list[JobFolder]:

@@ -4,11 +4,11 @@ import itertools
 import re
 import time
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.config.ui import UiConfig
-from raylm.errors import ClusterError, ConfigError, ErrorReport, RunDirError
+from raylm.errors import ClusterError, ConfigError, RunDirError
 from raylm.models.files.folder import derive_model_name
 from raylm.runs.attempts import read_attempts
 from raylm.runs.control import STOP_FILE
@@ -71,7 +71,7 @@ class FineTuneJob:
     @property
     def error(self) -> str:
         """The error that ended the last attempt, or ""."""
-        return str(self.end.error) if self.end and self.end.error else ""
+        return self.end.error if self.end else ""
 
     @property
     def run(self) -> RunDir:
@@ -206,7 +206,7 @@ def _read_job(config: UiConfig, folder: JobFolder) -> FineTuneJob:
         return _read_job(config, folder)
     state, error = folder.find_outcome(exit_code=None)
     if error and ray_message:
-        error = replace(error, problem=f"{error.problem} Ray reports: {ray_message.rstrip('.')}.")
+        error = f"{error} Ray reports: {ray_message}"
     log = folder.locate_log(history.attempt)
     last_sign_of_life = max(history.events[-1].time, log.stat().st_mtime if log.exists() else 0)
     return FineTuneJob(folder, record, history, JobEvent(phase=state, time=last_sign_of_life, error=error))
@@ -236,6 +236,4 @@ def _start_attempt(config: UiConfig, folder: JobFolder, record: JobRecord) -> No
             else:
                 start_process(folder, attempt, lock)
         except (ClusterError, OSError) as error:
-            folder.append(
-                "failed", error=ErrorReport(type(error).__name__, "", f"The job could not be started. {error}")
-            )
+            folder.append("failed", error=f"The job could not be started. {error}")

@@ -173,7 +173,7 @@ def _iterate_events(job: FineTuneJob) -> Iterator[tuple[float, FineTuningJobEven
         changes.append(job.end)
     for index, change in enumerate(changes):
         level: _Level = "error" if change.error else "info"
-        message = f"Job {change.phase}. {change.error or ''}".strip()
+        message = f"Job {change.phase}. {change.error}".strip()
         yield change.time, _build_event(f"job-{index}", change.time, message, level)
     for index, line in enumerate(read_events(job.run.path)):
         message = line.get("warning") or line.get("info") or describe_phase(line)

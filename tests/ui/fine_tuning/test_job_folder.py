@@ -53,7 +53,7 @@ def test_only_a_clean_stop_is_a_pause(
     job.locate_log(1).write_text(log)
     outcome, message = job.find_outcome(exit_code)
     assert (outcome, bool(message)) == (state, bool(error))
-    assert error in str(message)
+    assert error in message
 
 
 def test_another_run_in_the_directory_is_no_success(job: JobFolder, tmp_path: Path) -> None:
@@ -62,9 +62,9 @@ def test_another_run_in_the_directory_is_no_success(job: JobFolder, tmp_path: Pa
     job.append("running")
     error = ErrorReport("RunDirError", "mine", "contains another run.")
     job.locate_result(1).write_text(f"a library's line\n7\n{json.dumps({'error': asdict(error)})}\n")
-    assert job.find_outcome(2) == ("failed", error)
+    assert job.find_outcome(2) == ("failed", "mine: contains another run.")
     EventsWriter(run).write("done")
-    assert job.find_outcome(None) == ("succeeded", None)
+    assert job.find_outcome(None) == ("succeeded", "")
 
 
 def test_a_job_shows_its_log_and_its_error(job: JobFolder, tmp_path: Path) -> None:
@@ -108,5 +108,6 @@ def test_the_runner_records_the_error_of_the_command(job: JobFolder) -> None:
     job.yaml.write_text("{model: m, data: d.jsonl, lora: {rnak: 4}}")
     command = [sys.executable, "-m", "raylm.ui.fine_tuning.runner", str(job.path), "1"]
     assert subprocess.run(command, check=False).returncode == 2
-    error = job.read_history().end.error
-    assert (error.kind, [fault.where for fault in error.faults]) == ("ConfigError", ["lora.rnak"])
+    assert job.read_history().end.error.startswith(f"{job.yaml}: unknown key lora.rnak.")
+    error = json.loads(job.locate_result(1).read_text())["error"]
+    assert (error["kind"], [fault["where"] for fault in error["faults"]]) == ("ConfigError", ["lora.rnak"])
