@@ -48,9 +48,9 @@ _TRAINING_THREAD = ThreadPoolExecutor(1, "raylm-trial")
 
 
 def describe_trial_failure(error: Exception) -> str:
-    """Returns an error's message, without a remedy that needs `training.resume`, which a sweep doesn't have."""
+    """Returns an error's message, and what replaces `training.resume` if its remedy needs that."""
     if isinstance(error, RaylmError) and "training.resume" in error.remedy:
-        return f"{error.where}: {error.problem}"
+        return f"{error} In a sweep, use --resume --retry-failed instead, or start a new one to change a setting."
     return describe_failure(error)
 
 

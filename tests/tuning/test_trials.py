@@ -78,7 +78,7 @@ def test_a_sweep_without_a_number_of_trials_gives_up_after_eight_failures(tmp_pa
         recorder.note_error(trial, TrialFailedError(describe_trial_failure(error)))
         recorder.on_trial_error(0, [trial], trial)
     assert not recorder.may_add(8)
-    assert read_trials(tmp_path)[7].reason == "step 3: the loss is nan."
+    assert read_trials(tmp_path)[7].reason.startswith(f"{error} In a sweep, use --resume --retry-failed instead")
 
 
 @pytest.mark.parametrize(("tokens", "state"), [(8, "failed"), (9, "unfinished")])

@@ -40,13 +40,17 @@ _SETTING = re.compile(r"(?<![\w./'-])(?:\w+(?:\.\w+)+|\w+(?=: \{|`))")
 def add_form_labels(message: str) -> str:
     """Returns a message unchanged, followed by the form's labels for the settings in it."""
     labels = {key: f"“{field.label}”" for key, field in FIELDS.items()}
-    return _add_names(message, "In the form", labels | {"columns": "the role you choose for each column"})
+    labels["columns"] = "the role you choose for each column"
+    labels["training.resume"] = "the run's Resume button (to change a setting, use Clone run)"
+    return _add_names(message, "In the form", labels)
 
 
 def add_request_fields(message: str) -> str:
     """Returns a message unchanged, followed by the API's names for the settings in it."""
     names = {key: field.name for key, field in FIELDS.items()}
-    return _add_names(message, "In a request", names | {"objective.name": "method.type (supervised or dpo)"})
+    names["objective.name"] = "method.type (supervised or dpo)"
+    names["training.resume"] = "the job's /resume endpoint (to change a setting, create a new job)"
+    return _add_names(message, "In a request", names)
 
 
 def _add_names(message: str, place: str, names: dict[str, str]) -> str:

@@ -24,3 +24,10 @@ def test_labels_follow_the_message(message: str, addition: str) -> None:
 
 def test_the_api_gets_its_own_names() -> None:
     assert add_request_fields("Set training.method=qlora.").endswith("qlora. In a request, training.method is recipe.")
+
+
+def test_resuming_does_not_need_the_command_line() -> None:
+    advice = "Free up disk space, then continue with output=runs/a training.resume=auto."
+    assert "Resume button" in add_form_labels(advice)
+    assert "/resume" in add_request_fields(advice)
+    assert "command line" not in add_form_labels(advice) + add_request_fields(advice)
