@@ -62,6 +62,6 @@ def test_a_full_disk_is_no_bug(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     "error", [ValueError("no luck"), ConfigError("a.yaml", "is bad.", faults=[SettingFault("seed", "is missing.")])]
 )
 def test_an_error_in_a_ray_task_is_reported_like_a_local_one(error: Exception) -> None:
-    cause = pickle.loads(pickle.dumps(error))
+    cause = pickle.loads(pickle.dumps(error))  # noqa: S301
     remote = RayTaskError("task", f"Traceback (most recent call last):\n{error!r}", cause, "ray::task", 1, "127.0.0.1")
     assert report_error(remote.as_instanceof_cause()) == report_error(error)
