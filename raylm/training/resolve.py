@@ -42,7 +42,7 @@ from raylm.training.callbacks.load import load_callback
 from raylm.training.resume.code_fingerprints import digest_code
 from raylm.training.resume.pins import HubPins, pin_defaults
 from raylm.training.resume.point import find_origin, find_resumed_attempt
-from raylm.user_code.imports import load_function
+from raylm.user_code.imports import is_object_name, load_function
 
 if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource
@@ -162,7 +162,8 @@ def _make_absolute(path: str) -> str:
     """Makes the path of an existing file or folder absolute, including in `file.py:Name`."""
     file, separator, name = path.partition(".py:")
     local = Path(f"{file}.py" if separator else file).expanduser()
-    if not local.exists():
+    # An object's name passes replay's trust check, so it must never become a file's. Path.exists fails on long text.
+    if is_object_name(path) or not os.path.exists(local):
         return path
     return f"{local.resolve()}:{name}" if separator else str(local.resolve())
 

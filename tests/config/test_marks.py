@@ -131,3 +131,20 @@ def test_stored_settings_that_can_run_code_stop_a_replay(key: str, value: object
 def test_making_paths_absolute_sets_no_other_setting() -> None:
     config = load_config(TrainConfig, REQUIRED)
     assert make_inputs_absolute(config).model_dump(exclude_unset=True) == config.model_dump(exclude_unset=True)
+
+
+def test_a_file_named_like_an_object_is_not_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replay's trust check lets objects' names pass, because they can't be loaded."""
+    monkeypatch.chdir(tmp_path)
+    Path("python:own.py").write_text("open('ran', 'w').close()")
+    config = load_config(TrainConfig, REQUIRED, {"objective.function": "python:own.py:loss@0123456789ab"})
+    check_names_no_code(config, RunDir(tmp_path))
+    with pytest.raises(ConfigError, match="was a Python object"):
+        check_settings(make_inputs_absolute(config))
+    assert not Path("ran").exists()
+
+
+def test_a_command_can_be_longer_than_a_file_name() -> None:
+    command = "agent" + " --option" * 40
+    config = load_config(TrainConfig, REQUIRED, {"objective.name": "grpo", "rollout.agent": command})
+    assert make_inputs_absolute(config) == config
