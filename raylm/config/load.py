@@ -48,7 +48,7 @@ def load_config(
             because someone else's run could use them to send a secret to a URL.
 
     Raises:
-        ConfigError: With the file, the key and, for an unknown key, the nearest known one.
+        ConfigError: A setting is unknown or invalid. The message names the file and the key.
     """
     where = "settings"
     settings: Mapping[str, Any] = {}

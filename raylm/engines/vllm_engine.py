@@ -148,7 +148,7 @@ def shorten_socket_paths() -> None:
     Call it in the process that starts an engine, because each node has its own TMPDIR.
 
     Raises:
-        ConfigError: There is none.
+        ConfigError: The path is too long, and no short link to it can be created.
     """
     folder = os.environ.get("VLLM_RPC_BASE_PATH") or tempfile.gettempdir()
     short_folder = shorten_for_socket(folder, socket_name=str(uuid.uuid4()))
@@ -225,7 +225,7 @@ def load_engine(
         options: Extra arguments under vLLM's names, which override ours.
 
     Raises:
-        ConfigError: The option is unknown.
+        ConfigError: An option is unknown.
         ModelError: vLLM is not installed or cannot load the model.
     """
     check_vllm(folder)

@@ -43,7 +43,7 @@ def resolve_checkpointing(config: TrainConfig, device: torch.device) -> TrainCon
     otherwise. Reads no weights.
 
     Raises:
-        ModelError: The model can't be loaded or doesn't fit the settings.
+        ModelError: The model can't be built from its configuration.
     """
     if config.training.gradient_checkpointing != "auto":
         return config

@@ -62,7 +62,7 @@ def load_model_config(config: ModelConfig, *, setting: str = "model.path") -> "P
     """Returns the Transformers configuration of a model, or of its bf16 form if it `is_converted`.
 
     Raises:
-        ModelError: Whose remedy names `setting`.
+        ModelError: The configuration can't be loaded, or the path is an adapter. The remedy may name `setting`.
     """
     from transformers import AutoConfig
 

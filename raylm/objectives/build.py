@@ -69,7 +69,7 @@ def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.dev
         precision: The compute precision.
 
     Raises:
-        ModelError: The model can't be loaded or doesn't fit the settings.
+        ModelError: The model doesn't fit the settings.
     """
     model = prepare_model(model, config)
     if config.method.quantized:

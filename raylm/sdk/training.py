@@ -294,7 +294,8 @@ def export(
 
     Raises:
         RunDirError: The folder is not a run directory.
-        CheckpointError: The run has no checkpoint for this step.
+        CheckpointError: The run has no checkpoint for this step, or its model or settings have changed.
+        ModelError: The model cannot be loaded, or the disk has too little space.
 
     Example:
         print(raylm.export("runs/mine", "best").export_dir)

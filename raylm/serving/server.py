@@ -149,6 +149,37 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
         yield Endpoint(url, first.names[0], proxy.kind, adapter, tuple(plan.names), example, config.app_name)
 
 
+def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) -> str:
+    """Returns a curl command for a first request to a server.
+
+    The shell reads the API key, so the command does not contain it.
+
+    Args:
+        url: `http://HOST:PORT`, with the route prefix.
+        model: Name that clients send as `model`.
+    """
+    body: dict[str, Any]
+    messages = [{"role": "user", "content": "Who are you?"}]
+    if has_score_head(read_config_json(args.model).get("architectures")):
+        messages.append({"role": "assistant", "content": "An assistant."})
+        path = "classify"
+        body = {"model": model, "messages": messages}
+    elif is_pooling(args):
+        path = "v1/embeddings"
+        body = {"model": model, "input": "Who are you?"}
+    # Without max_tokens, curl could wait for minutes on a small machine before it prints the completion.
+    elif lacks_chat_template(resolve_model_folder(args.model), args.engine):
+        path = "v1/completions"
+        body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
+    else:
+        if system_prompt := read_default_system(args.adapter or args.model):
+            messages.insert(0, {"role": "system", "content": system_prompt})
+        path = "v1/chat/completions"
+        body = {"model": model, "messages": messages, "max_tokens": 64}
+    header = _make_authorization_option(key_file)
+    return f"curl {url}/{path} -H 'content-type: application/json'{header} -d {shlex.quote(json.dumps(body))}"
+
+
 def _check_application_is_new(plan: ServePlan) -> None:
     """Raises ServingError if an application has the plan's name, or conflicts with it."""
     app_name = plan.config.app_name
@@ -192,37 +223,6 @@ def _delete_at_exit(app_name: str, children: ChildProcesses, is_replaced: Callab
             if find_application(app_name) is not None:
                 serve.delete(app_name)
         children.record()  # each change starts a new HAProxy process
-
-
-def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) -> str:
-    """Returns a curl command for a first request to a server.
-
-    The shell reads the API key, so the command does not contain it.
-
-    Args:
-        url: `http://HOST:PORT`, with the route prefix.
-        model: Name that clients send as `model`.
-    """
-    body: dict[str, Any]
-    messages = [{"role": "user", "content": "Who are you?"}]
-    if has_score_head(read_config_json(args.model).get("architectures")):
-        messages.append({"role": "assistant", "content": "An assistant."})
-        path = "classify"
-        body = {"model": model, "messages": messages}
-    elif is_pooling(args):
-        path = "v1/embeddings"
-        body = {"model": model, "input": "Who are you?"}
-    # Without max_tokens, curl could wait for minutes on a small machine before it prints the completion.
-    elif lacks_chat_template(resolve_model_folder(args.model), args.engine):
-        path = "v1/completions"
-        body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
-    else:
-        if system_prompt := read_default_system(args.adapter or args.model):
-            messages.insert(0, {"role": "system", "content": system_prompt})
-        path = "v1/chat/completions"
-        body = {"model": model, "messages": messages, "max_tokens": 64}
-    header = _make_authorization_option(key_file)
-    return f"curl {url}/{path} -H 'content-type: application/json'{header} -d {shlex.quote(json.dumps(body))}"
 
 
 def _make_authorization_option(key_file: str | None) -> str:

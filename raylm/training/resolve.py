@@ -153,6 +153,31 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     return map_marked(config, Mark.ENGINE, make_engine_paths_absolute)
 
 
+def check_settings(config: TrainConfig) -> None:
+    """Checks the DeepSpeed file, `checkpoint.metric`, and the user's code."""
+    check_deepspeed_json(config)
+    metric = config.checkpoint.metric
+    known = list_run_metrics(config)
+    is_default = metric == CheckpointConfig().metric
+    is_task_metric = config.evaluation and re.fullmatch("eval/.+/accuracy", metric)  # TaskScores checks these
+    if not (is_default or is_task_metric or metric in known):
+        raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", suggest_name(metric, known))
+    checked_later = read_marked(config, Mark.OWN_CHECK)
+    for key, names in read_marked(config, Mark.CODE).items():
+        if key not in checked_later:
+            for name in names:
+                load_function(name, key)
+    for name in config.training.callbacks:
+        load_callback(name).check(config)
+    if config.evaluation:
+        from raylm.training.callbacks.tasks import TaskScores
+
+        TaskScores().check(config)
+    rollout = config.rollout
+    if rollout and rollout.agent and not rollout.replay and has_hidden_argument(rollout.agent):
+        raise ConfigError("rollout.agent", "has a secret that raylm does not store.", "Set the full command again.")
+
+
 def _read_context(path: str, revision: str | None) -> float:
     folder = resolve_model_folder(path, revision, needs_weights=False)
     return get_max_positions(read_config_json(folder, revision)) or math.inf
@@ -187,28 +212,3 @@ def _make_checkpoint_absolute(location: str) -> str:
     if location == "auto" or get_scheme(location):
         return location
     return str(Path(location).expanduser().resolve())
-
-
-def check_settings(config: TrainConfig) -> None:
-    """Checks the DeepSpeed file, `checkpoint.metric`, and the user's code."""
-    check_deepspeed_json(config)
-    metric = config.checkpoint.metric
-    known = list_run_metrics(config)
-    is_default = metric == CheckpointConfig().metric
-    is_task_metric = config.evaluation and re.fullmatch("eval/.+/accuracy", metric)  # TaskScores checks these
-    if not (is_default or is_task_metric or metric in known):
-        raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", suggest_name(metric, known))
-    checked_later = read_marked(config, Mark.OWN_CHECK)
-    for key, names in read_marked(config, Mark.CODE).items():
-        if key not in checked_later:
-            for name in names:
-                load_function(name, key)
-    for name in config.training.callbacks:
-        load_callback(name).check(config)
-    if config.evaluation:
-        from raylm.training.callbacks.tasks import TaskScores
-
-        TaskScores().check(config)
-    rollout = config.rollout
-    if rollout and rollout.agent and not rollout.replay and has_hidden_argument(rollout.agent):
-        raise ConfigError("rollout.agent", "has a secret that raylm does not store.", "Set the full command again.")

@@ -219,7 +219,8 @@ def test_the_command_line(tmp_path: Path, corpus: Path, capsys: pytest.CaptureFi
     options = ["--corpus", str(corpus), "--size", "7", "--min-frequency", "3", "--tokens-file", str(listed)]
     assert main([*command, str(tmp_path / "out"), *options, "--special", "[<|act|>, <|obs|>]"]) == 0
     result = json.loads(capsys.readouterr().out)
-    assert (result["tokens"], result["pieces"], result["vocab_size"] - result["vocab_size_before"]) == (4, 7, 11)
+    assert (result["tokens"], result["learned_tokens"]) == (4, 7)
+    assert result["vocab_size"] - result["vocab_size_before"] == 11
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "out")
     assert tokenizer.convert_ids_to_tokens(list(range(result["first_new_id"], result["first_new_id"] + 4))) == [
         "<|act|>",

@@ -74,8 +74,8 @@ def load_chat_template(
         options: As `data.chat_template_kwargs`.
 
     Raises:
-        ConfigError: The template is invalid or unknown.
-        DataError: The template is invalid or unknown.
+        ConfigError: The template is invalid.
+        DataError: There is no such preset.
         ModelError: It does not fit the tokenizer.
     """
     unknown = _find_unknown_variables(setting, tokenizer, name, options)  # `enable-thinking` would break an export

@@ -74,7 +74,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         uri: See `RunDir.uri`.
 
     Raises:
-        RunDirError: The run directory can't be used.
+        RunDirError: The folder has no run, or one in an unsupported format.
     """
     run = RunDir(run_dir, uri=uri)
     if not (uri or (run_dir / MARKER).is_file()) or not (run_dir / CONFIG_FILE).is_file():

@@ -182,6 +182,30 @@ def plan_training(
     )
 
 
+def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
+    """Returns the module of a training step on the meta device, and the number of parameters that the run
+    trains. With QLoRA, the experts are quantized, but not the linear modules: memory.py computes their size."""
+    model = build_meta_model(config.model, scores=config.objective.spec.scores)
+    model.to(read_stored_dtype(config.model, download=False))
+    attention = "sdpa" if has_sparse_attention(model.config) else "segments"
+    model.set_attn_implementation(resolve_attention(attention, torch.device("cpu")))
+    model.config.use_cache = False
+    # After a trace of a compiled block, PyTorch would never compile its code again in this process.
+    training = config.training.model_copy(update={"compile": False})
+    with torch.device("meta"):
+        model = prepare_model(model, config.model_copy(update={"training": training}))
+        if config.method.quantized:
+            replace_with_nf4_experts(get_decoder_blocks(model))
+        module = LossModule(model)
+    quantize_weights(model, torch.device("meta"))
+    convert_weights(module.model, precision)
+    trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
+    if config.training.method == "lisa":
+        freeze_inactive_blocks(module, config.lisa.num_active_layers)
+        convert_parked_matrices(module, config, precision)
+    return module, trainable
+
+
 def _estimate_longest(config: TrainConfig, data: DatasetEstimate) -> int:
     """Returns the tokens in the longest example. Rows that weren't read are assumed to be up to 4 times as long."""
     longest = int(data.table.lengths.max(initial=1))
@@ -217,27 +241,3 @@ def _find_memory_limit(device: torch.device, workers: int, memory_gib: float | N
     if device.type == "cuda":
         return total, source
     return total - PROCESS_BYTES, f"{source}, minus {PROCESS_BYTES / 2**30:.2f} for Python and its libraries"
-
-
-def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
-    """Returns the module of a training step on the meta device, and the number of parameters that the run
-    trains. With QLoRA, the experts are quantized, but not the linear modules: memory.py computes their size."""
-    model = build_meta_model(config.model, scores=config.objective.spec.scores)
-    model.to(read_stored_dtype(config.model, download=False))
-    attention = "sdpa" if has_sparse_attention(model.config) else "segments"
-    model.set_attn_implementation(resolve_attention(attention, torch.device("cpu")))
-    model.config.use_cache = False
-    # After a trace of a compiled block, PyTorch would never compile its code again in this process.
-    training = config.training.model_copy(update={"compile": False})
-    with torch.device("meta"):
-        model = prepare_model(model, config.model_copy(update={"training": training}))
-        if config.method.quantized:
-            replace_with_nf4_experts(get_decoder_blocks(model))
-        module = LossModule(model)
-    quantize_weights(model, torch.device("meta"))
-    convert_weights(module.model, precision)
-    trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
-    if config.training.method == "lisa":
-        freeze_inactive_blocks(module, config.lisa.num_active_layers)
-        convert_parked_matrices(module, config, precision)
-    return module, trainable

@@ -1,4 +1,4 @@
-"""The base class for strategies, which distribute a training step across ranks."""
+"""The base class for strategies, which distribute a training step across ranks, and the one for a single rank."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext

@@ -131,10 +131,6 @@ class WorkerData:
         return self._batches.read(steps, plan_own_passes)
 
 
-def _count_group_tokens(run: Run) -> int:
-    return _GROUP_ROUNDS * run.strategy.world_size * max(run.config.training.pass_tokens, run.config.max_seq_len)
-
-
 def receive_steps(run: Run, steps: Iterable[Sequence["PackedBatch"]]) -> Iterator[Sequence["PackedBatch"]]:
     """Yields the micro-batches of each step. Shows a long wait in the progress line. All ranks must use it.
 
@@ -155,6 +151,10 @@ def receive_steps(run: Run, steps: Iterable[Sequence["PackedBatch"]]) -> Iterato
         if batches is None:
             return
         yield batches
+
+
+def _count_group_tokens(run: Run) -> int:
+    return _GROUP_ROUNDS * run.strategy.world_size * max(run.config.training.pass_tokens, run.config.max_seq_len)
 
 
 @contextmanager

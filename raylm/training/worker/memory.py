@@ -96,7 +96,7 @@ def _count_quantized_expert_weights(config: TrainConfig) -> int:
     """Returns the number of weights of experts that a run quantizes: 0 for other methods than QLoRA.
 
     Raises:
-        ModelError: The model can't be loaded or doesn't fit the settings.
+        ModelError: The model can't be built from its configuration.
     """
     if not config.method.quantized:
         return 0

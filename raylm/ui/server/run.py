@@ -79,10 +79,10 @@ def run_ui(config: UiConfig) -> Iterator[UiEndpoint]:
     """Serves the web UI until the block exits, including on Ctrl-C or SIGTERM. Training runs keep going.
 
     Raises:
-        ConfigError: A setting is invalid.
+        ConfigError: The folder or the token can't be used.
         RunDirError: The run directory can't be used.
-        ClusterError: The cluster is unreachable or lacks resources.
-        ServingError: The server fails or doesn't respond.
+        ClusterError: The cluster is unreachable.
+        ServingError: The server can't start.
     """
     _prepare_folder(config)
     if config.tls_cert_file and config.tls_key_file:

@@ -135,6 +135,11 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
     return router
 
 
+def name_job_state(job: FineTuneJob) -> str:
+    """Returns a job's state in the web UI's terms, where `pause` is called Stop."""
+    return {"succeeded": "done", "paused": "stopped"}.get(job.state, job.state)
+
+
 def _is_shown(job: FineTuneJob) -> bool:
     with suppress(RunDirError):  # a run of another version of raylm, whose view reports this
         return job.run.path.is_dir() and not job.is_superseded
@@ -145,11 +150,6 @@ def _limit(names: list[str]) -> list[str]:
     if len(names) > MAX_COMPARED_RUNS:
         raise ConfigError("run", f"{len(names)} runs are selected.", f"Compare at most {MAX_COMPARED_RUNS}.")
     return names
-
-
-def name_job_state(job: FineTuneJob) -> str:
-    """Returns a job's state in the web UI's terms, where `pause` is called Stop."""
-    return {"succeeded": "done", "paused": "stopped"}.get(job.state, job.state)
 
 
 def _combine_states(job: FineTuneJob, run: RunState) -> RunState:
