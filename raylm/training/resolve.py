@@ -42,7 +42,7 @@ from raylm.training.callbacks.load import load_callback
 from raylm.training.resume.code_fingerprints import digest_code
 from raylm.training.resume.pins import HubPins, pin_defaults
 from raylm.training.resume.point import find_origin, find_resumed_attempt
-from raylm.user_code.imports import load_function
+from raylm.user_code.imports import is_object_name, load_function
 
 if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource
@@ -153,41 +153,6 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     return map_marked(config, Mark.ENGINE, make_engine_paths_absolute)
 
 
-def _read_context(path: str, revision: str | None) -> float:
-    folder = resolve_model_folder(path, revision, needs_weights=False)
-    return get_max_positions(read_config_json(folder, revision)) or math.inf
-
-
-def _make_absolute(path: str) -> str:
-    """Makes the path of an existing file or folder absolute, including in `file.py:Name`."""
-    file, separator, name = path.partition(".py:")
-    local = Path(f"{file}.py" if separator else file).expanduser()
-    if not local.exists():
-        return path
-    return f"{local.resolve()}:{name}" if separator else str(local.resolve())
-
-
-def _make_yaml_absolute(setting: str) -> str:
-    """Makes a setting absolute if it is the path of a YAML file, and not a name."""
-    if not setting.endswith((".yaml", ".yml")):
-        return setting
-    return str(to_local_path(setting).resolve())
-
-
-def _make_dataset_absolute(path: str) -> str:
-    """Makes a local path or pattern absolute. Does not change URLs and paths that do not exist."""
-    local = Path(path).expanduser()
-    is_local = not get_scheme(path) and (local.exists() or any(sign in path for sign in "*?["))
-    return os.path.abspath(local) if is_local else path
-
-
-def _make_checkpoint_absolute(location: str) -> str:
-    """Makes a path absolute, even if it doesn't exist. Does not change a URI."""
-    if location == "auto" or get_scheme(location):
-        return location
-    return str(Path(location).expanduser().resolve())
-
-
 def check_settings(config: TrainConfig) -> None:
     """Checks the DeepSpeed file, `checkpoint.metric`, and the user's code."""
     check_deepspeed_json(config)
@@ -211,3 +176,39 @@ def check_settings(config: TrainConfig) -> None:
     rollout = config.rollout
     if rollout and rollout.agent and not rollout.replay and has_hidden_argument(rollout.agent):
         raise ConfigError("rollout.agent", "has a secret that raylm does not store.", "Set the full command again.")
+
+
+def _read_context(path: str, revision: str | None) -> float:
+    folder = resolve_model_folder(path, revision, needs_weights=False)
+    return get_max_positions(read_config_json(folder, revision)) or math.inf
+
+
+def _make_absolute(path: str) -> str:
+    """Makes the path of an existing file or folder absolute, including in `file.py:Name`."""
+    file, separator, name = path.partition(".py:")
+    local = Path(f"{file}.py" if separator else file).expanduser()
+    # An object's name passes replay's trust check, so it must never become a file's. Path.exists fails on long text.
+    if is_object_name(path) or not os.path.exists(local):
+        return path
+    return f"{local.resolve()}:{name}" if separator else str(local.resolve())
+
+
+def _make_yaml_absolute(setting: str) -> str:
+    """Makes a setting absolute if it is the path of a YAML file, and not a name."""
+    if not setting.endswith((".yaml", ".yml")):
+        return setting
+    return str(to_local_path(setting).resolve())
+
+
+def _make_dataset_absolute(path: str) -> str:
+    """Makes a local path or pattern absolute. Does not change URLs and paths that do not exist."""
+    local = Path(path).expanduser()
+    is_local = not get_scheme(path) and (local.exists() or any(sign in path for sign in "*?["))
+    return os.path.abspath(local) if is_local else path
+
+
+def _make_checkpoint_absolute(location: str) -> str:
+    """Makes a path absolute, even if it doesn't exist. Does not change a URI."""
+    if location == "auto" or get_scheme(location):
+        return location
+    return str(Path(location).expanduser().resolve())
