@@ -1,6 +1,7 @@
 """Computes dataset statistics as training would see them: tokens, padding, the longest rows and duplicates."""
 
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
@@ -18,7 +19,7 @@ from raylm.data.sources.raw_tables import make_row_keys, read_files
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.templates.resolve import warn_about_unknown_variables
-from raylm.data.tokenization.report import RejectedRow, make_table
+from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import TokenTable
@@ -70,9 +71,9 @@ def compute_data_stats(
     table, report = make_table(heads, files, config.train)
     if not is_online:
         report.check_unused_content()
-    counts = {**report.summarize(), "rejected_examples": _group_by_problem(report.rejected)}
-    del counts["for_evaluation"]  # these statistics are computed before the split
     all_heads = pa.concat_tables(heads)
+    counts = {**report.summarize(), "rejected_examples": _group_by_problem(all_heads, files)}
+    del counts["for_evaluation"]  # these statistics are computed before the split
     all_heads = all_heads.filter(pc.greater(all_heads["length"], 0))
     lengths = np.asarray(all_heads["length"])
     longest = all_heads.take(np.argsort(-lengths, kind="stable")[:_NUM_EXAMPLES]).to_pylist()
@@ -115,13 +116,17 @@ def _summarize(duplicates: NearDuplicates) -> dict[str, Any]:
     }
 
 
-def _group_by_problem(rejected: Sequence[RejectedRow]) -> list[tuple[int, str, str]]:
+def _group_by_problem(heads: pa.Table, files: Sequence[SourceFile]) -> list[tuple[int, str, str]]:
     """Returns the number of rows with the same problem, apart from numbers and the remedy, and the first of them."""
-    groups: dict[str, list[RejectedRow]] = {}
-    for row in rejected:
-        groups.setdefault(re.sub(r"\d+", "", row.problem).partition(". ")[0], []).append(row)
-    ordered = sorted(groups.values(), key=len, reverse=True)
-    return [(len(rows), rows[0].where, rows[0].problem) for rows in ordered]
+    rejected = heads.select(["file", "index", "line", "problem", "cause"]).filter(pc.is_valid(heads["cause"]))
+    counts = Counter[str]()
+    examples: dict[str, tuple[str, str]] = {}
+    for row in rejected.to_pylist():
+        cause = re.sub(r"\d+", "", row["cause"])
+        counts[cause] += 1
+        if cause not in examples:
+            examples[cause] = (format_position(files[row["file"]].path, row["index"], row["line"]), row["problem"])
+    return [(count, *examples[cause]) for cause, count in counts.most_common()]
 
 
 def format_data_stats(stats: dict[str, Any]) -> list[str]:

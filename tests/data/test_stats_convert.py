@@ -88,6 +88,12 @@ def test_stats_group_unused_rows_by_problem(tiny_model_dir: Path, tmp_path: Path
     assert f"  3 x  {source}: line 3: has keys (q) that match no format." in "\n".join(format_data_stats(stats))
 
 
+def test_a_period_in_a_column_name_does_not_end_the_problem(tiny_model_dir: Path, tmp_path: Path) -> None:
+    source = _written(tmp_path / "a.jsonl", {"No. a": "x"}, {"No. b": "x"}, {"No. b": "y"})
+    stats = compute_data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))
+    assert [count for count, _, _ in stats["rejected_examples"]] == [2, 1]
+
+
 @pytest.mark.parametrize(
     "words",
     ["faq", "faq/*.parquet", "[faq/0.parquet, faq/1.parquet]", "{path: faq}"],

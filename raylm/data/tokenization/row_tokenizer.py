@@ -48,6 +48,7 @@ HEAD_SCHEMA = pa.schema(
         ("uses_fallback_template", pa.bool_()),
         ("reason", pa.string()),
         ("problem", pa.string()),
+        ("cause", pa.string()),
         ("omitted", pa.list_(pa.dictionary(pa.int32(), pa.string()))),
         ("content_columns", pa.list_(pa.dictionary(pa.int32(), pa.string()))),
     ]
@@ -62,7 +63,8 @@ kind, value: see RowConversations.
 first: length of the first of two sequences that are stored as one; 0 for a single sequence.
 uses_fallback_template: see `ChatTemplate.is_fallback`. Set only for the first sequence of a row.
 reason: why the row is not used (malformed, too_long, no_loss, equal, empty, blank); empty if it is used.
-problem: the reason as a sentence.
+problem: the reason as a sentence, followed by any remedy.
+cause: the problem without its remedy. Null unless RowTokenizer has rejected the row.
 omitted: parts of the row that are not trained. Set only for the first sequence of a row.
 dropped_tokens: tokens lost by truncating or rejecting the row. Set only for the first sequence of a row.
 content_columns: see ParsedRow. Set only for the first sequence of a row.
@@ -351,6 +353,7 @@ def _build_heads(
         "prefixes": tokenized.hashes.prefixes,
         "reason": problem.reason if problem else "",
         "problem": str(problem or ""),
+        "cause": problem.problem if problem else None,
     }
     rejected_length = problem.num_tokens if problem else 0
     heads = [
