@@ -59,7 +59,8 @@ ROLLOUT_SCHEMA = pa.schema(
         ("step", pa.int32()),
         ("group", pa.int32()),
         ("sample", pa.int32()),
-        ("location", pa.string()),
+        ("path", pa.string()),
+        ("row_number", pa.int64()),
         ("prompt_ids", pa.list_(pa.int32())),
         ("completion_ids", pa.list_(pa.int32())),
         ("log_probs", pa.list_(pa.float32())),
@@ -80,7 +81,7 @@ ROLLOUT_SCHEMA = pa.schema(
 step: the step (from 0) that trains on it.
 group: number of the prompt in the generation batch.
 sample: number of the rollout in its group.
-location: file and row of the prompt.
+path, row_number: file and row of the prompt, numbered as in `get_row_numbers`.
 log_probs, weights_steps: see RolloutSequence.
 rewards: reward of each source.
 reward: their weighted sum, NaN without a reward.
@@ -105,7 +106,7 @@ class _ScoredGroup:
 
 def fetch_prompts(table: TokenTable, indices: Sequence[int]) -> list[Prompt]:
     """Returns prompts of a table by index."""
-    rows = table.stored.select(["location", "input_ids", "row"]).take(np.array(indices, np.int64))
+    rows = table.stored.select(["input_ids", "row", "path", "index", "line"]).take(np.array(indices, np.int64))
     return [Prompt(*row.values()) for row in rows.to_pylist()]
 
 
@@ -382,7 +383,8 @@ def _build_rollout_rows(prompt: Prompt, rollout: Rollout) -> list[dict[str, Any]
     """Returns the part of ROLLOUT_SCHEMA that a rollout determines."""
     return [
         {
-            "location": prompt.location,
+            "path": prompt.path,
+            "row_number": max(prompt.line, prompt.row_index + 1),
             "prompt_ids": sequence.prompt_ids,
             "completion_ids": sequence.token_ids,
             "log_probs": sequence.log_probs,

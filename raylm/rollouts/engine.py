@@ -14,6 +14,7 @@ from raylm.cluster.connection import get_results, uses_local_ray
 from raylm.config.engine import count_engine_gpus
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
+from raylm.data.sources.readers import format_position
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompts import collect_end_token_ids
@@ -50,11 +51,13 @@ _CPU_BLOCK_SIZE = 32
 class Prompt(NamedTuple):
     """A tokenized prompt."""
 
-    location: str
-    """Its file and row."""
     ids: list[int]
     row: str
     """The prompt and its columns as JSON, for reward functions and agents (data/tokenization/prompts.py)."""
+    path: str = ""
+    """Its file, without credentials. For `row_index` and `line`, see RawRow."""
+    row_index: int = 0
+    line: int = 0
 
 
 class Rollout(NamedTuple):
@@ -338,7 +341,9 @@ def derive_seeds(request: RolloutRequest, config: TrainConfig) -> Seeds:
     The seeds of an evaluation depend on the row and its position in its file, so each evaluation has the same tasks.
     """
     assert config.rollout is not None
-    key = request.key or f"{os.path.basename(request.prompt.location)}:{request.prompt.row}"
+    prompt = request.prompt
+    position = format_position(prompt.path, prompt.row_index, prompt.line)
+    key = request.key or f"{os.path.basename(position)}:{prompt.row}"
     group = key.rpartition(":")[0] if request.key and config.rollout.num_generations > 1 else key
     return Seeds(
         conversation=derive_seed(config.run.seed, f"program {key}") % 2**SEED_BITS,

@@ -167,7 +167,7 @@ def test_an_engine_gets_new_weights_during_a_completion_sleeps_and_is_replaced(
     (engine,) = start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path)
     first = PolicyWeights(0, tmp_path / "run/checkpoints/step-00000001")
     ray.get(engine.load.remote(first))
-    answering = engine.generate.remote(first, RolloutRequest(Prompt("", [5, 6, 7], "{}"), "key", 64))
+    answering = engine.generate.remote(first, RolloutRequest(Prompt([5, 6, 7], "{}"), "key", 64))
     step = 0
     while not ray.wait([answering], timeout=0)[0]:
         step += 1
@@ -181,7 +181,7 @@ def test_an_engine_gets_new_weights_during_a_completion_sleeps_and_is_replaced(
     assert all(len(one) == 200 for answer, one in zip(answers, steps, strict=True) if answer.is_truncated)
 
     def answer_once() -> list[int]:
-        (answer,) = ray.get(engine.generate.remote(first, RolloutRequest(Prompt("", [5, 6, 7], "{}"), "key", 1)))
+        (answer,) = ray.get(engine.generate.remote(first, RolloutRequest(Prompt([5, 6, 7], "{}"), "key", 1)))
         return answer.sequences[0].token_ids
 
     before = answer_once()

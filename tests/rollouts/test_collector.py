@@ -439,7 +439,7 @@ def test_a_conversation_without_a_completion_says_why(tokenizer: Any) -> None:
             self._server = AgentServer(None, 0)
 
     runner = AsyncMock(**{"run.return_value": AgentOutcome(1.0, "has reached data.max_seq_len")})
-    (rollout,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt("", [], ""), "a", 1), runner))
+    (rollout,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt([], ""), "a", 1), runner))
     assert rollout.outcome == AgentOutcome(
         None, "never received a completion from the model: has reached data.max_seq_len", True
     )
@@ -472,7 +472,7 @@ def test_a_lost_engine_is_replaced(
     monkeypatch.setattr("raylm.rollouts.engine.RolloutEngine", Engine)
     config = online_config(tiny_model_dir, tmp_path, functions)
     engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path))
-    requests = [RolloutRequest(Prompt("", [], ""), key, 1) for key in ("a", "b")]
+    requests = [RolloutRequest(Prompt([], ""), key, 1) for key in ("a", "b")]
     assert sorted(rollout.text for _, (rollout,) in engines.generate(PolicyWeights(0, tmp_path), requests)) == [
         "a",
         "b",

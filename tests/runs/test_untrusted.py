@@ -21,6 +21,7 @@ from raylm.data.schema import RowProblem
 from raylm.data.templates.resolve import load_chat_template
 from raylm.errors import DataError, RunDirError
 from raylm.models.tokenizer import load_tokenizer
+from raylm.rollouts.collector import ROLLOUT_SCHEMA
 from raylm.runs.reports.explain import _iterate_rollout_rows
 from raylm.runs.reports.run_report import write_run_report
 from raylm.runs.run_dir import RunDir
@@ -127,9 +128,8 @@ def test_rollouts_are_not_unpickled(tmp_path: Path) -> None:
     run = RunDir(write_run(tmp_path / "run", [1]))
     run.rollouts.mkdir()
     file = run.rollouts / "batch-000000.feather"
-    names = ["step", "group", "sample", "location", "prompt", "text", "reward", "prompt_ids", "completion_ids"]
     column = ray.data.extensions.ArrowPythonObjectArray.from_objects([Payload()])
-    feather.write_feather(pa.table(dict.fromkeys(names, column)), file)
+    feather.write_feather(pa.table(dict.fromkeys(ROLLOUT_SCHEMA.names, column)), file)
     with pytest.raises(RunDirError, match="pickled"):
         write_run_report(run.path)
     for read in (_iterate_rollout_rows, read_rollout_rows):

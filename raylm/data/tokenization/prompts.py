@@ -17,18 +17,18 @@ from raylm.data.formats.hashes import SplitHashes, hash_conversation
 from raylm.data.formats.parse import describe_column
 from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
-from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, compute_row_digest
 from raylm.data.tokenization.source import TokenizerSource
+from raylm.storage.filesystem import format_path
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-PROMPTS_SCHEMA = TOKENS_SCHEMA.append(pa.field("location", pa.string())).append(pa.field("row", pa.large_string()))
-"""`location`: file and row, for messages. `row`: JSON text with the arguments of reward functions, `prompt` and
+PROMPTS_SCHEMA = TOKENS_SCHEMA.append(pa.field("path", pa.string())).append(pa.field("row", pa.large_string()))
+"""`path`: the file, without credentials. `row`: JSON text with the arguments of reward functions, `prompt` and
 `columns`. If the model gets more than the prompt, such as a system prompt, `template_input` is the whole
 conversation."""
 
@@ -76,8 +76,8 @@ class PromptReader:
 
     def _tokenize_row(self, raw: Mapping[str, Any]) -> dict[str, Any]:
         file = raw["file"]
-        location = format_position(self._files[file].path, raw["index"], raw["line"])
-        columns = {**{name: raw[name] for name in ("file", "index", "line")}, "kind": PROMPTS, "location": location}
+        path = format_path(self._files[file].path)
+        columns = {**{name: raw[name] for name in ("file", "index", "line")}, "kind": PROMPTS, "path": path}
         ids: list[int] = []
         reason = ""
         problem = raw["problem"]

@@ -6,7 +6,6 @@ Needs the run directory and the data files, but no Ray and no model.
 import json
 import math
 import os
-import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -43,8 +42,6 @@ from raylm.runs.untrusted import read_rollout_table, replace_model_trust
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-_ROW = re.compile(r": (?:(?:instance|row) (\d+))?(?: ?\(?line (\d+)\)?)?$")
-"""The end of the location of a row (data/sources/readers.py)."""
 _CHANGED = ("(the file has changed since this row was trained on)", False)
 
 
@@ -207,7 +204,8 @@ def _read_rollouts(folder: Path, records: np.ndarray) -> list[_RecordedRollout]:
     losses = dict(zip(positions, records["loss"].tolist(), strict=True))
     rollouts = []
     for line in _iterate_rollout_rows(folder):
-        path, _, number = _ROW.sub(_format_row_number, line["location"]).rpartition(":")
+        path = line["path"]
+        number = line["row_number"]
         spans = [(f"{extract_prompt_text(line['prompt'])}\n", False), (line["text"], True)]
         explained = ExplainedRow(
             step=line["step"] + 1,
@@ -217,7 +215,7 @@ def _read_rollouts(folder: Path, records: np.ndarray) -> list[_RecordedRollout]:
             spans=spans,
             reward=line["reward"] if math.isfinite(line["reward"]) else None,
         )
-        rollouts.append(_RecordedRollout(path, int(number), explained))
+        rollouts.append(_RecordedRollout(path, number, explained))
     return rollouts
 
 
@@ -247,8 +245,9 @@ def _explain_rollouts(
 
 def _iterate_rollout_rows(folder: Path) -> Iterator[dict[str, Any]]:
     """Yields the first row of each recorded rollout. Its key `number` is the position of the row in its step."""
+    columns = ["step", "group", "sample", "path", "row_number", "prompt", "text", "reward"]
     for file in sorted(folder.glob("batch-*.feather")):
-        table = read_rollout_table(file, columns=["step", "group", "sample", "location", "prompt", "text", "reward"])
+        table = read_rollout_table(file, columns)
         numbers = Counter[int]()
         seen = set[tuple[int, int]]()
         for line in table.to_pylist():
@@ -256,11 +255,6 @@ def _iterate_rollout_rows(folder: Path) -> Iterator[dict[str, Any]]:
             if (line["group"], line["sample"]) not in seen:  # a conversation can have several sequences
                 seen.add((line["group"], line["sample"]))
                 yield {**line, "number": numbers[line["step"]] - 1}
-
-
-def _format_row_number(match: re.Match[str]) -> str:
-    """Returns `:NUMBER` for a match of _ROW, with the same number as `get_row_numbers`."""
-    return f":{max(int(match[2] or 0), int(match[1] or -1) + 1)}"
 
 
 def extract_prompt_text(row: str) -> str:

@@ -218,7 +218,7 @@ def test_prompts_name_their_own_file(tiny_model_dir: Path, tmp_path: Path) -> No
         config = make_data_config(tmp_path, write_rows(tmp_path / name, ["", chat("a", "b")]))
         conversations, _ = tokenize_files(config.train, config, source)
         prompts, _ = tokenize_files(config.train, config, source, prompts=PromptOptions(50, NO_REWARDS))
-        assert prompts.stored["location"].to_pylist() == [f"{tmp_path / name}: line 2"]
+        assert prompts.stored.select(["path", "line"]).to_pylist() == [{"path": str(tmp_path / name), "line": 2}]
         assert prompts.lengths[0] < conversations.lengths[0]
 
 

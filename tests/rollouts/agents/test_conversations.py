@@ -24,8 +24,8 @@ def config_with(settings: dict[str, Any]) -> TrainConfig:
     return load_config(TrainConfig, {}, base | settings)
 
 
-def seeds(key: str | None, location: str = "/a/rows.json: row 1", run_seed: int = 0) -> Seeds:
-    return derive_seeds(RolloutRequest(Prompt(location, [], "{}"), key, 1), config_with({"run.seed": run_seed}))
+def seeds(key: str | None, path: str = "/a/rows.json", index: int = 1, run_seed: int = 0) -> Seeds:
+    return derive_seeds(RolloutRequest(Prompt([], "{}", path, index), key, 1), config_with({"run.seed": run_seed}))
 
 
 def test_the_conversations_about_a_prompt_share_only_the_seed_of_their_group() -> None:
@@ -38,8 +38,8 @@ def test_the_conversations_about_a_prompt_share_only_the_seed_of_their_group() -
 
 
 def test_an_evaluation_has_a_seed_for_each_row_wherever_its_file_is() -> None:
-    assert seeds(None) == seeds(None, "/b/rows.json: row 1")
-    assert seeds(None).group != seeds(None, "/a/rows.json: row 2").group
+    assert seeds(None) == seeds(None, "/b/rows.json")
+    assert seeds(None).group != seeds(None, index=2).group
 
 
 @pytest.mark.parametrize(
@@ -111,5 +111,5 @@ def test_a_conversation_that_a_limit_has_ended_is_truncated(
             return outcome
 
     runner: Any = AgentThatIgnoresErrors()
-    (rollout,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt("", [], ""), "0:0:0", 1), runner))
+    (rollout,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt([], ""), "0:0:0", 1), runner))
     assert rollout.is_truncated == is_truncated
