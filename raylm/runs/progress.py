@@ -135,7 +135,7 @@ class RunProgress:
         self._started = time.monotonic()
         self._ended: float | None = None
         self._phase: str = Phase.STARTING
-        self._label = self._phase
+        self._label: str = self._phase
         self._export_percent = 0
         self._num_steps = 0
         self._model = ""
