@@ -231,7 +231,7 @@ def parse_tools(raw: JsonValue, key: str = "tools") -> list[Tool]:
         _check_texts(tool, f"tool {position}")
         if isinstance(tool, dict) and "name" in tool and "function" not in tool:
             tools.append({"type": "function", "function": tool})
-        else:
+        elif tool:  # [""] is a placeholder for no tools
             tools.append(tool)
     return tools
 

@@ -419,7 +419,9 @@ FORMATS: dict[str, FormatSpec] = {
     "kto": FormatSpec(("label", "completion"), _kto, "prompt, completion and a true or false label"),
     "kto_messages": FormatSpec(("label", "messages"), _kto, "messages and a true or false label"),
     "rejected_response": FormatSpec(("messages", "rejected_response"), _preference, "ms-swift: pairs with messages"),
-    "conversation": FormatSpec(("messages",), _conversation, "LMFlow or OpenAI: messages, system, tools"),
+    "conversation": FormatSpec(
+        ("messages",), _conversation, "LMFlow or OpenAI: messages, system, tools", metadata=("conversation_id",)
+    ),
     "hermes": FormatSpec(
         ("conversations", "category", "subcategory"), _sharegpt, "Hermes: ShareGPT with tool tags", ("task", "schema")
     ),

@@ -342,3 +342,9 @@ def test_a_wrapper_around_a_completion_is_not_trained(value: Any) -> None:
 def test_a_list_that_is_joined_with_another_column_becomes_lines(answer: str | None, text: str) -> None:
     row = {"question": "q", "steps": ["Add.", "Carry."], "answer": answer}
     assert parse_row(row, "auto", {}, {"answer": ("steps", "answer")}).value == chat("q", text)
+
+
+def test_an_lmflow_id_and_empty_placeholders_change_nothing() -> None:
+    row = parse_row({"conversation_id": 7, "system": "", "tools": [""], **HI}, "conversation", {}, {})
+    assert row.value == HI
+    assert not row.omitted
