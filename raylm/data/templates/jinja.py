@@ -9,7 +9,7 @@ from raylm.data.schema import IMAGE_MARK, Message, RowProblem, Tool
 from raylm.errors import ModelError, first_line
 from raylm.models.template_defaults import remove_default_system
 
-UNSUPPORTED = "Change the row, or choose another template (`raylm data templates` lists the presets)."
+UNSUPPORTED = "Choose another template (`raylm data templates` lists the presets)."
 """Advice for a conversation that a template does not support."""
 
 

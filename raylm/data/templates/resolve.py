@@ -6,7 +6,7 @@ import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from difflib import SequenceMatcher
-from functools import partial
+from functools import cache, partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
@@ -84,10 +84,15 @@ def load_chat_template(
     if not tokenizer.eos_token and "{eos}" in str(preset):
         raise ModelError(name, f"its tokenizer has no end token, which template {setting} needs.")
     for token in _find_missing_tokens(preset, tokenizer):
-        logger.warning(
-            "%s has no token %s, which template %s uses, so it is encoded as ordinary text", name, token, setting
-        )
+        _warn_once_about_token(name, token, setting)
     return ChatTemplate(tokenizer, f"the template {setting}", preset.to_jinja(), options)
+
+
+@cache
+def _warn_once_about_token(name: str, token: str, setting: str) -> None:
+    logger.warning(
+        "%s has no token %s, which template %s uses, so it is encoded as ordinary text", name, token, setting
+    )
 
 
 def log_fallback_template(name: str) -> None:

@@ -425,8 +425,9 @@ def test_rendering_is_that_of_apply_chat_template(
 def test_a_preset_whose_tokens_the_tokenizer_lacks_warns(tokenizer: Any, caplog: pytest.LogCaptureFixture) -> None:
     load_chat_template("qwen2_5", tokenizer, "m")
     assert not caplog.messages
-    load_chat_template("llama3", tokenizer, "m")
-    assert any("m has no token <|eot_id|>, which template llama3 uses" in text for text in caplog.messages)
+    for _ in range(2):
+        load_chat_template("llama3", tokenizer, "not-llama")
+    assert caplog.text.count("not-llama has no token <|eot_id|>, which template llama3 uses") == 1
 
 
 @pytest.mark.parametrize(
