@@ -7,7 +7,7 @@ import contextlib
 import io
 import os
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -342,6 +342,19 @@ def load_for_generation(config: ModelConfig, device: torch.device, dtype: torch.
     return model
 
 
+@contextlib.contextmanager
+def hide_transformers_warnings() -> Iterator[None]:
+    """Hides warnings about harmless quirks in a model's files. raylm's loader raises errors for the real problems."""
+    from transformers.utils import logging
+
+    verbosity = logging.get_verbosity()
+    logging.set_verbosity_error()
+    try:
+        yield
+    finally:
+        logging.set_verbosity(verbosity)
+
+
 def _get_auto_class(hf_config: "PreTrainedConfig") -> "type[AutoModelForCausalLM | AutoModelForImageTextToText]":
     """Returns the class of Transformers that creates a language model from this configuration.
 
@@ -373,7 +386,8 @@ def _load_reward_model(config: ModelConfig, **options: Any) -> "PreTrainedModel"
     from transformers import AutoModelForSequenceClassification
 
     hf_config = _load_reward_model_config(config)
-    model, missing = _from_pretrained(AutoModelForSequenceClassification, config, config=hf_config, **options)
+    with hide_transformers_warnings():  # about the replaced head
+        model, missing = _from_pretrained(AutoModelForSequenceClassification, config, config=hf_config, **options)
     if missing == {"score.weight"} and not has_score_head(hf_config.architectures):
         torch.nn.init.zeros_(model.score.weight)
     elif missing:

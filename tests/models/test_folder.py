@@ -6,9 +6,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
+from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.models.folder import ModelLocation, locate_model, resolve_model_folder
+from raylm.models.load import load_model
 from tests.models.gguf_file import TOKENS, write_gguf
 
 
@@ -118,3 +121,11 @@ def test_a_gguf_file_is_hashed_again_only_after_it_has_changed(monkeypatch: pyte
     file.write_bytes(content[:-4] + b"\0\0\0\0")
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert resolve_model_folder(str(file)) != folder
+
+
+def test_a_new_score_head_is_not_reported_as_missing(
+    tiny_model_dir: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("transformers.modeling_utils.logger.handlers", [caplog.handler])
+    load_model(ModelConfig(path=str(tiny_model_dir)), torch.device("cpu"), scores=True)
+    assert "score.weight" not in caplog.text

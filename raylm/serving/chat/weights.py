@@ -1,8 +1,7 @@
 """Loads a chat's model, adapter and tokenizer into this process, on one GPU or on the CPU."""
 
 import logging
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
@@ -11,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import torch
 from transformers import CONFIG_MAPPING
-from transformers.utils import logging as transformers_logging
 
 from raylm.config.chat import ChatConfig
 from raylm.config.shared import ModelConfig
@@ -31,7 +29,13 @@ from raylm.models.folder import (
     resolve_model_folder,
 )
 from raylm.models.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids
-from raylm.models.load import build_meta_model, check_quantization, load_for_generation, load_model_config
+from raylm.models.load import (
+    build_meta_model,
+    check_quantization,
+    hide_transformers_warnings,
+    load_for_generation,
+    load_model_config,
+)
 from raylm.models.lora.files import check_not_merged, read_adapter
 from raylm.models.lora.load import attach_adapter
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_layers
@@ -48,18 +52,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-@contextmanager
-def _hide_transformers_warnings() -> Iterator[None]:
-    """They're about harmless quirks in a model's files. raylm's loader raises errors for the real problems."""
-    verbosity = transformers_logging.get_verbosity()
-    transformers_logging.set_verbosity_error()
-    try:
-        yield
-    finally:
-        transformers_logging.set_verbosity(verbosity)
-
-
-@_hide_transformers_warnings()
+@hide_transformers_warnings()
 def open_chat_model(config: ChatConfig) -> "LocalModel | None":
     """Returns a model whose weights load on first use, or None if it needs a server. Raises ModelError."""
     folder = resolve_model_folder(config.model)
@@ -139,7 +132,7 @@ class LocalModel:
         return {*ids, *list_eos_token_ids(self.tokenizer.eos_token_id)}
 
     @cached_property
-    @_hide_transformers_warnings()
+    @hide_transformers_warnings()
     def processor(self) -> "ProcessorMixin":
         """The processor of a vision-language model."""
         source = self.source
@@ -149,7 +142,7 @@ class LocalModel:
         return processor
 
     @cached_property
-    @_hide_transformers_warnings()
+    @hide_transformers_warnings()
     def network(self) -> "PreTrainedModel | PeftModel":
         """The model with its weights and adapter. Raises ModelError."""
         torch.set_num_threads(min(torch.get_num_threads(), count_cores()))  # PyTorch ignores a container's quota
