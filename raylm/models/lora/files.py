@@ -117,8 +117,7 @@ def read_adapter(folder: AnyPath, where: str) -> tuple[dict[str, Any], dict[str,
         remedy = "Use a PEFT adapter folder, such as RUN/adapter."
         raise ModelError(where, f"has no {CONFIG_FILE}, so it is not an adapter folder.", remedy)
     if not weights.is_file():
-        if any((folder / file).is_file() for file in PICKLE_FILES):
-            raise make_pickle_error(where)
+        check_not_pickled(folder, where)
         raise ModelError(where, f"has no {WEIGHTS_FILE}.", _COPY)
     with config.open("rb") as config_stream, weights.open("rb") as weights_stream:
         shapes = read_shapes(weights_stream, where, num_bytes=read_file_size(weights))
@@ -202,13 +201,14 @@ def _check_trainable(config: Mapping[str, Any], names: Iterable[str], where: str
         raise ModelError(where, f"{problem}, which raylm does not train.", TRAIN_ON_MERGED)
 
 
-def make_pickle_error(where: str) -> ModelError:
-    """Returns the error for weights in pickle format."""
-    return ModelError(
-        where,
-        "has weights in pickle format only, which can run code when loaded.",
-        "Save it as safetensors, as PEFT's save_pretrained does.",
-    )
+def check_not_pickled(folder: AnyPath, where: str) -> None:
+    """Raises ModelError if an adapter folder has its weights in pickle format only."""
+    for file in PICKLE_FILES:
+        if (folder / file).is_file() and not (folder / WEIGHTS_FILE).is_file():
+            weights = f"torch.load('{file}', 'cpu', weights_only=True)"
+            code = f"import torch, safetensors.torch as st; st.save_file({weights}, '{WEIGHTS_FILE}')"
+            problem = "has weights in pickle format only, which can run code when loaded."
+            raise ModelError(where, problem, f'If you trust it, convert it in its folder: python -c "{code}"')
 
 
 def check_servable(

@@ -17,6 +17,7 @@ from raylm.models.lora.files import (
     CONFIG_FILE,
     WEIGHTS_FILE,
     Shape,
+    check_not_pickled,
     check_servable,
     read_adapter_config,
     read_shapes,
@@ -103,6 +104,7 @@ class AdapterStore:
             with weights_path.open("rb") as stream:
                 shapes = read_shapes(stream, where, num_bytes=read_file_size(weights_path))
         except FileNotFoundError:
+            check_not_pickled(weights_path.parent, where)
             remedy = "Save it with PEFT's save_pretrained, in safetensors format."
             raise ModelError(where, f"is missing {CONFIG_FILE} or {WEIGHTS_FILE}.", remedy) from None
         return check_servable(config, shapes, where, linear=linear, max_rank=max_rank)

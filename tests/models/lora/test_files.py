@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from raylm.config.generate import GenerateConfig
@@ -80,7 +80,7 @@ REFUSED = [
     ("half", edit_tensors(lambda tensors: tensors.pop(FIRST_B)), "has only one of the two matrices of model.layers.0"),
     ("rank", edit_config(r=8), "have ranks 4 and 4, but adapter_config.json says 8"),
     ("huge", edit_config(r=1024, rank_pattern={".*": 4}), None),  # the pattern holds for all modules
-    ("pickle", only_pickle, "pickle format only|is missing adapter_config.json or adapter_model.safetensors"),
+    ("pickle", only_pickle, "pickle format only"),
     ("torn", truncate, "is not a complete safetensors file"),
     ("config", lambda folder: (folder / "adapter_config.json").write_text("[]"), "is not a JSON object"),
 ]
@@ -205,3 +205,16 @@ def test_an_adapter_that_cannot_be_checked_is_a_warning(
     (base / "config.json").write_text(json.dumps({"model_type": "mine", "auto_map": {"AutoConfig": "mine.Config"}}))
     check_adapter_folder(_adapter_of(tmp_path / "adapter", "invented", 8, 8), str(base))
     assert "its names and shapes are not checked" in caplog.text
+
+
+def test_the_advised_command_converts_a_pickled_adapter(
+    two_versions: Path, served_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = shutil.copytree(two_versions / "v1", tmp_path / "a")
+    monkeypatch.chdir(folder)
+    torch.save(load_file("adapter_model.safetensors"), "adapter_model.bin")
+    Path("adapter_model.safetensors").unlink()
+    with pytest.raises(ModelError) as error:
+        check_adapter_folder(str(folder), str(served_model_dir))
+    exec(str(error.value).split('"')[1])
+    assert check_adapter_folder(str(folder), str(served_model_dir)) == 4

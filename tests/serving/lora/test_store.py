@@ -81,7 +81,7 @@ def test_a_pickle_is_never_read(adapter_root: Path, served_model_dir: Path, tmp_
         "chat_template.jinja",
     ]
     only_pickle(adapter_root / "two")
-    with pytest.raises(ModelError, match=r"adapter two: is missing adapter_config\.json or adapter_model"):
+    with pytest.raises(ModelError, match="adapter two: has weights in pickle format only"):
         asyncio.run(pool.get("two"))
     assert len(engine.loads) == 1
     assert not (tmp_path / "sprung").exists()
