@@ -42,6 +42,7 @@ os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # for engines, which raylm 
 os.environ |= {"RAY_metrics_report_interval_ms": "4000"}  # a test waits for exported metrics; the default is 10 s
 os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
 os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
+_LD_PRELOAD = os.environ.get("LD_PRELOAD", "")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -101,6 +102,12 @@ def torch_state() -> Iterator[None]:
     torch.default_generator.manual_seed(0)
     yield
     torch.set_num_threads(1)
+
+
+@pytest.fixture(autouse=True)
+def preloaded_libraries() -> None:
+    """Undoes what building a VllmConfig adds to LD_PRELOAD, which every later subprocess would inherit."""
+    os.environ["LD_PRELOAD"] = _LD_PRELOAD
 
 
 @pytest.fixture(scope="session")

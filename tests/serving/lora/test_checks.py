@@ -25,6 +25,7 @@ from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.checks import CPU_LORA_WORKER_EXTENSION, make_lora_options, resolve_adapters
 from raylm.serving.lora.routes import serve_adapters
 from tests.serving.lora.support import edit_config
+from tests.support.ports import free_port
 
 
 def test_max_lora_rank_defaults_to_the_highest_rank_of_the_adapters(adapter_root: Path, served_model_dir: Path) -> None:
@@ -117,7 +118,8 @@ def test_the_commands_refuse_a_wrong_adapter_before_anything_starts(
 ) -> None:
     folder = shutil.copytree(two_versions / "v1", tmp_path / "polite")
     edit_config(use_dora=True)(folder)
-    assert main([command[0], str(served_model_dir), *command[1:], "--adapter", str(folder)]) == 2
+    port = [f"port={free_port()}"] if command[0] == "serve" else []
+    assert main([command[0], str(served_model_dir), *command[1:], *port, "--adapter", str(folder)]) == 2
     assert capsys.readouterr().err.startswith(f"error: {folder}: uses DoRA, which vLLM does not serve. Merge it")
 
 
