@@ -347,7 +347,8 @@ def _log_kept_fraction(name: str, probe: Probe, remedy: str = "") -> None:
     elif probe.kept_ratio < MIN_KEPT_RATIO:
         logger.warning("%s", f"{name} keeps only {_describe(probe.kept_ratio)}. {remedy}".strip())
     else:
-        ending = f" It {numbers}." if probe.is_quantized else ""
+        noise = f" Quantization adds {error:.2g} nats per token of noise to an update of {change:.2g}."
+        ending = noise if probe.is_quantized else ""
         details.info("%s keeps %s.%s", name, _describe(probe.kept_ratio), ending)
     if probe.written and not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):
         logger.warning("%s %s. Rounding cannot explain this, so `raylm verify` will reject it.", name, numbers)

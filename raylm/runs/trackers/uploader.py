@@ -74,7 +74,7 @@ def check_trackers(config: MetricsConfig) -> None:
     if "wandb" in config.report_to and not is_offline(config.wandb) and not os.environ.get("WANDB_API_KEY"):
         import wandb
 
-        if not wandb.api.api_key:
+        if wandb.run is None and not wandb.login(prompt=False, verify=False):
             raise ConfigError(
                 "metrics.report_to",
                 "wandb has no API key.",
