@@ -200,15 +200,6 @@ class Uploader(threading.Thread):
         write_atomically(self._file, json.dumps(self._state))
 
 
-def redact_secrets(text: str) -> str:
-    """Removes user names and passwords from URLs, and replaces the values of secret environment variables."""
-    text = re.sub(r"([\w+.-]+://)[^/\s'\"]*@", r"\1", text)
-    secrets = [value for name, value in os.environ.items() if _NAMES.search(name) and len(value) >= _MIN_LENGTH]
-    for value in sorted(secrets, key=len, reverse=True):
-        text = text.replace(value, "***")
-    return text
-
-
 def _read_state(tracker_name: str, metrics_config: MetricsConfig, run_dir: Path) -> dict[str, Any]:
     servers = {
         "wandb": metrics_config.wandb.entity,
