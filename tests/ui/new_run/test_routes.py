@@ -71,6 +71,14 @@ def test_advice_says_what_the_form_can_set(api: Api, table: str, advice: str) ->
     assert str(api.folder) not in error
 
 
+def test_the_preview_explains_each_kind_of_skipped_row(api: Api) -> None:
+    table = "prompt,response\n" + "Hi,Hello\n" * 100 + "Hi,\n" * 2 + "Hi " * 300 + ",Hello\n"
+    request = {"model": api.config.models[0], "training_file": api.upload(table, "a.csv"), "max_seq_len": 128}
+    preview = api.http.post("/views/new/preview", json=request).text
+    assert "Skipped 2 rows, such as row 102, which has no text" in preview
+    assert re.search(r"Skipped row 104, which has .* tokens.*Max sequence length", preview)
+
+
 def test_an_invalid_number_is_named_by_its_label(api: Api) -> None:
     request = {"model": "m", "training_file": "f", "hyperparameters": {"batch_size": 0}}
     assert api.http.post("/views/new/preview", json=request).json()["error"]["message"].startswith("Batch size: ")
