@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-import subprocess
+import time
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import TYPE_CHECKING, Annotated, get_args
@@ -35,6 +35,7 @@ _DEFAULT_EVAL_RATIO = 0.1
 logger = logging.getLogger(__name__)
 
 _TIMEOUT_S = 300
+_POLL_S = 0.1
 _DOES_NOT_FIT = 3
 """Exit code of a plan that needs too much memory."""
 
@@ -93,16 +94,15 @@ def create_router(config: UiConfig) -> APIRouter:
         async with planning:
             if await connection.is_disconnected():  # the form has changed again
                 return ""
-            return await run_in_threadpool(_render_plan, config, request, gpu_memory_gib)
+            checked = await run_in_threadpool(check_job, config, request)
+            run_dir = await run_in_threadpool(choose_run_dir, config, request)
+            plan = await _compute_plan(checked.format_yaml(run_dir), gpu_memory_gib, connection)
+        if plan is None:
+            return ""
+        is_other_machine = config.cluster_address is not None and not gpu_memory_gib
+        return render("ui/new_run/plan.html.jinja", plan=plan, is_other_machine=is_other_machine, gib=format_gib)
 
     return router
-
-
-def _render_plan(config: UiConfig, request: JobRequest, gpu_memory_gib: float | None) -> str:
-    yaml = check_job(config, request).format_yaml(choose_run_dir(config, request))
-    plan = _compute_plan(yaml, gpu_memory_gib)
-    is_other_machine = config.cluster_address is not None and not gpu_memory_gib
-    return render("ui/new_run/plan.html.jinja", plan=plan, is_other_machine=is_other_machine, gib=format_gib)
 
 
 def _read_form_values(job: FineTuneJob) -> dict[str, JsonValue]:
@@ -118,11 +118,14 @@ def _read_form_values(job: FineTuneJob) -> dict[str, JsonValue]:
     return values
 
 
-def _compute_plan(yaml: str, gpu_memory_gib: float | None) -> "Plan":
+async def _compute_plan(yaml: str, gpu_memory_gib: float | None, connection: Request) -> "Plan | None":
     """Runs `raylm plan` in a subprocess, because measuring the device would leave a CUDA context in the server.
 
     Args:
         gpu_memory_gib: Plans for GPUs of this size. Default: for the devices of this machine.
+
+    Returns:
+        None if the client disconnects. The command is then stopped, so it doesn't delay the next plan or the run.
 
     Raises:
         RaylmError: The command fails.
@@ -135,11 +138,17 @@ def _compute_plan(yaml: str, gpu_memory_gib: float | None) -> "Plan":
     with TemporaryDirectory(prefix="raylm-plan-") as folder, TemporaryFile() as stdout, TemporaryFile() as log:
         (Path(folder) / "run.yaml").write_text(yaml, encoding="utf-8")
         with start_command(command, stdout=stdout, log=log, cwd=Path(folder)) as process:
+            deadline = time.monotonic() + _TIMEOUT_S
             try:
-                exit_code = process.wait(_TIMEOUT_S)
-            except subprocess.TimeoutExpired:
+                while (exit_code := process.poll()) is None:
+                    if await connection.is_disconnected():
+                        return None
+                    if time.monotonic() > deadline:
+                        raise RaylmError("raylm plan", f"timed out after {_TIMEOUT_S} s.", "Try again.")
+                    await asyncio.sleep(_POLL_S)
+            finally:
                 process.kill()
-                raise RaylmError("raylm plan", f"timed out after {_TIMEOUT_S} s.", "Try again.") from None
+                await run_in_threadpool(process.wait)
         if exit_code not in (0, _DOES_NOT_FIT):
             error = read_error("raylm plan", exit_code, stdout, read_tail(log))
             logger.warning("raylm plan failed:\n%s", read_tail(log))

@@ -1,16 +1,20 @@
 """The parts of the page `#/new`."""
 
+import asyncio
 import html
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
+from fastapi import Request
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.ui.fine_tuning.jobs import find_job
+from raylm.ui.new_run.routes import _compute_plan
 from tests.pages.parsing import NASTY, Page
 from tests.ui.api import Api, connect, make_chats, make_pairs, occupy_machine, open_api
 from tests.ui.folders import write_job
@@ -114,6 +118,18 @@ def test_the_preview_has_the_mask_and_a_yaml_file_in_which_texts_stay_texts(api:
     assert (config.data.system, config.training.callbacks) == (system, ())
     assert (config.run.output, config.data.train[0].columns) == (str(api.folder / "HOME"), COLUMNS)
     assert not (api.folder / "HOME").exists()
+
+
+def test_a_plan_is_stopped_when_the_form_changes() -> None:
+    children = set(psutil.Process().children())
+    started: set[psutil.Process] = set()
+
+    async def disconnect() -> dict[str, str]:
+        started.update(set(psutil.Process().children()) - children)
+        return {"type": "http.disconnect"}
+
+    assert asyncio.run(_compute_plan("", None, Request({"type": "http"}, disconnect))) is None
+    assert [process.is_running() for process in started] == [False]
 
 
 @pytest.mark.slow
