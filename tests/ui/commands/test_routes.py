@@ -91,6 +91,20 @@ def test_evaluate_is_for_supervised_runs(tmp_path: Path, objective: str, text: s
     assert text in TestClient(create_app(UiConfig(folder=str(tmp_path)))).get("/views/run?name=a").text
 
 
+def test_chat_is_disabled_until_the_model_is_exported(tmp_path: Path) -> None:
+    run = RunDir(write_run(tmp_path / "a", [1.0], last_phase="exporting"))
+    run.adapter.mkdir()
+    (run.adapter / "adapter_config.json").write_text("{}")
+    client = TestClient(create_app(UiConfig(folder=str(tmp_path))))
+    with lock_file(run.path / MARKER):
+        page = client.get("/views/run?name=a").text
+        assert "still being exported" in page
+        assert "chat/load" not in page
+        run.export.mkdir()
+        (run.export / "config.json").write_text("{}")
+        assert "chat/load" in client.get("/views/run?name=a").text
+
+
 def test_the_page_says_if_the_export_is_behind(tmp_path: Path) -> None:
     run = RunDir(write_run(tmp_path / "a", [1.0], last_phase="stopped"))
     (run.path / "checkpoints" / "step-00000500").mkdir(parents=True)
