@@ -1,16 +1,20 @@
 """The parts of the page `#/new`."""
 
+import asyncio
 import html
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
+from fastapi import Request
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.ui.fine_tuning.jobs import find_job
+from raylm.ui.new_run.routes import _compute_plan
 from tests.pages.parsing import NASTY, Page
 from tests.ui.api import Api, connect, make_chats, make_pairs, occupy_machine, open_api
 from tests.ui.folders import write_job
@@ -71,6 +75,14 @@ def test_advice_says_what_the_form_can_set(api: Api, table: str, advice: str) ->
     assert str(api.folder) not in error
 
 
+def test_the_preview_explains_each_kind_of_skipped_row(api: Api) -> None:
+    table = "prompt,response\n" + "Hi,Hello\n" * 100 + "Hi,\n" * 2 + "Hi " * 300 + ",Hello\n"
+    request = {"model": api.config.models[0], "training_file": api.upload(table, "a.csv"), "max_seq_len": 128}
+    preview = api.http.post("/views/new/preview", json=request).text
+    assert "Skipped 2 rows, such as row 102, which has no text" in preview
+    assert re.search(r"Skipped row 104, which has .* tokens.*Max sequence length", preview)
+
+
 def test_an_invalid_number_is_named_by_its_label(api: Api) -> None:
     request = {"model": "m", "training_file": "f", "hyperparameters": {"batch_size": 0}}
     assert api.http.post("/views/new/preview", json=request).json()["error"]["message"].startswith("Batch size: ")
@@ -106,6 +118,18 @@ def test_the_preview_has_the_mask_and_a_yaml_file_in_which_texts_stay_texts(api:
     assert (config.data.system, config.training.callbacks) == (system, ())
     assert (config.run.output, config.data.train[0].columns) == (str(api.folder / "HOME"), COLUMNS)
     assert not (api.folder / "HOME").exists()
+
+
+def test_a_plan_is_stopped_when_the_form_changes() -> None:
+    children = set(psutil.Process().children())
+    started: set[psutil.Process] = set()
+
+    async def disconnect() -> dict[str, str]:
+        started.update(set(psutil.Process().children()) - children)
+        return {"type": "http.disconnect"}
+
+    assert asyncio.run(_compute_plan("", None, Request({"type": "http"}, disconnect))) is None
+    assert [process.is_running() for process in started] == [False]
 
 
 @pytest.mark.slow
