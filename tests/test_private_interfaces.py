@@ -1,4 +1,4 @@
-"""Private interfaces of Ray are used only in cluster/ray_internals.py, and those of vLLM only in engines/."""
+"""Ray's private interfaces are used only in cluster/ray_internals.py, and vLLM's only in engines/."""
 
 import ast
 import functools

@@ -11,7 +11,7 @@ BUG = "Bug"
 
 
 def report_error(error: BaseException) -> ErrorReport:
-    """Returns an exception as data. raylm's own messages have no secrets, but those of other libraries may."""
+    """Returns an exception as data. raylm's own messages have no secrets, but other libraries' messages may."""
     if isinstance(cause := getattr(error, "cause", None), Exception):  # a RayTaskError's first line only names the task
         return report_error(cause)
     if isinstance(error, RaylmError):

@@ -58,7 +58,7 @@ class Configuration:
 
     Attributes:
         rows: A key of ROWS, or `images`.
-        settings: For all entry points; FOLDER is that of the files.
+        settings: For all entry points; FOLDER stands for the files' folder.
         objects: Setting -> the function in USER_CODE that it gets as an object, from a new notebook each time.
     """
 

@@ -33,7 +33,7 @@ class Request:
 
     Attributes:
         body: A JSON value, or bytes sent as they are.
-        stream_too: The request is sent streamed as well, and the joined text must be that of the whole answer.
+        stream_too: The request is sent streamed as well, and the joined text must match the whole answer.
         text: The text of the completion, where that is forced.
     """
 

@@ -58,7 +58,7 @@ class Model:
     Attributes:
         run: A key of COMPLETIONS.
         folder: The files that a server must match.
-        settings: Of the server; FOLDER is that of all runs.
+        settings: The server's settings. FOLDER stands for the folder with all runs.
         adapter: The part of its name after the colon.
     """
 

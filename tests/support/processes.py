@@ -40,7 +40,7 @@ def is_running(process: psutil.Process) -> bool:
 
 
 def engine_processes() -> set[int]:
-    """Returns the process ids of vLLM's engines on `ray_cluster`, without those of servers that have their own Ray."""
+    """Returns the process ids of vLLM's engines on `ray_cluster`, ignoring servers that have their own Ray."""
     raylets = [child for child in psutil.Process().children() if "raylet/raylet" in command_line(child)]
     assert raylets
     below = [process for raylet in raylets for process in raylet.children(recursive=True)]

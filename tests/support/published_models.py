@@ -124,7 +124,7 @@ class Form:
     """How a family is published.
 
     Attributes:
-        settings: Of the text model, in addition to those of all forms.
+        settings: The text model's settings, on top of the shared defaults.
         edits: Functions that change the tensors and the content of config.json that transformers has written.
         tower: Settings of the vision tower. These models are published with fused experts.
         is_one_file: Otherwise, the first of two files has the tensors outside of the blocks, which are all bf16.

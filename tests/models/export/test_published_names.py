@@ -32,7 +32,7 @@ COMPOSED: dict[str, tuple[str, dict[str, Any]]] = {
     "gemma3": ("gemma3_text", TOWER),
     "mistral3": ("ministral3", {**TOWER, "model_type": "pixtral", "head_dim": 16}),
 }
-"""Models that published_models.py lacks: `model_type` -> that of the text decoder, and the settings of the tower."""
+"""Models that published_models.py lacks: `model_type` -> the text decoder's type, and the tower's settings."""
 NAMES = (*COMPOSED, "qwen3_5", "qwen3_5_moe", "gemma4_e")
 
 PROGRAM = '''
