@@ -1,10 +1,12 @@
 """Measures how a run's startup time, reading speed and memory depend on the size of its data.
 
     python benchmarks/data_pipeline.py [--only start|reading|memory] [--tokens 15e6 500e6] [--rows 1e5 1e7] [--rounds 1]
+        [--chats 1e6 3e6]
 
-Start: `raylm train` with `training.max_steps=1`, a tiny model, an empty cache and 2 MiB windows, on one Parquet file.
-The small file is already more than a window may read, and the large one has ten times as many rows. It's written with
-small row groups, and as a single row group, which is the worst case. The files take turns for three rounds.
+Start: `raylm train` with default settings, a tiny model and an empty cache, up to the end of step 1. The conversations
+are in 200 JSON Lines and Parquet files, in random order or sorted by length. A tenth are too long for the model,
+by a margin that makes the true number of steps known. The tokenized text is what the cache holds at that point, so it
+includes what the feeder has read ahead.
 
 Reading and memory each start a run with `training.max_steps` for one epoch, and its feeder. This process is its only
 worker, as with `raylm train`, but has no model. So the data are read as fast as possible, from all windows.
@@ -29,31 +31,42 @@ import math
 import multiprocessing
 import os
 import random
-import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
-from itertools import accumulate, cycle, islice
+from itertools import accumulate, cycle, islice, product
 from pathlib import Path
 from statistics import median
 
+import numpy as np
+import psutil
+import pyarrow as pa
+import pyarrow.parquet as pq
+
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from benchmarks.rounds import summarize_rounds, take_turns
-from benchmarks.tokenizing import NUM_CPUS, format_rows, load_chats, load_tokenizer, make_chat, watch_processes
+from benchmarks.tokenizing import (
+    NUM_CPUS,
+    ProcessUsage,
+    format_rows,
+    load_chats,
+    load_tokenizer,
+    make_chat,
+    watch_processes,
+)
 from raylm.cluster.connection import WORKER_ENVIRONMENT, connect_to_ray
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.passes import PassOptions, plan_passes
 from raylm.data.batching.reader import StepReader
+from raylm.data.cache import Cache, decode_table
 from raylm.data.tokenization.table import gather_examples
-from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.metrics import read_metrics
 
 GLOBAL_BATCH_SIZE = 360
 BYTES_PER_TOKEN = 4
@@ -61,8 +74,8 @@ BYTES_PER_TOKEN = 4
 SMALL_PASSES = 3
 SHORT_ROWS_PER_FILE = 10_000
 SMALL_WINDOW_BYTES = 2 * 2**20
-PARQUET_ROWS = 30_000
-START_ROUNDS = 3
+NUM_FILES = 200
+CONTEXT = 128
 IDLE_S = 2
 """Time in which a feeder that did not wait for the worker would read many small windows."""
 
@@ -113,81 +126,93 @@ class MemoryUse:
 
 
 @dataclass(frozen=True, slots=True)
-class StartTime:
-    """The seconds from the command to the end of step 1, and the part of them that went into the data."""
+class Start:
+    """A run at the end of step 1. driver_mib: its peak memory, which includes the worker's."""
 
-    total_s: float
-    data_s: float
+    seconds: float
+    text_mib: float
+    tokenized_mib: float
+    step_error: float
+    driver_mib: float
 
 
-def save_model(folder: Path) -> None:
+def save_model(folder: Path, **shape: int) -> None:
     """Saves the tokenizer with a tiny model, which a run needs to start. No weights are loaded."""
     from tests.support.tiny_model import build_tiny_model
 
     tokenizer = load_tokenizer(load_chats())
-    build_tiny_model(folder, vocab_size=len(tokenizer))
+    build_tiny_model(folder, vocab_size=len(tokenizer), **shape)
     tokenizer.save_pretrained(folder)
 
 
-def write_parquet(file: Path, num_rows: int, *, row_group_size: int) -> Path:
-    """Writes conversations. They're numbered, so that Parquet can't store repeats only once."""
-    import pyarrow as pa
-    import pyarrow.parquet as pq
+def write_chats(folder: Path, num_words: np.ndarray) -> np.ndarray:
+    """Writes conversations with about this many tokens, and returns their sizes as JSON. Both are (files, rows)."""
+    words = "the model answers a question about numbers and words with care while reading long stories "
+    answers = [" ".join(islice(cycle(words.split()), count)) for count in range(num_words.max() + 1)]
+    folder.mkdir()
+    sizes = []
+    for number, counts in enumerate(num_words.tolist()):
+        # The texts are numbered, so that Parquet can't store repeats only once.
+        chats = [make_chat(f"{number}", f"{index} {answers[count]}") for index, count in enumerate(counts)]
+        lines = list(format_rows(chats))
+        sizes.append([len(line) for line in lines])
+        if number % 2:
+            pq.write_table(pa.table({"messages": chats}), folder / f"{number:03d}.parquet")
+        else:
+            (folder / f"{number:03d}.jsonl").write_text("".join(lines))
+    return np.array(sizes)
 
-    chats = [
-        [{**message, "content": f"{number}. {message['content']}"} for message in chat]
-        for number, chat in enumerate(islice(cycle(load_chats()), num_rows))
-    ]
-    pq.write_table(pa.table({"messages": chats}), file, row_group_size=row_group_size)
-    return file
+
+def train_one_step(model: Path, data: Path, run: Path, cache: Path) -> ProcessUsage:
+    """Starts `raylm train`, kills it and its Ray after step 1, and returns what the driver has used."""
+    command = [Path(sys.executable).with_name("raylm"), "train", model, f"data={data}", f"output={run}"]
+    with watch_processes() as usages, psutil.Popen([*command, f"cache={cache}", "address=local"]) as driver:
+        while not read_metrics(run):
+            if driver.poll() is not None:
+                raise SystemExit("the run has failed")
+            time.sleep(0.2)
+        for process in [driver, *driver.children(recursive=True)]:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+    return usages[driver.pid]
 
 
-def measure_start(model: Path, file: Path) -> StartTime:
+def measure_start(model: Path, num_chats: int, *, is_sorted: bool) -> Start:
     """Trains for one step in a new process, with an empty cache."""
-    with tempfile.TemporaryDirectory(dir=file.parent) as scratch:
-        run = Path(scratch, "run")
-        settings = {
-            "training.method": "full",
-            "model.path": str(model),
-            "run.output": str(run),
-            "data.train": str(file),
-            "data.cache": f"{scratch}/cache",
-            "data.window_bytes": SMALL_WINDOW_BYTES,
-            "data.max_seq_len": 256,
-            "data.truncation": "keep_start",
-            "training.max_steps": 1,
-            "training.global_batch_size": 1,
-            "export.enabled": False,
-        }
-        config = Path(scratch, "run.yaml")
-        config.write_text(json.dumps(settings))
-        command = [Path(sys.executable).with_name("raylm"), "train", config]
+    rng = np.random.default_rng(0)
+    is_usable = rng.random(num_chats) < 0.9
+    num_words = np.where(is_usable, rng.integers(5, CONTEXT // 2, num_chats), rng.integers(CONTEXT, 200, num_chats))
+    if is_sorted:
+        num_words.sort()
+    with tempfile.TemporaryDirectory(dir=model.parent) as scratch:
+        folder = Path(scratch)
+        sizes = write_chats(folder / "chats", num_words.reshape(NUM_FILES, -1))
         started = time.time()
-        process = subprocess.run(command, capture_output=True, text=True, check=False)
-        if process.returncode:
-            raise SystemExit(process.stderr)
-        phases = [event for event in read_events(run) if "phase" in event]
-        position = [event["phase"] for event in phases].index("tokenizing")
-        data_s = phases[position + 1]["time"] - phases[position]["time"]
-        start = StartTime(read_metrics(run)[0]["time"] - started, data_s)
-    print(f"{file.name}: {start}", flush=True)
-    return start
+        usage = train_one_step(model, folder / "chats", folder / "run", folder / "cache")
+        seconds = time.time() - started
+        cache = Cache(str(folder / "cache"), "tokens")
+        tables = (decode_table(cache.read(name)) for name in cache.list_names())
+        tokenized_bytes = sum(sizes[table["file"], table["index"]].sum() for table in tables)
+        summary = json.loads((folder / "run/data.json").read_text())
+    step_error = summary["num_steps"] / math.ceil(is_usable.sum() / summary["examples_per_step"]) - 1
+    return Start(seconds, sizes.sum() / 2**20, tokenized_bytes / 2**20, step_error, usage.peak_mib)
 
 
-def compare_start(model: Path) -> dict[str, object]:
-    """Returns the results for the time to step 1."""
-    many_rows = 10 * PARQUET_ROWS
-    files = {
-        "1x Parquet": write_parquet(model.with_name("small.parquet"), PARQUET_ROWS, row_group_size=1000),
-        "10x Parquet": write_parquet(model.with_name("large.parquet"), many_rows, row_group_size=1000),
-        "10x in one row group": write_parquet(model.with_name("whole.parquet"), many_rows, row_group_size=many_rows),
-    }
-    starts = take_turns({name: partial(measure_start, model, file) for name, file in files.items()}, START_ROUNDS)
-    totals = summarize_rounds(starts, lambda start: round(start.total_s, 2))
-    small, *large = files
-    ratios = {f"time to step 1, {name} / {small}": median(totals[name]) / median(totals[small]) for name in large}
-    for_data = summarize_rounds(starts, lambda start: round(start.data_s, 2))
-    return {**ratios, "rounds": {"seconds to step 1": totals, "of which for the data": for_data}}
+def compare_start(model: Path, chat_counts: Sequence[float]) -> dict[str, object]:
+    """Returns the results for the start of a default run."""
+    save_model(model, max_position_embeddings=CONTEXT)
+    results: dict[str, object] = {}
+    for num_chats, order in product(chat_counts, ("in random order", "sorted by length")):
+        start = measure_start(model, int(num_chats), is_sorted=order == "sorted by length")
+        print(start, flush=True)
+        results[f"{num_chats:,.0f} conversations, {order}"] = {
+            "text, MiB": round(start.text_mib),
+            "tokenized by step 1, MiB": round(start.tokenized_mib),
+            "error of the estimated steps, %": round(100 * start.step_error, 2),
+            "driver's peak, MiB": round(start.driver_mib),
+            "seconds to step 1": round(start.seconds),
+        }
+    return results
 
 
 def cache_piece(file: Path, lines: Sequence[str], model: Path, *, max_seq_len: int) -> CachedPiece:
@@ -367,6 +392,7 @@ def summarize_memory(use: MemoryUse) -> dict[str, int]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=["start", "reading", "memory"])
+    parser.add_argument("--chats", type=float, nargs="+", default=[1e6, 3e6], help="conversations for the start")
     parser.add_argument("--tokens", type=float, nargs=2, default=[15e6, 500e6], metavar=("SMALL", "LARGE"))
     parser.add_argument("--rows", type=float, nargs=2, default=[1e5, 1e7], metavar=("SMALL", "LARGE"))
     parser.add_argument("--rounds", type=int, default=1, help="number of passes over the large data of --tokens")
@@ -379,7 +405,7 @@ def main() -> None:
         model = Path(scratch) / "model"
         save_model(model)
         if options.only in (None, "start"):
-            result |= compare_start(model)
+            result |= compare_start(model.with_name("short-context"), options.chats)
         if options.only in (None, "reading"):
             result |= compare_reading(model, *options.tokens, rounds=options.rounds)
         if options.only in (None, "memory"):

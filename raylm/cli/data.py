@@ -1,4 +1,4 @@
-"""`raylm data`: preview, stats, convert, prepare and templates."""
+"""`raylm data`: preview, stats, convert and templates."""
 
 import contextlib
 import dataclasses
@@ -6,8 +6,7 @@ import json
 import sys
 import textwrap
 from argparse import Namespace
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
@@ -31,7 +30,9 @@ def add(commands: Commands) -> None:
         data, "preview", _preview, "show rows as the model sees them, with the trained tokens marked", _EXAMPLE
     )
     preview.add_argument("--rows", type=int, default=3, help="number of rows (default 3)")
-    stats = add_command(data, "stats", _show_stats, "count tokens, padding, long rows and near duplicates", _EXAMPLE)
+    stats = add_command(
+        data, "stats", _show_stats, "count tokens, long rows and near duplicates, and fill the token cache", _EXAMPLE
+    )
     convert = add_command(
         data, "convert", _convert, "write a dataset as JSON Lines", "hf://tatsu-lab/alpaca alpaca.jsonl"
     )
@@ -41,9 +42,8 @@ def add(commands: Commands) -> None:
     convert.add_argument(
         "--columns", nargs="+", default=[], metavar="KEY=NAME", help="column mapping, such as question=problem"
     )
-    prepare = add_command(data, "prepare", _prepare, "tokenize the datasets into the cache", _EXAMPLE)
     add_command(data, "templates", _list_templates, "list chat templates and dataset formats", "")
-    for command in (preview, stats, prepare):
+    for command in (preview, stats):
         add_settings(command, "raylm.config.train:TrainConfig", raylm.train)
 
 
@@ -91,20 +91,24 @@ def _print_rows(rows: "list[PreviewRow]") -> None:
 
 
 def _show_stats(options: Namespace) -> None:
+    from raylm.cluster.connection import connect_when_needed
     from raylm.data.stats import compute_data_stats, format_data_stats
     from raylm.evaluation.training_rows import read_task_rows
+    from raylm.runs.progress import show_phases
 
     config = _load_config(options)
     source = _locate_tokenizer(config)
     with contextlib.redirect_stdout(sys.stderr):  # lm-evaluation-harness prints
         tasks = read_task_rows(config.evaluation) if config.evaluation else {}
-    stats = compute_data_stats(
-        config.data,
-        source,
-        is_online=config.objective.is_online,
-        tasks=tasks,
-        address=config.cluster.address,
-    )
+    with connect_when_needed(config.cluster.address), show_phases("tokenizing") as show_phase:
+        stats = compute_data_stats(
+            config.data,
+            source,
+            is_online=config.objective.is_online,
+            tasks=tasks,
+            address=config.cluster.address,
+            show_phase=show_phase,
+        )
     print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(format_data_stats(stats)))
 
 
@@ -132,37 +136,6 @@ def _convert(options: Namespace) -> None:
         if options.json
         else f"{format_count(num_rows, 'row')}: {options.target}"
     )
-
-
-def _prepare(options: Namespace) -> None:
-    import tempfile
-    from functools import reduce
-
-    from raylm.cluster.connection import connect_to_ray
-    from raylm.data.sources.resolve import list_files
-    from raylm.data.templates.resolve import warn_about_unknown_variables
-    from raylm.data.tokenization.report import DataReport
-    from raylm.data.tokenization.window_reader import WindowReader, open_dataset
-
-    config = _load_config(options)
-    source = _locate_tokenizer(config)
-    warn_about_unknown_variables(config.data.template, source.load(), source.name, config.data.chat_template_kwargs)
-    summaries: dict[str, Any] = {}
-    with (
-        connect_to_ray(config.cluster.address),
-        tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,
-    ):
-        for name, sources in (("data.train", config.data.train), ("data.eval", config.data.eval)):
-            if sources:
-                files = list_files(sources, name)
-                dataset = open_dataset(sources, files, config.data, source, scratch=Path(scratch))
-                windows = WindowReader(dataset, "raylm-prepare").read_all()
-                report = reduce(DataReport.add, (window_report for _, window_report in windows))
-                report.check(name, on_bad_row=config.data.on_bad_row, max_bad_ratio=config.data.max_bad_ratio)
-                summaries[name] = report.summarize()
-                print(f"{name}: {report.describe()}", file=sys.stderr)
-    if options.json:
-        print(json.dumps(summaries))
 
 
 def _list_templates(options: Namespace) -> None:

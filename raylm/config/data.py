@@ -22,6 +22,7 @@ _OBJECT_TYPES = (
     "pandas.DataFrame",
     "pyarrow.Table",
 )
+OnBadRow = Literal["auto", "error", "quarantine"]
 AUTO_SEQ_LEN = 4096
 AUTO_CHUNK_LEN = 1024
 _PIECES_PER_WINDOW = 16
@@ -208,9 +209,9 @@ class DataConfig(BaseConfig):
     """Read only the first N rows of each dataset, in file order."""
     sample: float = Field(default=1.0, gt=0, le=1)
     """Fraction of the rows to use, selected with `data.split_seed`."""
-    on_bad_row: Literal["error", "quarantine"] = "error"
-    """How to handle a malformed row. `error`: stop the run. `quarantine`: count it and write it to rejected.jsonl in
-    the run directory."""
+    on_bad_row: OnBadRow = "auto"
+    """How to handle a malformed row. `error`: stop the run, with a checkpoint if it has trained. `quarantine`: count it
+    and write it to rejected.jsonl in the run directory. `auto`: `error` until training begins, then `quarantine`."""
     max_bad_ratio: float = Field(default=0.2, ge=0, le=1)
     """Stop the run if more than this fraction of any dataset is unusable (malformed, too long, or nothing to train
     on)."""

@@ -25,7 +25,7 @@ from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import TokenTable
-from raylm.data.tokenization.window_reader import WindowReader, open_dataset
+from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset
 from raylm.storage.filesystem import WEB_SCHEMES, get_scheme
 
 SAMPLE_ROWS = 512
@@ -115,12 +115,15 @@ def estimate_dataset(
             )
             reader = WindowReader(dataset, "raylm-plan")
             if reader.is_quick(0):
-                return _estimate_from_window(reader, config, num_windows=len(dataset.windows), where=where)
+                return _estimate_from_window(reader, dataset, config, where=where)
     sample = _sample_files(files, config, build_row_tokenizer(files, config, tokenizer_source))
     return _estimate_from_sample(sample, sources, files, config, where=where)
 
 
-def _estimate_from_window(reader: WindowReader, config: DataConfig, *, num_windows: int, where: str) -> DatasetEstimate:
+def _estimate_from_window(
+    reader: WindowReader, dataset: WindowedDataset, config: DataConfig, *, where: str
+) -> DatasetEstimate:
+    num_windows = len(dataset.windows)
     table, report = reader.read(0)
     report.check(
         where,
@@ -133,7 +136,7 @@ def _estimate_from_window(reader: WindowReader, config: DataConfig, *, num_windo
     if config.train_ratio < 1:
         table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
     if num_windows > 1:
-        return DatasetEstimate(table, table, report, "window", num_windows)
+        return DatasetEstimate(table, table, report, "window", dataset.estimate_scale(table))
     return DatasetEstimate(table, table, report, "tokenized" if reader.num_tokenized else "cache")
 
 
@@ -147,7 +150,7 @@ def _estimate_from_sample(
 ) -> DatasetEstimate:
     is_exact = sample.origin == "tokenized"
     table, report = make_table(sample.blocks, files, sources)
-    # The fraction of bad rows may be lower in the rest of large files, but a malformed row stops the run anywhere.
+    # The fraction of bad rows may be lower in the rest of large files, but a malformed row may stop the run.
     if is_exact:
         report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=config.max_bad_ratio)
     elif config.sample == 1:

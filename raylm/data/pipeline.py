@@ -8,7 +8,7 @@ keeps the tokenizer. So an execution starts quickly, and each window can have it
 """
 
 import gc
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -32,12 +32,14 @@ def read_and_tokenize(
     *,
     name: str,
     is_background: bool,
+    only_parts: Collection[PiecePart] = (),
 ) -> Iterator[PieceTokens]:
     """Yields the tokens of a window's pieces, in any order.
 
     Args:
         name: The execution's name in Ray's dashboard.
         is_background: Whether workers are training at the same time.
+        only_parts: The parts to tokenize without the rest of their piece.
 
     Raises:
         DataError: A file can't be read or has changed.
@@ -52,7 +54,8 @@ def read_and_tokenize(
         reading = place_reads(is_local=is_local, is_background=is_background)
 
     def tokenize_piece(read: PieceContent) -> Iterator[PieceTokens]:
-        yield _tokenize(_load_tokenizer(settings), part_of[read.piece], read.content)
+        part = part_of[read.piece]
+        yield _tokenize(_load_tokenizer(settings), part, read.content, only_part=part in only_parts)
 
     dataset = (
         from_values(reads).flat_map(as_stage(source.read_pieces), **reading).flat_map(as_stage(tokenize_piece), **work)
@@ -60,11 +63,11 @@ def read_and_tokenize(
     return stream_values(dataset, name=name)
 
 
-def _tokenize(tokenizer: PieceTokenizer, part: PiecePart, content: bytes) -> PieceTokens:
+def _tokenize(tokenizer: PieceTokenizer, part: PiecePart, content: bytes, *, only_part: bool) -> PieceTokens:
     gc.disable()  # garbage collection would take a fifth of the time
     try:
         with set_default_variables({"TOKENIZERS_PARALLELISM": "false"}):  # or each task would use all cores
-            return tokenizer.tokenize(part, content)
+            return tokenizer.tokenize(part, content, only_part=only_part)
     finally:
         gc.enable()
 

@@ -1,29 +1,34 @@
 """Computes dataset statistics as training would see them: tokens, padding, the longest rows and duplicates."""
 
 import re
+import tempfile
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raylm.config.data import DataConfig
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.batching.split import select_held_out
 from raylm.data.duplicates.datasets import open_texts
 from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates, describe_count
 from raylm.data.duplicates.texts import ComparedRow
-from raylm.data.sources.raw_tables import make_row_keys, read_files
+from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.templates.resolve import warn_about_unknown_variables
+from raylm.data.tokenization.progress import ShowProgress
 from raylm.data.tokenization.report import make_table
-from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
-from raylm.errors import ClusterError, RaylmError
+from raylm.data.tokenization.window_reader import WindowReader, open_dataset
+from raylm.errors import DataError, RaylmError
 
 _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
@@ -39,13 +44,15 @@ def compute_data_stats(
     is_online: bool = False,
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError] | None = None,
     address: str | None = None,
+    show_phase: Callable[[str, str], None] = lambda phase, detail: None,
 ) -> dict[str, Any]:
-    """Tokenizes data.train in this process, before the data.eval_ratio split.
+    """Describes data.train before the data.eval_ratio split. Fills the token cache, for data.eval too.
 
     Args:
         is_online: Whether the rows are prompts of online training, whose rewards may use other columns.
         tasks: Name -> the questions that are searched for in the training rows, or the error of reading them.
         address: `cluster.address`. Large datasets are searched for near duplicates with Ray Data.
+        show_phase: Called with what's being done, and how far it has come.
 
     Returns:
         DataReport.summary plus the following keys.
@@ -62,16 +69,15 @@ def compute_data_stats(
         ModelError: The tokenizer or its template can't be used.
     """
     files = list_files(config.train)
-    tokenizer = source.load()
-    warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
-    row_tokenizer = build_row_tokenizer(files, config, source, tokenizer)
-    heads = [
-        row_tokenizer.tokenize(raw).select(HEAD_SCHEMA.names) for raw in read_files(range(len(files)), files, config)
-    ]
-    table, report = make_table(heads, files, config.train)
+    warn_about_unknown_variables(config.template, source.load(), source.name, config.chat_template_kwargs)
+    show_progress = partial(show_phase, "tokenizing")
+    all_heads = _read_heads(config.train, files, config, source, show_progress)
+    table, report = make_table([all_heads], files, config.train)
     if not is_online:
         report.check_unused_content()
-    all_heads = pa.concat_tables(heads)
+        if config.eval:
+            with suppress(DataError):  # the search for near duplicates reports it
+                _read_heads(config.eval, list_files(config.eval, "data.eval"), config, source, show_progress)
     counts = {**report.summarize(), "rejected_examples": _group_by_problem(all_heads, files)}
     del counts["for_evaluation"]  # these statistics are computed before the split
     all_heads = all_heads.filter(pc.greater(all_heads["length"], 0))
@@ -84,6 +90,7 @@ def compute_data_stats(
         (format_position(files[row["file"]].path, row["index"], row["line"]), row["length"]) for row in longest
     ]
     if report.used or is_online:
+        show_phase("searching for near duplicates", "")
         used = None if is_online else table
         near_duplicates = _count_near_duplicates(files, config, used, tasks or {}, address=address)
         counts["near_duplicates"] = {name: _summarize(duplicates) for name, duplicates in near_duplicates.items()}
@@ -105,6 +112,20 @@ def compute_data_stats(
             for row in duplicates[:_NUM_EXAMPLES]
         ],
     }
+
+
+def _read_heads(
+    sources: Sequence[SourceConfig],
+    files: Sequence[SourceFile],
+    config: DataConfig,
+    source: TokenizerSource,
+    show_progress: ShowProgress,
+) -> pa.Table:
+    """Tokenizes datasets the way training does, and returns HEAD_SCHEMA for all rows, in file order."""
+    in_order = config.model_copy(update={"shuffle": False})
+    with tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch:
+        dataset = open_dataset(sources, files, in_order, source, scratch=Path(scratch))
+        return WindowReader(dataset, "raylm-stats", show_progress=show_progress).read_heads()
 
 
 def _summarize(duplicates: NearDuplicates) -> dict[str, Any]:
@@ -176,7 +197,7 @@ def _count_near_duplicates(
 ) -> dict[str, NearDuplicates]:
     """Returns the near duplicates of TRAIN, of the evaluation rows and of each task.
 
-    Rows that cannot be read, and a cluster that cannot be reached, give a result with a `problem`.
+    Rows that cannot be read give a result with a `problem`.
 
     Args:
         files: The data.train files.
@@ -188,25 +209,22 @@ def _count_near_duplicates(
         DataError: data.train can't be read.
     """
     others = {f"task {name}": questions for name, questions in tasks.items()}
-    try:
-        with open_texts(files, config, address=address) as texts:
-            search = DuplicateSearch(texts, [rows for rows in tasks.values() if not isinstance(rows, RaylmError)])
-            keys = None if table is None else make_row_keys(table.stored["file"], table.stored["index"])
-            results = {TRAIN: search.find_within(keys)}
-            if config.eval:
-                others = {**_read_evaluation_rows(config, address), **others}
-            elif table is not None and keys is not None and config.eval_ratio:
-                is_held_out = select_held_out(table, config.eval_ratio)[0].find(table)
-                others = {"data.eval_ratio": texts.read_rows(keys[is_held_out]), **others}
-                keys = keys[~is_held_out]
-            for name, rows in others.items():
-                if isinstance(rows, RaylmError):
-                    results[name] = NearDuplicates.from_error(rows)
-                else:
-                    results[name] = search.find(rows, keys)
-            return results
-    except ClusterError as error:
-        return {TRAIN: NearDuplicates.from_error(error)}
+    with open_texts(files, config, address=address) as texts:
+        search = DuplicateSearch(texts, [rows for rows in tasks.values() if not isinstance(rows, RaylmError)])
+        keys = None if table is None else make_row_keys(table.stored["file"], table.stored["index"])
+        results = {TRAIN: search.find_within(keys)}
+        if config.eval:
+            others = {**_read_evaluation_rows(config, address), **others}
+        elif table is not None and keys is not None and config.eval_ratio:
+            is_held_out = select_held_out(table, config.eval_ratio)[0].find(table)
+            others = {"data.eval_ratio": texts.read_rows(keys[is_held_out]), **others}
+            keys = keys[~is_held_out]
+        for name, rows in others.items():
+            if isinstance(rows, RaylmError):
+                results[name] = NearDuplicates.from_error(rows)
+            else:
+                results[name] = search.find(rows, keys)
+        return results
 
 
 def _read_evaluation_rows(config: DataConfig, address: str | None) -> Mapping[str, Sequence[ComparedRow] | RaylmError]:

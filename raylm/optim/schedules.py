@@ -25,8 +25,10 @@ def count_warmup_steps(config: ScheduleConfig, num_steps: int) -> int:
 def compute_learning_rate_factor(config: ScheduleConfig, step: int, num_steps: int) -> float:
     """Returns the peak learning rate's multiplier at zero-based `step`, in a run of `num_steps` steps.
 
-    The rate peaks on the last warmup step, so a linear warmup starts above 0.
+    The rate peaks on the last warmup step, so a linear warmup starts above 0. Steps beyond `num_steps`, which may
+    be an estimate, keep the last step's rate.
     """
+    step = min(step, max(0, num_steps - 1))
     warmup = count_warmup_steps(config, num_steps)
     if step + 1 < warmup and config.warmup_type == "log":
         return math.log(step + 1) / math.log(warmup)
@@ -35,5 +37,5 @@ def compute_learning_rate_factor(config: ScheduleConfig, step: int, num_steps: i
     if config.name == "inverse_sqrt":  # arXiv:1706.03762, equation 3
         return max(config.min_ratio, math.sqrt(warmup / (step + 1)))
     span = max(1, num_steps - warmup)
-    progress = min(1.0, (step - warmup) / span)
+    progress = (step - warmup) / span
     return config.min_ratio + (1.0 - config.min_ratio) * SHAPES[config.name](progress, config)

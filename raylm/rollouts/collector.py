@@ -193,9 +193,8 @@ class RolloutCollector:
         with self._measure("weights"):
             self._engines.load(weights)
         first_step = number * self._rollout_config.steps_per_generation
-        steps = range(
-            first_step, min(first_step + self._rollout_config.steps_per_generation, self._steps.order.num_steps)
-        )
+        candidates = range(first_step, first_step + self._rollout_config.steps_per_generation)
+        steps = list(itertools.takewhile(self._steps.has_step, candidates))
         recorded_table = self.read_recorded(number)
         missing = [step for step in steps if step not in recorded_table["step"].to_pylist()]
         indices: list[tuple[int, int]] = []

@@ -22,7 +22,7 @@ from raylm.storage.remote_path import AnyPath
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
-FORMAT = 7
+FORMAT = 8
 """Format version of run directories, checkpoints and sweeps. Bump it when stored settings, metrics or columns are
 renamed. Files in any other format are rejected, not converted."""
 OTHER_FORMAT_PROBLEM = "was written by another version of raylm, in a format that this version cannot read."
@@ -52,7 +52,7 @@ class Attempt:
     first_step: int
     """Number of steps already completed in the starting checkpoint."""
     num_steps: int
-    """The run's total steps, as planned by this attempt."""
+    """The run's total steps, as planned by this attempt. With streamed data, it's an estimate."""
     settings: Mapping[str, Any]
     """All settings, as in config.yaml."""
     fingerprint: Mapping[str, str]

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple, TextIO
+from typing import Any, NamedTuple, Protocol, TextIO
 
 from raylm.runs.metrics import EVENTS_FILE, EXPORT_PERCENT, METRICS_FILE, JsonLine, JsonlTail, Phase, describe_phase
 from raylm.runs.run_dir import RunDir
@@ -24,6 +24,8 @@ from raylm.utils.formatting import format_duration
 logger = logging.getLogger(__name__)
 
 POLL_S = 0.5
+WAITING_INTERVAL_S = 25.0
+"""How often a log gets a line during phases without steps, such as tokenizing."""
 _BAR_WIDTH = 10
 _NUM_LOSS_LINES = 10
 _RECENT_STEPS = 20
@@ -31,10 +33,15 @@ _RECENT_STEPS = 20
 
 
 class ProgressLines(NamedTuple):
-    """The lines to show. A log gets them at once if `phase` has changed, and has it as an attribute of its records."""
+    """The lines to show. A log gets them at once if `phase` has changed, and has it as an attribute of its records.
+
+    Attributes:
+        interval_s: How often a log gets them within this phase, if not as often as in other phases.
+    """
 
     phase: str
     lines: Sequence[str]
+    interval_s: float | None = None
 
 
 @contextmanager
@@ -52,14 +59,14 @@ def show_progress(
         draw = draw_in_notebook()
     elif stream.isatty():
         draw = _draw_on(stream)
-    log = _log_at_intervals(interval_s)
+    log = _log_at_intervals()
     stop = threading.Event()
 
     def follow() -> None:
         while True:
             is_last = stop.wait(POLL_S)
-            phase, lines = get_lines()
-            show = draw or partial(log, phase)
+            phase, lines, phase_interval_s = get_lines()
+            show = draw or partial(log, phase, phase_interval_s or interval_s)
             show([shorten_paths(line) for line in lines], is_last)
             if is_last:
                 return
@@ -74,20 +81,28 @@ def show_progress(
         thread.join()
 
 
+class ShowPhase(Protocol):
+    """Sets the phase to show. A change in its `detail` alone doesn't add a line to a log."""
+
+    def __call__(self, name: str, /, detail: str = "") -> None: ...
+
+
 @contextmanager
-def show_phases(first: str) -> Iterator[Callable[[str], None]]:
+def show_phases(first: str) -> Iterator[ShowPhase]:
     """Shows the current phase and the elapsed time until the block ends. Yields a function that sets the next phase."""
     phase = first
+    label = first
     began = time.monotonic()
 
-    def begin(name: str) -> None:
-        nonlocal phase
+    def begin(name: str, detail: str = "") -> None:
+        nonlocal phase, label
+        label = f"{name} {detail}".rstrip()
         phase = name
 
     def read_lines() -> ProgressLines:
-        return ProgressLines(phase, [f"{phase}  {format_duration(time.monotonic() - began)} elapsed"])
+        return ProgressLines(phase, [f"{label}  {format_duration(time.monotonic() - began)} elapsed"])
 
-    with show_progress(read_lines, interval_s=30):
+    with show_progress(read_lines, interval_s=WAITING_INTERVAL_S):
         yield begin
 
 
@@ -196,7 +211,7 @@ class RunProgress:
             phase = _format_export(self._export_percent) if self._phase == Phase.EXPORTING else self._label
             elapsed = format_duration((self._ended or time.monotonic()) - self._started)
             model = f"  model: {self._model}" if self._model else ""
-            return ProgressLines(self._phase, [f"{phase}  {elapsed} elapsed{model}"])
+            return ProgressLines(self._phase, [f"{phase}  {elapsed} elapsed{model}"], WAITING_INTERVAL_S)
         recent = self._recent[-_RECENT_STEPS:]
         step = recent[-1]["step"]
         left_s = (self._num_steps - step) * fmean(line["train/step_s"] for line in recent)
@@ -250,15 +265,15 @@ def _draw_on(terminal: TextIO) -> Callable[[Sequence[str], bool], None]:
     return show
 
 
-def _log_at_intervals(interval_s: float) -> Callable[[str, Sequence[str], bool], None]:
-    due = time.monotonic() + interval_s
+def _log_at_intervals() -> Callable[[str, float, Sequence[str], bool], None]:
+    logged_at = time.monotonic()
     logged_phase = ""
     logged: Sequence[str] = ()
 
-    def show(phase: str, lines: Sequence[str], is_last: bool) -> None:
-        nonlocal due, logged_phase, logged
-        if phase != logged_phase or (is_last and lines != logged) or time.monotonic() >= due:
-            due = time.monotonic() + interval_s
+    def show(phase: str, interval_s: float, lines: Sequence[str], is_last: bool) -> None:
+        nonlocal logged_at, logged_phase, logged
+        if phase != logged_phase or (is_last and lines != logged) or time.monotonic() >= logged_at + interval_s:
+            logged_at = time.monotonic()
             logged_phase = phase
             logged = lines
             for line in lines:

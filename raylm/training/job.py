@@ -67,6 +67,7 @@ class WorkerJob:
     config: TrainConfig
     run: RunDir
     num_steps: int
+    """The planned steps, which the learning rate schedule spans. `Run.num_steps` says where the run ends."""
     steps_per_epoch: tuple[int, ...]
     start_from: AnyPath | None
     """The checkpoint to resume from."""

@@ -79,7 +79,7 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
             return report_finished_run(run)
         job = begin_attempt(resolved, run, resume_point, data, resources)
         if not resume_point.checkpoint and not replay:
-            note_small_dataset(config, sum(data.table.count_examples()) * data.order.num_windows)
+            note_small_dataset(config, round(sum(data.table.count_examples()) * data.scale))
         job = replace(job, start_time=start_time, replay=replay)
         stack.enter_context(keep_history_stored(run))
 

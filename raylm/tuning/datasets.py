@@ -8,6 +8,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.cache import compute_key
 from raylm.errors import ConfigError
 from raylm.runs.metrics import EVENTS_FILE
+from raylm.runs.progress import watch_run
 from raylm.training.data.auto_steps import replace_auto
 from raylm.training.data.datasets import PreparedData, fingerprint_data, prepare_data
 from raylm.training.resolve import ResolvedRun
@@ -37,7 +38,10 @@ class SweepData:
         for settings, resolved in samples:
             key = compute_data_key(resolved.config)
             (scratch / key).mkdir(exist_ok=True)
-            data = self._datasets.get(key) or prepare_data(resolved, scratch / key, scratch)
+            data = self._datasets.get(key)
+            if data is None:
+                with watch_run(scratch / key):
+                    data = prepare_data(resolved, scratch / key, scratch)
             if resolved.config.training.global_batch_size == "auto":
                 batch_size = data.resolve_auto(resolved.config).training.batch_size
                 self._batch_size = min(batch_size, self._batch_size or batch_size)

@@ -132,6 +132,7 @@ class RunningTrial:
     def __init__(self, trial: Trial, configs: TrialConfigs, data: SweepData, resources: Resources) -> None:
         self._trial = trial
         self._step = trial.last.step
+        self._percent = 0.0
         resume = "auto" if read_attempts(configs.trial_dir(trial.number)) else None
         config = configs.build(trial.number, {**trial.settings, "training.resume": resume})
         import_model_code(config, owns_process=True)
@@ -179,7 +180,7 @@ class RunningTrial:
             report = TrialReport(
                 step=self._step,
                 value=value,
-                progress=100 * self._step / self._job.num_steps,
+                progress=self._percent,
                 tokens=round(self._step * self._data.tokens_per_step),
                 time_this_iter_s=time.monotonic() - started,
                 metrics={name: number for name, number in metrics.items() if math.isfinite(number)},
@@ -199,11 +200,16 @@ class RunningTrial:
             wait([self._training], _POLL_S)
             result = self._training.result() if self._training.done() else None
             for checkpoint in list_checkpoint_folders(run.checkpoints)[-1:]:
-                step = parse_checkpoint_step(checkpoint)
+                if parse_checkpoint_step(checkpoint) <= self._step:
+                    continue
+                meta = read_meta(checkpoint)
+                has_steps_left = self._data.order.has_step(meta.step, meta.epoch)
                 # The last step is reported after the end, so that no scheduler stops a finished trial.
-                if step > self._step and (result or step < self._job.num_steps):
-                    self._step = step
-                    return read_meta(checkpoint).score, result
+                if result or has_steps_left:
+                    num_steps = max(self._job.num_steps, meta.step + 1) if has_steps_left else meta.step
+                    self._step = meta.step
+                    self._percent = 100 * meta.step / num_steps
+                    return meta.score, result
             if result:
                 return None, result
 

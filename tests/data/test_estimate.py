@@ -47,7 +47,7 @@ def test_the_size_of_a_large_compressed_file_is_unknown(tiny_model_dir: Path, tm
     assert not (tmp_path / "cache").exists(), "it is not read to its end"
 
 
-@pytest.mark.parametrize(("eval_ratio", "count"), [(None, 100), (0.1, 92), (0.2, 72)])
+@pytest.mark.parametrize(("eval_ratio", "count"), [(None, 100), (0.1, 92), (0.2, 75)])
 def test_several_windows_are_estimated_from_the_first(
     tiny_model_dir: Path, tmp_path: Path, eval_ratio: float | None, count: int
 ) -> None:
@@ -55,7 +55,7 @@ def test_several_windows_are_estimated_from_the_first(
     file = write_rows(tmp_path / "a.jsonl", make_texts(range(100)))
     options = {"eval_ratio": eval_ratio} if eval_ratio else {}
     found = _estimate(tiny_model_dir, tmp_path, file, window_bytes=625, **options)
-    assert (found.source, found.exact, found.report.rows, found.num_sequences) == ("window", False, 25, count)
+    assert (found.source, found.exact, found.report.rows, found.num_sequences) == ("window", False, 12, count)
 
 
 def test_evaluation_rows_are_one_window(tiny_model_dir: Path, tmp_path: Path) -> None:

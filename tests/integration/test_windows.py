@@ -14,10 +14,14 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from raylm.data.sources.windows import READ_FACTOR
-from raylm.errors import DataError
+from raylm.data.tokenization.window_reader import WindowedDataset
+from raylm.errors import CheckpointError, DataError
+from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
+from raylm.runs.control import REQUESTED
 from raylm.runs.metrics import read_metrics
-from raylm.training.callbacks import Callback, Run
+from raylm.training.callbacks import Callback, Run, StepResult
+from raylm.tuning.trials import read_trials
 from tests.data.support import chat, user, write_rows
 from tests.integration.window_support import format_rows, read_steps, write_mix
 from tests.support import in_process
@@ -63,7 +67,7 @@ def test_a_sorted_file_in_a_mix_is_learned_from_four_windows(
     settings |= {
         "data.train": list(map(str, files)),
         "data.piece_bytes": 2**21,
-        "data.window_bytes": sum(file.stat().st_size for file in files) // 4 + 1,
+        "data.window_bytes": sum(file.stat().st_size for file in files) * 2 // 7 + 1,
         "training.global_batch_size": 14,
         "training.max_steps": None,
         "training.num_epochs": 1,
@@ -78,6 +82,103 @@ def test_a_sorted_file_in_a_mix_is_learned_from_four_windows(
     model = AutoModelForCausalLM.from_pretrained(result.export_dir)
     answers = [int(model(torch.tensor([prompt])).logits[0, -1].argmax()) for prompt in ids]
     assert tokenizer.decode(answers) == "WXYZ" * 25
+
+
+@pytest.fixture(params=[0.7, 1.4], ids=["too_low", "too_high"])
+def misestimated(
+    request: pytest.FixtureRequest, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> dict[str, Any]:
+    """One epoch of a weighted mix with held-out rows, whose length the driver gets wrong."""
+    estimate_scale = WindowedDataset.estimate_scale
+    monkeypatch.setattr(WindowedDataset, "estimate_scale", lambda *inputs: request.param * estimate_scale(*inputs))
+    large, small = settings["data.train"]
+    return settings | {
+        "data.train": [large, {"path": small, "weight": 2}],
+        "data.piece_bytes": 2**21,
+        "data.eval_ratio": 0.1,
+        "training.max_steps": None,
+        "training.num_epochs": 1,
+        "training.eval_on_start": "auto",
+        "training.evals_per_epoch": "auto",
+        "schedule.name": "linear",
+        "checkpoint.keep_last": 9,
+    }
+
+
+class StopAtStep(Callback):
+    """Stops as a signal would."""
+
+    def __init__(self, step: int) -> None:
+        self._step = step
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        if run.step == self._step:
+            run.stop(REQUESTED)
+
+
+def test_a_misestimated_epoch_has_every_row_and_ends_with_its_data(
+    ray_cluster: Any, misestimated: dict[str, Any], tmp_path: Path
+) -> None:
+    """It's interrupted near its end, which is after the estimate that's too low."""
+    run = tmp_path / "run"
+    assert in_process.train(misestimated, callbacks=[StopAtStep(14)]).stopped == REQUESTED
+    result = in_process.train(misestimated, {"training.resume": "auto"})
+    estimate = read_attempts(run)[0].num_steps
+    assert abs(estimate - result.steps) > 2
+    assert (result.stopped, result.metrics["train/epoch"], result.data["used"]) == (None, 1, 200)
+    uses = Counter(row for step in read_steps(run) for row in step)
+    assert len(uses) == 200 - result.data["for_evaluation"] < 195
+    assert {(row[0], count) for row, count in uses.items()} == {(0, 1), (1, 2)}
+    lines = read_metrics(run)
+    assert [line["step"] for line in lines if "eval/loss" in line] == [0, result.steps]
+    assert read_meta(find_newest_checkpoint(run / "checkpoints")).eval_loss == result.metrics["eval/loss"]
+    rates = [line["train/learning_rate"] for line in lines if "train/loss" in line]
+    assert rates == pytest.approx([rates[0] * max(1, estimate - step) / estimate for step in range(result.steps)])
+
+    assert in_process.train(misestimated, {"training.resume": "auto"}).steps == result.steps
+    assert len(read_attempts(run)) == 2, "the finished run isn't started again"
+    with pytest.raises(CheckpointError, match="learning_rate"):
+        in_process.train(misestimated, {"training.resume": "auto", "optimizer.learning_rate": 0.5})
+
+
+@pytest.mark.slow
+def test_a_misestimated_run_resumes_exactly_on_two_workers(misestimated: dict[str, Any], tmp_path: Path) -> None:
+    misestimated |= {"training.num_epochs": 2, "cluster.cpus_per_worker": 1, "checkpoint.interval_steps": 20}
+    with raylm.connect(num_cpus=3):
+        alone = in_process.train(misestimated)
+        fork = {"run.output": str(tmp_path / "two"), "training.resume": str(tmp_path / "run/checkpoints/step-00000020")}
+        two = raylm.train(misestimated, fork | {"cluster.num_workers": 2, "training.strategy": "deepspeed"})
+    assert read_steps(tmp_path / "two")[20:] == read_steps(tmp_path / "run")[20:]
+    assert (two.steps, two.stopped) == (alone.steps, None)
+    assert two.metrics["eval/loss"] == pytest.approx(alone.metrics["eval/loss"], rel=1e-3)
+
+
+@pytest.mark.slow
+def test_trials_that_outlast_their_estimate_or_end_early_finish(
+    ray_cluster: Any, settings: dict[str, Any], tmp_path: Path
+) -> None:
+    """Half of the rows are too long, and each trial's small first window has a different share of them."""
+    rng = random.Random(0)
+    rows = [chat(f"q{number}", "a" * rng.choice([1, 70])) for number in range(80)]
+    num_usable = sum(row["messages"][1]["content"] == "a" for row in rows)
+    del settings["run.output"], settings["export.enabled"]
+    settings |= {
+        "data.train": str(write_rows(tmp_path / "rows.jsonl", rows)),
+        "data.eval": str(write_rows(tmp_path / "eval.jsonl", [chat("q", "a")])),
+        "data.max_bad_ratio": 1,
+        "data.piece_bytes": 2**21,
+        "training.global_batch_size": 1,
+        "training.max_steps": None,
+        "training.num_epochs": 1,
+        "training.eval_interval_steps": 2,
+    }
+    space = {"data.window_bytes": {"choice": [1000, 1500, 3000]}}
+    raylm.sweep({"base": settings, "space": space, "search": "grid", "output": str(tmp_path / "sweep")})
+    estimates = [read_attempts(run)[0].num_steps for run in (tmp_path / "sweep/trials").iterdir()]
+    assert min(estimates) < num_usable - 2 < num_usable < max(estimates)
+    for trial in read_trials(tmp_path / "sweep").values():
+        assert (trial.state, trial.last.step, trial.last.progress) == ("finished", num_usable, 100)
+        assert trial.reports[-2].progress < 100
 
 
 class KillFeeder(Callback):
@@ -103,7 +204,7 @@ def test_a_bad_row_in_a_later_window_leaves_a_checkpoint_from_which_quarantine_c
     file = tmp_path / "large.jsonl"
     file.write_text(format_rows(range(150)) + '{"messages": []}\n' + format_rows(range(150, NUM_ROWS)))
     bad_line = format_rows(range(150)).count("\n") + 1
-    settings |= {"data.shuffle": False, "data.piece_bytes": 9000, "data.train": str(file)}
+    settings |= {"data.shuffle": False, "data.piece_bytes": 9000, "data.train": str(file), "data.on_bad_row": "error"}
     run = tmp_path / "run"
     with pytest.raises(DataError, match=rf"large\.jsonl: line {bad_line}: has no messages") as caught:
         in_process.train(settings)

@@ -5,6 +5,7 @@ import threading
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import count, takewhile
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -12,7 +13,6 @@ import numpy as np
 
 from raylm.data.batching.sampler import BatchOrder, WindowStart
 from raylm.data.tokenization.table import TokenTable, join_tables
-from raylm.errors import DataError
 
 FetchWindow = Callable[[int], TokenTable]
 """Returns the window with a number above 0. Raises DataError."""
@@ -84,6 +84,18 @@ class StepReader:
         position = step * self.order.global_batch_size
         return self._starts[max(0, bisect_right(self._starts, position, key=attrgetter("position")) - 1)]
 
+    def has_step(self, step: int) -> bool:
+        """Returns whether the run takes a step, counted from 0. With an open end, this may read the step's windows.
+
+        Raises:
+            DataError: One of those windows can't be used.
+        """
+        order = self.order
+        is_unread = self._starts[-1].position <= step * order.global_batch_size
+        if order.has_open_end and is_unread and order.has_step(step, self._starts[-1].epoch):
+            self._find_windows(step)  # the epoch's remaining windows may be empty
+        return order.has_step(step, self.find_start(step).epoch)
+
     def get_table(self, step: int) -> TokenTable:
         """Returns all sequences of the window in which a step begins. Raises DataError."""
         return self._find_windows(step)[0].table
@@ -103,7 +115,7 @@ class StepReader:
 
     def iter_steps(self, start_step: int = 0) -> Iterator[StepRows]:
         """Yields all steps from `start_step` on."""
-        return map(self.get_step, range(start_step, self.order.num_steps))
+        return map(self.get_step, takewhile(self.has_step, count(start_step)))
 
     def iter_missing_rows(self, known_digests: np.ndarray, num_tokens: int) -> Iterator[StepRows]:
         """Yields the rows that the run uses, without duplicates, about `num_tokens` at a time. Skips rows
@@ -154,16 +166,11 @@ class StepReader:
             end = WindowStart(start.epoch + 1, 0, num_steps * order.global_batch_size)
         if end > self._starts[-1]:
             self._starts.append(end)
-        if self._fetch and end.position < order.num_steps * order.global_batch_size:
+        if self._fetch and order.has_step(end.position // order.global_batch_size, end.epoch):
             self._next = {end: self._thread.submit(self._get_window, end)}
         return _PlacedWindow(table, examples, start, end)
 
     def _get_window(self, start: WindowStart) -> TokenTable:
-        order = self.order
-        if order.num_epochs and start.epoch >= order.num_epochs:
-            num_steps = start.position // order.global_batch_size
-            problem = f"has {num_steps} steps in training.num_epochs={order.num_epochs:g}, not {order.num_steps}."
-            raise DataError("data.train", problem, "Remove training.num_epochs or training.max_steps.")
         if start.window == 0:
             return self._table
         assert self._fetch is not None, f"the run has no window at {start}"

@@ -37,6 +37,7 @@ class BatchOrder:
 
     global_batch_size: int
     num_steps: int
+    """The planned length, which the learning rate schedule spans. If it's estimated, `has_step` has the last word."""
     steps_per_epoch: tuple[int, ...]
     """Number of global batches in each epoch that the run begins, including a final partial batch."""
     shuffle: bool = True
@@ -45,7 +46,23 @@ class BatchOrder:
     is_estimated: bool = False
     """Whether `steps_per_epoch` is estimated from the first window, because the others have not been read."""
     num_epochs: float | None = None
-    """The epoch limit. With an estimate, the data might run out before `num_steps`."""
+    max_steps: int | None = None
+
+    @property
+    def has_open_end(self) -> bool:
+        """Whether the run may end before or after `num_steps`, because its epochs haven't been counted."""
+        return self.is_estimated and self.num_epochs is not None
+
+    def has_step(self, step: int, epoch: int) -> bool:
+        """Returns whether the run takes a step whose examples belong to `epoch`. Both count from 0.
+
+        Whole epochs end with their data. Only a final fraction of an epoch relies on the estimate.
+        """
+        if not self.is_estimated or self.num_epochs is None:
+            return step < self.num_steps
+        if epoch + 1 <= self.num_epochs:
+            return step < (self.max_steps or math.inf)
+        return epoch < self.num_epochs and step < self.num_steps
 
     def list_examples(self, table: TokenTable, *, epoch: int, window: int = 0) -> np.ndarray:
         """Returns the indices of a window's examples in an epoch's order, each as often as its weight says.

@@ -122,7 +122,7 @@ def check_first_rows(
             problem = objective.describe_kind_mismatch(classify_row(first.row))
             if problem:
                 raise DataError(first.where, *problem)
-        if first.is_malformed and on_bad_row == "error":
+        if first.is_malformed and on_bad_row != "quarantine":
             is_general = first.index < 0 or first.has_wrong_layout  # concerns all rows
             remedy = "" if is_general else "Fix the row, or set data.on_bad_row=quarantine."
             raise DataError(first.where, first.problem, remedy)

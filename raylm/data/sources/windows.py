@@ -5,21 +5,28 @@ into strata, which are runs of consecutive pieces, and each window gets an equal
 piece is its own stratum. But pieces are read whole, so a dataset that's too large to read for every window gets longer
 strata, and a window sees about one piece of each.
 
+Training waits only for the first window, so that one is half as large as the others. It's also the sample from which
+`estimate_examples` predicts the run's length.
+
 The windows depend only on the list of pieces and the seed, so they're known before any row is tokenized.
 """
 
 import math
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import accumulate, groupby
 
 import numpy as np
 
 from raylm.data.sources.pieces import DataPiece
+from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.resolve import SourceFile
 
 READ_FACTOR = 4
 """A window reads about this many times `data.window_bytes`. Its neighbors use the other rows, from the cache."""
+_FIRST_WINDOW_DIVISOR = 2
+"""With a smaller first window, a fast GPU would finish it before the second one's pieces are tokenized."""
 _SAMPLE_PIECES = 8
 _GOLDEN_STEP = np.uint64(0x9E3779B97F4A7C15)
 """2**64 divided by the golden ratio. Sort numbers by their product with it, and any slice is evenly spread."""
@@ -37,6 +44,11 @@ class PiecePart:
     start: int
     stop: int
     is_spread: bool = False
+
+    @property
+    def num_rows(self) -> int:
+        """The number of rows in the part."""
+        return self.stop - self.start
 
     def list_rows(self) -> np.ndarray:
         """Returns (stop - start,) int64: the rows' positions in the piece, ascending."""
@@ -56,20 +68,44 @@ def assign_windows(
         window_bytes: None for a single window.
         shuffle: If false, the windows are consecutive parts of the files.
     """
-    count = math.ceil(_count_bytes(pieces) / window_bytes) if window_bytes else 1
-    windows: list[list[PiecePart]] = [[] for _ in range(count)]
-    if shuffle and window_bytes:
+    size = _count_bytes(pieces) / window_bytes if window_bytes else 1
+    if shuffle and window_bytes and size > 1:
+        num_later = math.ceil(size - 1 / _FIRST_WINDOW_DIVISOR)
+        shares = [1] + [_FIRST_WINDOW_DIVISOR] * num_later
         datasets = _group_by_dataset(pieces, files)
-        rng = np.random.default_rng(seed)
-        for stratum in _list_strata(datasets, count, spare_bytes=(READ_FACTOR - 1) * window_bytes):
-            # Without a random shift, a window could hit the same spot in each of many similarly sorted files.
-            shift = int(rng.integers(count))
-            for number, part in _split_evenly(stratum, count, is_spread=True):
-                windows[(number + shift) % count].append(part)
+        numbered = _split_strata(datasets, shares, spare_bytes=(READ_FACTOR - 1) * window_bytes, seed=seed)
     else:
-        for number, part in _split_evenly(pieces, count, is_spread=False):
-            windows[number].append(part)
+        shares = [1] * math.ceil(size)
+        numbered = _split_by_bytes(pieces, shares, is_spread=False)
+    windows: list[list[PiecePart]] = [[] for _ in shares]
+    for number, part in numbered:
+        windows[number].append(part)
     return [parts for parts in windows if parts] or [[]]
+
+
+def estimate_examples(
+    pieces: Sequence[DataPiece], files: Sequence[SourceFile], window: Sequence[PiecePart], example_keys: np.ndarray
+) -> dict[int, float]:
+    """Returns about how many examples each dataset has in all windows, by the dataset's index.
+
+    The index knows every piece's rows, but a row can be rejected, held out or split into chunks. That mostly depends on
+    its length, so a piece outside the window gets the examples per row of the sampled pieces with the most similar row
+    length. Simply scaling up the window can be several percent off for files that are sorted by length.
+
+    Args:
+        example_keys: (examples,) the row that each of the window's examples comes from (`make_row_keys`).
+    """
+    starts = make_row_keys([part.piece.file for part in window], [part.piece.first_index for part in window])
+    counts = np.bincount(np.searchsorted(starts, example_keys, side="right") - 1, minlength=len(window))
+    per_row = {part.piece: count / part.num_rows for part, count in zip(window, counts, strict=True)}
+    estimates = {}
+    for dataset in _group_by_dataset(pieces, files):
+        dataset.sort(key=lambda piece: piece.num_bytes / piece.num_rows)
+        # Without shuffling, the window may have no row of a dataset.
+        sampled = {rank: per_row[piece] for rank, piece in enumerate(dataset) if piece in per_row} or {0: 1.0}
+        ratios = np.interp(range(len(dataset)), list(sampled), list(sampled.values()))
+        estimates[files[dataset[0].file].source] = float(ratios @ [piece.num_rows for piece in dataset])
+    return estimates
 
 
 def sample_datasets(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) -> list[PiecePart]:
@@ -96,12 +132,26 @@ def count_rows_before(
     counts = np.zeros((len(windows), num_sources), np.int64)
     for number, parts in enumerate(windows):
         for part in parts:
-            counts[number, files[part.piece.file].source] += part.stop - part.start
+            counts[number, files[part.piece.file].source] += part.num_rows
     return np.cumsum(counts, axis=0) - counts
 
 
 def _group_by_dataset(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) -> list[list[DataPiece]]:
     return [list(group) for _, group in groupby(pieces, lambda piece: files[piece.file].source)]
+
+
+def _split_strata(
+    datasets: Sequence[list[DataPiece]], shares: list[int], *, spare_bytes: int, seed: int
+) -> Iterator[tuple[int, PiecePart]]:
+    """Yields each window's share of each stratum, with the window's number."""
+    rng = np.random.default_rng(seed)
+    first_pieces = {dataset[0] for dataset in datasets}
+    for stratum in _list_strata(datasets, len(shares), spare_bytes=spare_bytes):
+        # Without a random shift, a window could hit the same spot in each of many similarly sorted files. But the
+        # checks before training need a row of even the smallest dataset, so each one begins in the first window.
+        shift = 0 if stratum[0] in first_pieces else int(rng.integers(len(shares)))
+        for number, part in _split_by_bytes(stratum, shares[shift:] + shares[:shift], is_spread=True):
+            yield (number + shift) % len(shares), part
 
 
 def _list_strata(datasets: Sequence[list[DataPiece]], num_windows: int, *, spare_bytes: int) -> list[list[DataPiece]]:
@@ -136,9 +186,12 @@ def _cut_strata(pieces: Sequence[DataPiece], spare_bytes: int) -> list[list[Data
     return list(strata.values())
 
 
-def _split_evenly(pieces: Sequence[DataPiece], count: int, *, is_spread: bool) -> Iterator[tuple[int, PiecePart]]:
-    """Yields parts of the pieces with the number of their window, such that all windows get the same number of bytes.
-    The rows of a piece count as equally long."""
+def _split_by_bytes(
+    pieces: Sequence[DataPiece], shares: Sequence[int], *, is_spread: bool
+) -> Iterator[tuple[int, PiecePart]]:
+    """Yields parts of the pieces with the number of their window, whose bytes are proportional to its share. The rows
+    of a piece count as equally long."""
+    borders = list(accumulate(shares))
     total_bytes = _count_bytes(pieces)
     bytes_before = 0
     for piece in pieces:
@@ -147,8 +200,8 @@ def _split_evenly(pieces: Sequence[DataPiece], count: int, *, is_spread: bool) -
         end = total_bytes * piece.num_rows
         start = 0
         while start < piece.num_rows:
-            number = (position + start * piece.num_bytes) * count // end
-            border = _divide_up((number + 1) * end, count)
+            number = bisect_right(borders, (position + start * piece.num_bytes) * borders[-1] // end)
+            border = _divide_up(borders[number] * end, borders[-1])
             stop = min(piece.num_rows, _divide_up(border - position, piece.num_bytes))
             yield number, PiecePart(piece, start, stop, is_spread)
             start = stop

@@ -7,10 +7,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig
+from raylm.config.objective import LABELED
 from raylm.data.cache import compute_key, encode_table
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.advice import DATASET_ADVICE
-from raylm.data.sources.pieces import parse_piece
+from raylm.data.sources.pieces import parse_part, parse_piece
 from raylm.data.sources.raw_tables import BATCH_ROWS
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.windows import PiecePart
@@ -71,12 +72,14 @@ class PieceTokens:
 
     Attributes:
         encoded: TOKENS_SCHEMA or PROMPTS_SCHEMA, from `encode_table`.
+        is_whole: Whether they cover the whole piece.
         may_cache: False if they depend on something that can change while the piece stays the same: on image files, or
             on the path of the dataset, which the advice for a rejected row repeats.
     """
 
     part: PiecePart
     encoded: bytes
+    is_whole: bool
     may_cache: bool
 
 
@@ -92,23 +95,31 @@ class PieceTokenizer:
         else:
             self._rows = build_row_tokenizer(*arguments)
 
-    def tokenize(self, part: PiecePart, content: bytes) -> PieceTokens:
+    def tokenize(self, part: PiecePart, content: bytes, *, only_part: bool = False) -> PieceTokens:
         """Returns the tokens of a piece's rows, and the reasons why rows cannot be used.
 
         The rows outside `part` are tokenized too, so that other windows find them in the cache. Prompts and image
         datasets are the exception, because they aren't cached.
+
+        Args:
+            only_part: Skips the other rows, unless that would change the part's tokens.
         """
-        rows = parse_piece(part.piece, content)
-        own_rows = rows.take(part.list_rows())
+        positions = part.list_rows()
         count_before = self._count_rows_with_images()
-        self._rows.tokenize(own_rows.slice(0, 1))
-        if isinstance(self._rows, PromptReader) or self._count_rows_with_images() > count_before:
-            rows = own_rows
-        tables = [self._rows.tokenize(rows.slice(start, BATCH_ROWS)) for start in range(0, rows.num_rows, BATCH_ROWS)]
+        self._tokenize_rows(parse_part(part.piece, content, positions[:1]))
+        is_uncached = isinstance(self._rows, PromptReader) or self._count_rows_with_images() > count_before
+        needs_whole = part.num_rows == part.piece.num_rows or not (only_part or is_uncached)
+        rows = parse_piece(part.piece, content) if needs_whole else parse_part(part.piece, content, positions)
+        table = self._tokenize_rows(rows)
+        if not (needs_whole or is_uncached) and LABELED in pc.unique(table["kind"]).to_pylist():
+            return self.tokenize(part, content)  # KTO stores each row with its neighbor's completion
         has_images = self._count_rows_with_images() > count_before
-        table = pa.concat_tables(tables)
         has_advice = pc.any(pc.match_substring(table["problem"], DATASET_ADVICE)).as_py()
-        return PieceTokens(part, encode_table(table), may_cache=not (has_images or has_advice))
+        return PieceTokens(part, encode_table(table), is_whole=needs_whole, may_cache=not (has_images or has_advice))
+
+    def _tokenize_rows(self, rows: pa.Table) -> pa.Table:
+        starts = range(0, rows.num_rows, BATCH_ROWS)
+        return pa.concat_tables([self._rows.tokenize(rows.slice(start, BATCH_ROWS)) for start in starts])
 
     def _count_rows_with_images(self) -> int:
         return self._rows.num_rows_with_images if isinstance(self._rows, RowTokenizer) else 0

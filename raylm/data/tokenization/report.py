@@ -10,13 +10,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raylm.config.data import SourceConfig
+from raylm.config.data import OnBadRow, SourceConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import describe_column
@@ -183,9 +183,7 @@ class DataReport:
             uses_fallback_template=self.uses_fallback_template or other.uses_fallback_template,
         )
 
-    def check(
-        self, where: str, *, on_bad_row: Literal["error", "quarantine"], max_bad_ratio: float, is_partial: bool = False
-    ) -> None:
+    def check(self, where: str, *, on_bad_row: OnBadRow, max_bad_ratio: float, is_partial: bool = False) -> None:
         """Raises DataError for unused content, for the first malformed row, if a dataset has too many rejected rows,
         or if no row is left. Warns about whatever else isn't trained on.
 
@@ -232,10 +230,10 @@ class DataReport:
             parts = [f"{join_names([*names])} ({format_count(rows, 'row')})" for rows, names in groups]
             logger.warning("%s: not used for training: %s", where, join_names(parts))
 
-    def check_malformed(self, on_bad_row: Literal["error", "quarantine"], remedy: str = FIX_ROW) -> None:
-        """With on_bad_row=error, raises DataError for the first malformed row."""
+    def check_malformed(self, on_bad_row: OnBadRow, remedy: str = FIX_ROW) -> None:
+        """Raises DataError for the first malformed row, unless such rows are quarantined from the start."""
         for row in self.rejected:
-            if row.reason == "malformed" and on_bad_row == "error":
+            if row.reason == "malformed" and on_bad_row != "quarantine":
                 raise DataError(row.where, row.problem, remedy)
 
     def check_unused_content(self) -> None:

@@ -3,14 +3,18 @@
 The cache has one file per piece, so changing the dataset mix or appending a row leaves the other files valid. Only the
 process that reads windows uses the cache: the driver, or the feeder on its node (training/data/feeder.py). It holds
 just a few windows in memory, however large the data is.
+
+Training waits for the first window, so that window tokenizes only its own rows, and caches them in separate files.
 """
 
 import logging
 import tempfile
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -24,13 +28,14 @@ from raylm.data.cache import Cache, compute_key, decode_table, resolve_cache_roo
 from raylm.data.pipeline import read_and_tokenize
 from raylm.data.sources.index import READ_THREADS, PieceSource
 from raylm.data.sources.pieces import DataPiece, digest_pieces, is_small
-from raylm.data.sources.raw_tables import set_file
+from raylm.data.sources.raw_tables import make_row_keys, set_file
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.windows import (
     PiecePart,
     assign_windows,
     count_decoded_bytes,
     count_rows_before,
+    estimate_examples,
     sample_datasets,
 )
 from raylm.data.tokenization.piece_tokenizer import (
@@ -39,7 +44,9 @@ from raylm.data.tokenization.piece_tokenizer import (
     PromptOptions,
     TokenizerSettings,
 )
+from raylm.data.tokenization.progress import ShowProgress, TokenizingProgress
 from raylm.data.tokenization.report import CONTENT_COLUMNS, DataReport, make_table
+from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
 
@@ -50,13 +57,21 @@ logger = logging.getLogger(__name__)
 
 _SLOW_READ_FACTOR = 32
 """If a window decodes this many times its size, reading it takes a noticeable part of the time."""
+_MIN_CONTENT_ROWS = 100
+"""Fewer rows don't show how often a column has content."""
 
 
 class _PartTokens(NamedTuple):
-    """The tokenized rows that a window takes from a piece, and the CONTENT_COLUMNS of all rows that were tokenized."""
+    """The tokens that a window takes from a piece.
+
+    Attributes:
+        content: The CONTENT_COLUMNS of all rows that were tokenized.
+        num_tokenized: The number of those rows.
+    """
 
     rows: pa.Table
     content: pa.Table
+    num_tokenized: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +96,16 @@ class WindowedDataset:
         """Returns a digest of the text of a dataset. source: its index in `sources`."""
         files = self.settings.files
         return digest_pieces(piece for piece in self.pieces if files[piece.file].source == source)
+
+    def estimate_scale(self, table: TokenTable) -> float:
+        """Returns about how many times more examples an epoch has than `table`, the first window's training rows."""
+        is_example = table.unit_lengths > 0
+        if len(self.windows) == 1 or not is_example.any():
+            return len(self.windows)
+        keys = make_row_keys(table.stored["file"], table.stored["index"])[is_example]
+        counts = estimate_examples(self.pieces, self.settings.files, self.windows[0], keys)
+        num_examples = sum(self.sources[source].weight * count for source, count in counts.items())
+        return num_examples / table.sum_weighted(is_example)
 
 
 def open_dataset(
@@ -135,6 +160,7 @@ def tokenize_files(
     *,
     files: Sequence[SourceFile] = (),
     prompts: PromptOptions | None = None,
+    show_progress: ShowProgress = lambda text: None,
 ) -> tuple[TokenTable, DataReport]:
     """Returns whole datasets as a single window, in file order. This is how evaluation reads its rows.
 
@@ -151,7 +177,7 @@ def tokenize_files(
         dataset = open_dataset(
             sources, files, config, source, scratch=Path(scratch), prompts=prompts, in_one_window=True
         )
-        return WindowReader(dataset, "raylm-eval").read(0)
+        return WindowReader(dataset, "raylm-eval", show_progress=show_progress).read(0)
 
 
 class WindowReader:
@@ -164,6 +190,7 @@ class WindowReader:
         *,
         is_background: bool = False,
         wrong_kinds: Mapping[str, str] | None = None,
+        show_progress: ShowProgress = lambda text: None,
     ) -> None:
         """Reads nothing yet.
 
@@ -178,6 +205,7 @@ class WindowReader:
         self._is_background = is_background
         self._rows_before = count_rows_before(dataset.windows, dataset.settings.files, len(dataset.sources))
         self._wrong_kinds = wrong_kinds or {}
+        self._show_progress = show_progress
         self._has_warned = False
         self.num_tokenized = 0
         """Number of cache misses so far, in pieces."""
@@ -190,31 +218,29 @@ class WindowReader:
         Raises:
             DataError: A file cannot be read or has changed.
         """
-        dataset = self._dataset
-        parts = dataset.windows[number]
-        found = self._read_cached(parts)
-        missing = [part for part in parts if part not in found]
-        if parts and not missing and number == 0 and dataset.cache:
-            logger.debug("%s: reading tokenized rows from the cache %s", self._name, dataset.cache.where)
-        for tokens in self._tokenize(missing, number):
-            self._store(tokens)
-            found[tokens.part] = _select_part(tokens.encoded, tokens.part)
-        blocks = [found[part].rows for part in parts]
-        whole_blocks = [found[part].content for part in parts]
-        if number:
-            blocks = [_reject_kinds(block, self._wrong_kinds) for block in blocks]
-        use = dataset.settings.prompts.use if dataset.settings.prompts else None
-        table, report = make_table(blocks, dataset.settings.files, dataset.sources, use, whole_blocks=whole_blocks)
-        return replace(table, weights=replace(table.weights, rows_before=self._rows_before[number])), report
+        return self._read(number, TokenizingProgress(self._dataset.windows[number], self._show_progress))
 
     def read_all(self, first: int = 0) -> Iterator[tuple[TokenTable, DataReport]]:
         """Yields the result of `read` for a window and every window after it."""
-        return map(self.read, range(first, len(self._dataset.windows)))
+        windows = self._dataset.windows
+        progress = TokenizingProgress(chain.from_iterable(windows[first:]), self._show_progress)
+        for number in range(first, len(windows)):
+            yield self._read(number, progress)
+
+    def read_heads(self) -> pa.Table:
+        """Returns the HEAD_SCHEMA columns of all windows, including their rejected rows."""
+        windows = self._dataset.windows
+        progress = TokenizingProgress(chain.from_iterable(windows), self._show_progress)
+        heads = [HEAD_SCHEMA.empty_table()]
+        for number in range(len(windows)):
+            heads += [tokens.rows.select(HEAD_SCHEMA.names) for tokens in self._read_parts(number, progress)]
+        return pa.concat_tables(heads)
 
     def read_sample(self) -> TokenTable:
         """Returns the usable sequences of `sample_datasets`."""
         parts = sample_datasets(self._dataset.pieces, self._dataset.settings.files)
-        return WindowReader(replace(self._dataset, windows=[parts]), "raylm-sample").read(0)[0]
+        sample = replace(self._dataset, windows=[parts])
+        return WindowReader(sample, "raylm-sample", show_progress=self._show_progress).read(0)[0]
 
     def is_quick(self, number: int) -> bool:
         """Returns whether `read` takes at most seconds and needs no Ray, because the window is small or cached."""
@@ -222,13 +248,39 @@ class WindowReader:
         cached = self._read_cached(parts)
         return self._is_small([part for part in parts if part not in cached])
 
+    def _read(self, number: int, progress: TokenizingProgress) -> tuple[TokenTable, DataReport]:
+        dataset = self._dataset
+        parts = self._read_parts(number, progress)
+        blocks = [tokens.rows for tokens in parts]
+        whole_blocks = [tokens.content for tokens in parts]
+        if number:
+            blocks = [_reject_kinds(block, self._wrong_kinds) for block in blocks]
+        use = dataset.settings.prompts.use if dataset.settings.prompts else None
+        table, report = make_table(blocks, dataset.settings.files, dataset.sources, use, whole_blocks=whole_blocks)
+        return replace(table, weights=replace(table.weights, rows_before=self._rows_before[number])), report
+
+    def _read_parts(self, number: int, progress: TokenizingProgress) -> list[_PartTokens]:
+        dataset = self._dataset
+        parts = dataset.windows[number]
+        found = self._read_cached(parts)
+        for part, cached in found.items():
+            progress.advance(part.piece, cached.num_tokenized, is_cached=True)
+        missing = [part for part in parts if part not in found]
+        if parts and not missing and number == 0 and dataset.cache:
+            logger.debug("%s: reading tokenized rows from the cache %s", self._name, dataset.cache.where)
+        for tokens in self._tokenize(missing, number):
+            self._store(tokens)
+            found[tokens.part] = _select_part(tokens.encoded, tokens.part)
+            progress.advance(tokens.part.piece, found[tokens.part].num_tokenized, is_cached=False)
+        return [found[part] for part in parts]
+
     def _read_cached(self, parts: Sequence[PiecePart]) -> dict[PiecePart, _PartTokens]:
         cache = self._dataset.cache
         if cache is None:
             return {}
 
         def read(part: PiecePart) -> _PartTokens | None:
-            encoded = cache.read(self._get_name(part.piece))
+            encoded = cache.read(self._get_name(part.piece)) or cache.read(self._get_part_name(part))
             return None if encoded is None else _select_part(encoded, part)
 
         with ThreadPoolExecutor(READ_THREADS) as threads:
@@ -243,19 +295,35 @@ class WindowReader:
         """Yields the tokens for some parts of a window, in any order."""
         source = self._dataset.piece_source
         self.num_tokenized += len(parts)
+        only_parts = self._list_sampled_parts() if number == 0 else set()
         if self._is_small(parts):
             reads = source.read_pieces([part.piece for part in parts])
-            return (self._tokenizer.tokenize(part, read.content) for part, read in zip(parts, reads, strict=True))
+            return (
+                self._tokenizer.tokenize(part, read.content, only_part=part in only_parts)
+                for part, read in zip(parts, reads, strict=True)
+            )
         name = f"{self._name}-{number}"
-        return read_and_tokenize(parts, source, self._settings, name=name, is_background=self._is_background)
+        return read_and_tokenize(
+            parts, source, self._settings, name=name, is_background=self._is_background, only_parts=only_parts
+        )
+
+    def _list_sampled_parts(self) -> set[PiecePart]:
+        """Returns the first window's parts whose datasets have enough rows in it to be checked for unused content."""
+        files = self._dataset.settings.files
+        parts = self._dataset.windows[0]
+        num_rows = Counter[int]()
+        for part in parts:
+            num_rows[files[part.piece.file].source] += part.num_rows
+        return {part for part in parts if num_rows[files[part.piece.file].source] >= _MIN_CONTENT_ROWS}
 
     def _store(self, tokens: PieceTokens) -> None:
         """Writes tokens to the cache. If the disk is full, the run continues without it."""
         cache = self._dataset.cache
         if cache is None or not tokens.may_cache:
             return
+        name = self._get_name(tokens.part.piece) if tokens.is_whole else self._get_part_name(tokens.part)
         try:
-            cache.write(self._get_name(tokens.part.piece), tokens.encoded)
+            cache.write(name, tokens.encoded)
         except OSError as error:
             if not self._has_warned:
                 logger.warning(
@@ -266,6 +334,9 @@ class WindowReader:
     def _get_name(self, piece: DataPiece) -> str:
         """Returns the name of the tokens of a piece in the cache. They contain the positions of their rows."""
         return compute_key(self._dataset.keys[piece.file], piece.digest, piece.first_index, piece.first_line)
+
+    def _get_part_name(self, part: PiecePart) -> str:
+        return compute_key(self._get_name(part.piece), part.start, part.stop, part.is_spread)
 
     @cached_property
     def _tokenizer(self) -> PieceTokenizer:
@@ -293,6 +364,8 @@ def _select_part(encoded: bytes, part: PiecePart) -> _PartTokens:
     table = set_file(decode_table(encoded), part.piece.file)
     content = table.select(CONTENT_COLUMNS)
     indices, row_of_sequence = np.unique(table["index"], return_inverse=True)
-    if len(indices) > part.stop - part.start:
+    if len(indices) < min(_MIN_CONTENT_ROWS, part.piece.num_rows):
+        content = content.slice(0, 0)
+    if len(indices) > part.num_rows:
         table = table.filter(np.isin(row_of_sequence, part.list_rows()))
-    return _PartTokens(table, content)
+    return _PartTokens(table, content, len(indices))

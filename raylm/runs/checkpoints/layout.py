@@ -51,6 +51,7 @@ class CheckpointMeta:
         version: Version of raylm.
         attempts: The attempts that produced it, in order, including any from the run this one started from.
         window_start: Where the next step's data begins, or an earlier window (`WindowStart`).
+        epoch: Number of complete epochs. It tells whether a run of estimated length has steps left.
     """
 
     step: int
@@ -63,6 +64,7 @@ class CheckpointMeta:
     version: str = __version__
     attempts: Sequence[Attempt] = ()
     window_start: Sequence[int] = ()
+    epoch: int = 0
 
 
 def list_checkpoint_folders(root: PathT) -> list[PathT]:

@@ -78,7 +78,8 @@ def _describe_attempts(attempts: Sequence[Attempt], step: int) -> Iterator[str]:
             yield from _describe_attempt(attempt, previous)
         previous = attempt
     if attempts[-1].num_steps != step:
-        yield f"These are the weights after step {step} of {attempts[-1].num_steps}."
+        is_streamed = any(dataset.num_rows is None for dataset in attempts[-1].datasets)
+        yield f"These are the weights after step {step} of {'about ' if is_streamed else ''}{attempts[-1].num_steps}."
 
 
 def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[str]:

@@ -115,8 +115,10 @@ class Run:
     """The file to which `log` writes. None except on rank 0."""
     events_file: EventsWriter | None = None
     """The file to which `show` writes. None except on rank 0."""
-    shown: tuple[str, str | float | None] | None = None
-    """The phase and label last passed to `show`."""
+    shown: tuple[str, str | float | None, int] | None = None
+    """The phase, label and extra steps at the last call of `show`."""
+    extra_steps: int = 0
+    """How many more steps streamed data turns out to have than was estimated. Negative if it has fewer."""
 
     @property
     def config(self) -> TrainConfig:
@@ -129,9 +131,14 @@ class Run:
         return self.strategy.module.model
 
     @property
+    def num_steps(self) -> int:
+        """The run's total steps. With streamed data, it's an estimate until the last step begins."""
+        return self.job.num_steps + self.extra_steps
+
+    @property
     def is_over(self) -> bool:
         """True if no steps remain."""
-        last_step = self.job.replay.last_step if self.job.replay else self.job.num_steps
+        last_step = self.job.replay.last_step if self.job.replay else self.num_steps
         return self.stopped is not None or self.step >= last_step
 
     def log(self, metrics: Mapping[str, float]) -> None:
@@ -157,9 +164,9 @@ class Run:
 
     def show(self, phase: Phase | str, **details: str | float) -> None:
         """Sets the phase in the progress line, such as `evaluating`, or a name of your own."""
-        shown = (phase, details.get("label"))
+        shown = (phase, details.get("label"), self.extra_steps)
         if self.events_file and shown != self.shown:
-            self.events_file.write_message(phase=phase, step=self.step, num_steps=self.job.num_steps, **details)
+            self.events_file.write_message(phase=phase, step=self.step, num_steps=self.num_steps, **details)
         self.shown = shown
 
 

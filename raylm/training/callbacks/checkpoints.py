@@ -18,6 +18,7 @@ from raylm.runs.storage import check_ownership
 from raylm.storage.remote_path import retry
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
+from raylm.training.worker.data import WorkerData
 
 DEFAULT_INTERVAL_S = 600.0
 MAX_WRITING_RATIO = 0.05
@@ -28,9 +29,9 @@ _POLL_S = 0.2
 class Checkpoints(Callback):
     """Schedules periodic checkpoints, and writes one whenever a callback requests it."""
 
-    def __init__(self, find_window_start: Callable[[Run], tuple[int, ...]], store_history: Callable[[], None]) -> None:
+    def __init__(self, data: WorkerData, store_history: Callable[[], None]) -> None:
         self._store_history = store_history
-        self._find_window_start = find_window_start
+        self._data = data
 
     def start(self, run: Run) -> None:
         """Loads the checkpoint that the run resumes from, and creates the writer."""
@@ -100,7 +101,8 @@ class Checkpoints(Callback):
             score=score,
             metric=metric,
             attempts=run.job.attempts,
-            window_start=self._find_window_start(run),
+            window_start=self._data.find_window_start(run),
+            epoch=self._data.count_epochs(run),
         )
         waits = run.is_over or not run.config.checkpoint.asynchronous
         self._writer.save(ranges, meta, last=waits)

@@ -40,7 +40,7 @@ class Evaluation(Callback):
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Evaluates at the end of an interval and after the last step. An urgent checkpoint is written first."""
-        if self._interval.is_due(run, result) or run.step == run.job.num_steps or _is_trial_out_of_time(run):
+        if self._interval.is_due(run, result) or run.step == run.num_steps or _is_trial_out_of_time(run):
             urgent = torch.tensor(int(run.is_urgent), device=run.strategy.device)
             self._is_delayed = bool(run.strategy.sum_over_ranks(urgent))
             if not self._is_delayed:

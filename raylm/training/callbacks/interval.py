@@ -28,7 +28,8 @@ class Interval:
             self._trained_s = 0.0
             return True
         if self._last_steps:
-            return run.step in self._last_steps
+            is_overrun = run.job.num_steps <= run.step < run.num_steps  # the real end of the epoch is still to come
+            return run.step in self._last_steps and not is_overrun
         return bool(self._steps and run.step % self._steps == 0)
 
 

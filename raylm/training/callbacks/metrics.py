@@ -30,15 +30,16 @@ class Metrics(Callback):
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Logs the metrics of the step, at intervals and after the last step."""
-        if run.step % run.config.metrics.log_interval_steps and run.step != run.job.num_steps:
+        if run.step % run.config.metrics.log_interval_steps and run.step != run.num_steps:
             return
         flops = run.strategy.module.count_flops(tokens=result.computed_tokens, loss_tokens=result.loss_tokens)
+        planned_step = run.step * run.job.num_steps / run.num_steps  # so an estimated epoch also ends at 1.0
         metrics = {
             "train/loss": result.loss,
             **{f"train/{name}": value for name, value in result.metrics.items()},
             "train/grad_norm": result.grad_norm,
             "train/learning_rate": result.learning_rate,
-            "train/epoch": float(np.interp(run.step, self._epoch_starts, range(len(self._epoch_starts)))),
+            "train/epoch": float(np.interp(planned_step, self._epoch_starts, range(len(self._epoch_starts)))),
             "train/tokens": result.tokens,
             "train/computed_tokens": result.computed_tokens,
             "train/loss_tokens": result.loss_tokens,

@@ -33,7 +33,7 @@ class Reports(Callback):
     def after_step(self, run: Run, result: StepResult) -> None:
         """Collects the step's metrics, and reports if a report is due."""
         self._metrics |= run.metrics
-        if self._next_step <= run.step < run.job.num_steps:
+        if self._next_step <= run.step < run.num_steps:
             self.send(run)
             interval = max(MIN_INTERVAL_STEPS, math.ceil(INTERVAL_S / result.seconds))
             self._next_step = run.strategy.broadcast(run.step + interval)

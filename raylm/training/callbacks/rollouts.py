@@ -177,7 +177,7 @@ class Rollouts(RolloutEvaluation):
         index = run.step // steps_per_generation
         if index != self._generation_index:
             run.show(Phase.GENERATING_ROLLOUTS)
-            end = min(index + self._config.max_staleness, (run.job.num_steps - 1) // steps_per_generation) + 1
+            end = min(index + self._config.max_staleness, (run.num_steps - 1) // steps_per_generation) + 1
             for ahead in range(index, end):
                 if ahead not in self._pending:
                     self._pending[ahead] = self._start_generation(run, ahead)
@@ -215,7 +215,7 @@ class Rollouts(RolloutEvaluation):
 
     def _start_generation(self, run: Run, index: int) -> Future[pa.Table]:
         """Starts to read or generate a generation batch. All ranks must call it, because all publish weights."""
-        last_step = min((index + 1) * self._config.steps_per_generation, run.job.num_steps) - 1
+        last_step = min((index + 1) * self._config.steps_per_generation, run.num_steps) - 1
         recorded = self._engines.read_recorded(index) if self._engines else None
         if run.strategy.broadcast(recorded is not None and last_step in recorded["step"].to_pylist()):
             return self._submit(lambda _: recorded)

@@ -1,7 +1,7 @@
 """Prepares a run's data: splits it into windows, tokenizes the first window, and reads the validation set.
 
-A run with `training.max_steps` needs only the first window to start. Otherwise, the schedule needs the number of steps,
-so all windows are read once, which fills the cache. Their counts are stored with the run for when it resumes.
+Most runs estimate their length from the first window, and start right away. The others (see `estimate_order`) read all
+windows once, which fills the cache. Their counts are stored with the run for when it resumes.
 """
 
 import hashlib
@@ -9,7 +9,7 @@ import json
 import logging
 import shutil
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
@@ -23,6 +23,7 @@ from raylm.data.convert import format_standalone_rows
 from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.windows import count_rows_before
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
+from raylm.data.tokenization.progress import ShowProgress
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset, tokenize_files
@@ -80,9 +81,14 @@ class PreparedData:
         """Whether all windows were read and checked. Otherwise, only the first one was."""
         return len(self.dataset.windows) == 1 or bool(self.counts)
 
+    @cached_property
+    def scale(self) -> float:
+        """About how many times more examples an epoch has than the first window."""
+        return self.dataset.estimate_scale(self.table)
+
     def resolve_auto(self, config: TrainConfig) -> TrainConfig:
         """Returns the configuration with the batch size, epochs and pass size that `auto` chooses for this data."""
-        return choose_steps(config, self.table, scale=len(self.dataset.windows))
+        return choose_steps(config, self.table, scale=self.scale)
 
     @property
     def needs_counts(self) -> bool:
@@ -102,7 +108,7 @@ class PreparedData:
     @property
     def tokens_per_step(self) -> float:
         """The average number of tokens in a step, judging by the first window."""
-        epoch_tokens = self.order.num_windows * self.table.sum_weighted(self.table.lengths)
+        epoch_tokens = self.scale * self.table.sum_weighted(self.table.lengths)
         return epoch_tokens / max(1, self.order.steps_per_epoch[0])
 
     @property
@@ -110,7 +116,7 @@ class PreparedData:
         """Whether the run reads more than its first window."""
         order = self.order
         num_examples = count_epoch_examples(self.table.count_examples(), self.table.weights, epoch=0)
-        return order.num_windows > 1 and num_examples < order.num_steps * order.global_batch_size
+        return order.num_windows > 1 and order.has_step(num_examples // order.global_batch_size, epoch=0)
 
     def write_summary(self, run: RunDir, report: DataReport) -> None:
         """Writes data.json: the counts of the training rows that were read, and the run's size."""
@@ -118,13 +124,15 @@ class PreparedData:
             **report.summarize(),
             "num_windows": self.order.num_windows,
             "num_steps": self.order.num_steps,
+            "is_estimated": self.order.has_open_end,
             "num_epochs": self.order.num_epochs or len(self.order.steps_per_epoch),
             "examples_per_step": self.order.global_batch_size,
         }
         write_atomically(run.path / SUMMARY_FILE, json.dumps(summary, indent=1))
 
     def _estimate_order(self) -> BatchOrder | None:
-        return estimate_order(self.resolve_auto(self.config), self.table, num_windows=len(self.dataset.windows))
+        config = self.resolve_auto(self.config)
+        return estimate_order(config, self.table, scale=self.scale, num_windows=len(self.dataset.windows))
 
     def _count_epoch(self, epoch: int) -> int:
         dataset = self.dataset
@@ -160,7 +168,7 @@ def prepare_data(
         scratch=scratch,
         prompts=_get_prompt_options(resolved) if config.objective.is_online else None,
     )
-    reader = open_reader(config, dataset)
+    reader = open_reader(config, dataset, show_progress=partial(_show_progress, folder))
     window, report = reader.read(0)
     report.write_rejected(folder / REJECTED_FILE)
     report.check_unused_content()
@@ -204,13 +212,21 @@ def prepare_data(
     return _add_evaluation(data, replace(eval_table, weights=one_set))
 
 
-def open_reader(config: TrainConfig, dataset: WindowedDataset, *, is_background: bool = False) -> WindowReader:
+def open_reader(
+    config: TrainConfig,
+    dataset: WindowedDataset,
+    *,
+    is_background: bool = False,
+    show_progress: ShowProgress = lambda text: None,
+) -> WindowReader:
     """Returns the reader of the training rows. is_background: whether workers train at the same time."""
     mismatches = {kind: config.objective.describe_kind_mismatch(kind) for kind in ROW_KINDS}
     wrong_kinds = {
         kind: f"is a different kind of row: {mismatch[0]}" for kind, mismatch in mismatches.items() if mismatch
     }
-    return WindowReader(dataset, "raylm-train", is_background=is_background, wrong_kinds=wrong_kinds)
+    return WindowReader(
+        dataset, "raylm-train", is_background=is_background, wrong_kinds=wrong_kinds, show_progress=show_progress
+    )
 
 
 def warn_about_unused_content(report: DataReport) -> bool:
@@ -261,6 +277,10 @@ def fingerprint_unordered_rows(dataset: WindowedDataset, table: TokenTable) -> s
     return hashlib.sha256(values[:, np.lexsort(values)].tobytes()).hexdigest()
 
 
+def _show_progress(folder: Path, text: str) -> None:
+    EventsWriter(folder).write(Phase.TOKENIZING, label=f"{Phase.TOKENIZING} {text}")
+
+
 def _write_held_out(dataset: WindowedDataset, held_out: HeldOutRows, table: TokenTable, file: Path) -> None:
     """Saves the evaluated rows as text, so that any model can be scored on them. If there are many, it keeps those
     with the lowest hashes."""
@@ -275,11 +295,7 @@ def _write_held_out(dataset: WindowedDataset, held_out: HeldOutRows, table: Toke
 
 def _count_windows(data: PreparedData, reader: WindowReader, folder: Path) -> PreparedData:
     """Reads, checks and counts all windows after the first, and stores the result for `_load_counts`."""
-    logger.info(
-        "data.train: reading all %s to count the steps. With training.max_steps instead of training.num_epochs, "
-        "training starts after the first window",
-        format_count(len(data.dataset.windows), "window"),
-    )
+    logger.info("data.train: reading all %s to count the steps", format_count(len(data.dataset.windows), "window"))
     report = data.report
     counts = [data.table.count_examples()]
     digests = [data.table.compute_digest()]
@@ -336,7 +352,7 @@ def _check_prompts(config: TrainConfig, table: TokenTable) -> None:
         check_reward_arguments(config.rollout, table.stored["row"][0].as_py())
 
 
-def _tokenize_evaluation(resolved: ResolvedRun, *, as_prompts: bool) -> tuple[TokenTable, DataReport]:
+def _tokenize_evaluation(resolved: ResolvedRun, folder: Path, *, as_prompts: bool) -> tuple[TokenTable, DataReport]:
     config = resolved.config
     table, report = tokenize_files(
         config.data.eval,
@@ -344,6 +360,7 @@ def _tokenize_evaluation(resolved: ResolvedRun, *, as_prompts: bool) -> tuple[To
         resolved.tokenizer,
         files=resolved.eval_files,
         prompts=_get_prompt_options(resolved) if as_prompts else None,
+        show_progress=partial(_show_progress, folder),
     )
     _check_prompts(config, table)
     return table, report
@@ -354,7 +371,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
     config = resolved.config
     if not resolved.eval_files:
         return data
-    table, report = _tokenize_evaluation(resolved, as_prompts=config.objective.is_online)
+    table, report = _tokenize_evaluation(resolved, folder, as_prompts=config.objective.is_online)
     report.write_rejected(folder / REJECTED_EVAL_FILE)
     report.check("data.eval", on_bad_row=config.data.on_bad_row, max_bad_ratio=config.data.max_bad_ratio)
     report.check_kind("data.eval", config.objective)
@@ -365,7 +382,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
     else:  # a labeled completion is stored with the completion of another row, so its copies differ
         _warn_about_overlap(table.prompts, data.table.prompts, "prompts")
     if config.rollout and not config.objective.is_online:
-        prompts, report = _tokenize_evaluation(resolved, as_prompts=True)
+        prompts, report = _tokenize_evaluation(resolved, folder, as_prompts=True)
         if not len(prompts.lengths):
             raise DataError(
                 "data.eval", f"no row has a usable prompt: {report.describe()}", "Remove the rollout section."

@@ -31,6 +31,7 @@ from raylm.storage.files import write_atomically
 from raylm.training.data.datasets import PreparedData, open_reader, select_training_rows, warn_about_unused_content
 from raylm.training.job import WorkerJob
 from raylm.training.worker.data import WorkerData
+from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -93,7 +94,8 @@ class WindowChecker:
         if job.first_report:
             self._warn(number, report)
             self._save_report(number, report)
-        report.check_malformed(job.config.data.on_bad_row, _SKIP_ROW)
+        if job.config.data.on_bad_row == "error":
+            report.check_malformed("error", _SKIP_ROW)
         if job.first_report:
             reports = (report for earlier, report in self._reports.items() if earlier <= number)
             self._check_total(reduce(DataReport.add, reports, job.first_report), number)
@@ -106,6 +108,16 @@ class WindowChecker:
         self._reported_parts.update(omitted)
         replace(report, omitted=omitted).warn_about_omitted(f"data.train, window {number + 1}")
         self._has_reported_content = self._has_reported_content or warn_about_unused_content(report)
+        malformed = [row for row in report.rejected if row.reason == "malformed"]
+        if malformed and self._job.config.data.on_bad_row == "auto" and number not in self._reports:
+            logger.warning(
+                "data.train, window %d: skipping %s, which the run's %s will list. The first is %s: %s",
+                number + 1,
+                format_count(len(malformed), "malformed row"),
+                REJECTED_FILE,
+                malformed[0].where,
+                malformed[0].problem,
+            )
 
     def _save_report(self, number: int, report: DataReport) -> None:
         folder = self._job.run.windows

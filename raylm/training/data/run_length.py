@@ -21,7 +21,7 @@ _FEW_STEPS = 50
 _FEW_TOKENS = 32
 _FEW_EXAMPLES = 100
 _SAFETY_FACTOR = 2
-"""With `max_steps` and `num_epochs`, the steps are not counted if the epochs seem to have this many times more."""
+"""`max_steps` is sure to end a run if its epochs seem to have this many times more steps."""
 
 
 def build_order(config: TrainConfig, count_examples: Callable[[int], float]) -> BatchOrder:
@@ -30,7 +30,7 @@ def build_order(config: TrainConfig, count_examples: Callable[[int], float]) -> 
     steps_per_epoch = []
     num_steps = 0
     for epoch in range(math.ceil(training.max_epochs)):
-        steps_per_epoch.append(math.ceil(count_examples(epoch) / training.batch_size))
+        steps_per_epoch.append(math.ceil(round(count_examples(epoch), 3) / training.batch_size))
         num_steps += math.ceil(round(min(1, training.max_epochs - epoch) * steps_per_epoch[-1], 6))
         if training.max_steps and num_steps >= training.max_steps:
             num_steps = training.max_steps
@@ -42,6 +42,7 @@ def build_order(config: TrainConfig, count_examples: Callable[[int], float]) -> 
         config.data.shuffle,
         config.run.seed,
         num_epochs=training.epoch_limit,
+        max_steps=training.max_steps,
     )
 
 
@@ -51,13 +52,23 @@ def plan_order(config: TrainConfig, table: TokenTable, *, scale: float = 1) -> B
     return build_order(config, lambda epoch: scale * count_examples(epoch))
 
 
-def estimate_order(config: TrainConfig, table: TokenTable, *, num_windows: int) -> BatchOrder | None:
-    """Plans a run of `training.max_steps` over several windows from the first one. Returns None if its epochs may end
-    earlier, so that their steps must be counted."""
+def estimate_order(config: TrainConfig, table: TokenTable, *, scale: float, num_windows: int) -> BatchOrder | None:
+    """Plans a run over several windows from the first one, or returns None if its steps must be counted.
+
+    That's the case without shuffling, where the first window isn't a fair sample, and if a reference model scores all
+    rows before the first step anyway. Neither matters if `max_steps` ends the run long before its epochs do.
+
+    Args:
+        scale: How many times more examples an epoch has than `table`.
+    """
     training = config.training
-    order = plan_order(config, table, scale=num_windows)
+    num_examples = scale * table.sum_weighted(table.unit_lengths > 0)
+    if not num_examples:
+        return None
+    order = build_order(config, lambda epoch: num_examples)
     available_steps = order.steps_per_epoch[0] * (training.epoch_limit or math.inf)
-    if order.num_steps != training.max_steps or available_steps < _SAFETY_FACTOR * order.num_steps:
+    ends_early = order.num_steps == training.max_steps and available_steps >= _SAFETY_FACTOR * order.num_steps
+    if not ends_early and (not config.data.shuffle or config.objective.spec.needs_reference):
         return None
     return replace(order, num_windows=num_windows, is_estimated=True)
 
@@ -68,7 +79,10 @@ def describe_steps(order: BatchOrder) -> str:
     epoch_length = format_count(order.steps_per_epoch[0], "step")
     if order.is_estimated:
         epoch_length = f"about {epoch_length}"
-    return f"{epoch_length} per epoch, {examples} per step, {format_count(order.num_steps, 'step')} in total"
+    total = format_count(order.num_steps, "step")
+    if order.is_estimated and order.num_steps != order.max_steps:
+        total = f"about {total}"
+    return f"{epoch_length} per epoch, {examples} per step, {total} in total"
 
 
 def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:

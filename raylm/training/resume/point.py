@@ -48,6 +48,8 @@ class ResumePoint:
     """The checkpoint of another run that this one starts from, or None."""
     unsaved: Attempt | None = None
     """The last attempt, if the run has steps or rollouts but no checkpoint of its own."""
+    epoch: int = 0
+    """Number of complete epochs."""
 
     def check(self, run: RunDir, settings: Mapping[str, object], fingerprint: Mapping[str, str]) -> None:
         """Raises CheckpointError if a run with these stored settings and inputs wouldn't continue the earlier one."""
@@ -128,7 +130,7 @@ def _read_resume_point(
     checkpoint: AnyPath, *, origin: str | None = None, unsaved: Attempt | None = None
 ) -> ResumePoint:
     meta = read_meta(checkpoint)
-    return ResumePoint(checkpoint, meta.step, tuple(meta.attempts), origin, unsaved)
+    return ResumePoint(checkpoint, meta.step, tuple(meta.attempts), origin, unsaved, meta.epoch)
 
 
 def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None:
@@ -182,13 +184,11 @@ def describe_resume(config: TrainConfig, step: int, num_steps: int, previous_num
     Args:
         previous_num_steps: Number of steps that the run had before, if it is known.
     """
-    if step >= num_steps:
-        return f"all {num_steps} steps are done"
 
     def format_rate(length: int) -> str:
         return f"{config.optimizer.peak_rate * compute_learning_rate_factor(config.schedule, step, length):.3g}"
 
-    line = f"step {step + 1} of {num_steps}, learning rate {format_rate(num_steps)}"
+    line = f"step {step + 1} of {max(num_steps, step + 1)}, learning rate {format_rate(num_steps)}"
     if previous_num_steps is None or previous_num_steps == num_steps:
         return line
     return f"{line} (with the previous {previous_num_steps} steps: {format_rate(previous_num_steps)})"

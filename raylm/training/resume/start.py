@@ -83,10 +83,11 @@ def is_finished(
         attempt = replace(attempt, fingerprint={**attempt.fingerprint, ROWS_KEY: last.fingerprint[ROWS_KEY]})
     end = read_end_event(run) or {}
     has_ended = end.get("steps") == point.step
-    if point.step < attempt.num_steps and not (has_ended and _stays_stopped(end.get("reason"), last, attempt)):
+    has_steps_left = data.order.has_step(point.step, point.epoch)
+    if has_steps_left and not (has_ended and _stays_stopped(end.get("reason"), last, attempt)):
         return False
     _check_unchanged(resolved, run, point, attempt.fingerprint, data)
-    _check_same_training(run, point, attempt)
+    _check_same_training(run, point, attempt, was_stopped=has_steps_left)
     check_lazy_objects(objects, config, run)
     wants_same_model = attempt.score_name == last.score_name and attempt.settings["export"] == last.settings["export"]
     return has_ended and wants_same_model and has_all_results(config, run) and not has_unsent_metrics(config, run.path)
@@ -115,7 +116,7 @@ def begin_attempt(
     job = replace(_make_job(resolved, run, point, data, attempt), resources=resources)
     if attempt.uses_fallback_template:
         log_fallback_template(hide_secrets(config.model.path))
-    _log_resume(job, point, earlier)
+    _log_resume(job, point, earlier, has_steps_left=data.order.has_step(point.step, point.epoch))
     take_over(run)
     begin_run(config, run)
     set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
@@ -137,7 +138,7 @@ def _stays_stopped(reason: str | None, last: Attempt, attempt: Attempt) -> bool:
     return attempt.code.get("training.callbacks") == last.code.get("training.callbacks")
 
 
-def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt) -> None:
+def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt, *, was_stopped: bool) -> None:
     """Raises CheckpointError if an attempt without any steps asks for changes that only a step could apply."""
     trained = point.history[-1]
     changes = trained.compare(attempt.settings, attempt.fingerprint, SAME_STEPS)
@@ -150,7 +151,7 @@ def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt) -> N
     if not changes:
         return
     extension = f"set training.max_steps above {point.step}"
-    if point.step < attempt.num_steps:
+    if was_stopped:
         extension = "raise training.early_stopping_patience or remove the callback that stopped it"
     raise CheckpointError(
         str(run.store),
@@ -241,7 +242,7 @@ def _make_job(
     )
 
 
-def _log_resume(job: WorkerJob, point: ResumePoint, earlier: list[Attempt]) -> None:
+def _log_resume(job: WorkerJob, point: ResumePoint, earlier: list[Attempt], *, has_steps_left: bool) -> None:
     """Logs what has changed since the last attempt, and the step with which the run continues."""
     attempt = job.attempts[-1]
     before = [*point.history, *earlier]
@@ -251,5 +252,7 @@ def _log_resume(job: WorkerJob, point: ResumePoint, earlier: list[Attempt]) -> N
     if not point.checkpoint:
         return
     previous_num_steps = before[-1].num_steps if before else None
-    progress = describe_resume(job.config, point.step, job.num_steps, previous_num_steps)
+    progress = f"all {point.step} steps are done"
+    if has_steps_left:
+        progress = describe_resume(job.config, point.step, job.num_steps, previous_num_steps)
     logger.info("resuming from %s: %s", point.checkpoint, progress)

@@ -49,7 +49,7 @@ class WorkerData:
 
     def read_training(self, run: Run) -> "Iterable[list[PackedBatch]]":
         """Returns this rank's micro-batches for each step, from the current one on."""
-        return self._read_own(run, self._open_steps(run).iter_steps(run.step))
+        return self._read_own(run, self.open_steps(run).iter_steps(run.step))
 
     def read_evaluation(self, run: Run) -> "Iterable[PackedBatch]":
         """Returns this rank's batches from all evaluation sets. All ranks get the same number."""
@@ -81,7 +81,7 @@ class WorkerData:
                 gpu_fraction=job.resources.engine_gpu_share,
                 run_dir=job.run.path,
             )
-        steps = self._open_steps(run)
+        steps = self.open_steps(run)
         return RolloutCollector(job.config, job.run.rollouts, steps, engines, self.prompts, attempt=job.attempt_number)
 
     def count_typical_passes(self, run: Run) -> int:
@@ -100,9 +100,14 @@ class WorkerData:
         step = run.step
         if run.config.rollout and run.config.objective.is_online:  # it may generate the step's whole batch again
             step -= step % run.config.rollout.steps_per_generation
-        return tuple(self._open_steps(run).find_start(step))
+        return tuple(self.open_steps(run).find_start(step))
 
-    def _open_steps(self, run: Run) -> StepReader:
+    def count_epochs(self, run: Run) -> int:
+        """Returns the number of epochs that are known to be complete."""
+        return self.open_steps(run).find_start(run.step).epoch
+
+    def open_steps(self, run: Run) -> StepReader:
+        """Returns this worker's reader of the training steps."""
         if self._steps is None:
             self._steps = StepReader(self.first_window, self.order, self.fetch_window, run.job.read_window_start())
         return self._steps

@@ -139,6 +139,6 @@ def _agree_to_save(run: Run) -> bool:
     save, backup, stop = run.strategy.sum_numbers(requests).tolist()
     run.save_requested = bool(save)
     run.needs_backup = False
-    if stop and run.step < run.job.num_steps:
+    if stop and run.step < run.num_steps:
         run.stopped = run.requested_stop or "a callback on another rank requested it"
     return bool(save or backup) or run.is_over

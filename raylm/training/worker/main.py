@@ -31,6 +31,7 @@ from raylm.runs.metrics import EventsWriter, Phase
 from raylm.storage.files import write_atomically
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.checkpoints import Checkpoints
+from raylm.training.callbacks.data_end import DataEnd
 from raylm.training.callbacks.ema import MovingAverage
 from raylm.training.callbacks.evaluation import Evaluation, evaluate
 from raylm.training.callbacks.heartbeat import Heartbeat
@@ -145,7 +146,9 @@ def build_callbacks(
     measures: list[Callable[[Run], dict[str, float]]] = []
     if data.evaluation:
         measures.append(lambda run: evaluate(run, data.read_evaluation(run), config.data.eval_names))
-    if config.rollout:  # first, so that a step whose rewards fail has changed nothing
+    if data.order.has_open_end:
+        yield DataEnd(data.open_steps(run))
+    if config.rollout:  # early, so that a step whose rewards fail has changed nothing
         from raylm.training.callbacks.rollouts import RolloutEvaluation, Rollouts
 
         start_collector = partial(data.start_collector, run) if run.strategy.rank == 0 else None
@@ -179,7 +182,7 @@ def build_callbacks(
         from raylm.training.callbacks.online_reference import OnlineReference
 
         yield OnlineReference()
-    yield Checkpoints(data.find_window_start, store_history)  # from here on, the weights are the checkpoint's
+    yield Checkpoints(data, store_history)  # from here on, the weights are the checkpoint's
     yield RowLog()
     yield Heartbeat()
     yield StopRequests(is_node_preempted)

@@ -41,11 +41,21 @@ class WindowedRun:
             steps += [(epoch, tokens[start : start + size]) for start in range(0, len(tokens), size)]
         return steps[: self.max_steps]
 
-    def open(self, start: WindowStart | None = None, *, num_steps: int | None = None) -> StepReader:
-        """Returns a reader. num_steps: if the run expects another number than its data have."""
-        num_steps = num_steps or len(self.list_steps())
+    def open(self, start: WindowStart | None = None, *, estimate: int | None = None, fraction: float = 1) -> StepReader:
+        """Returns a reader.
+
+        Args:
+            estimate: The number of steps that the run expects, if it hasn't counted them.
+            fraction: How much of the last epoch it takes.
+        """
         order = BatchOrder(
-            self.global_batch_size, num_steps, (), num_windows=len(self.sizes), num_epochs=self.num_epochs
+            self.global_batch_size,
+            estimate or len(self.list_steps()),
+            (),
+            num_windows=len(self.sizes),
+            is_estimated=estimate is not None,
+            num_epochs=self.num_epochs - 1 + fraction,
+            max_steps=self.max_steps,
         )
         return StepReader(_make_table(0, self.sizes[0]), order, self._fetch, start)
 

@@ -100,11 +100,22 @@ def test_the_error_of_a_window_is_raised_at_the_first_step_that_needs_it(
     assert _describe(reader.iter_steps(start_step=num_steps)) == expected[num_steps:]
 
 
-def test_epochs_that_end_before_the_estimate_are_an_error() -> None:
-    batches = WindowedRun([3, 2], 2, num_epochs=2).open(num_steps=7).iter_steps()
-    assert len(list(islice(batches, 6))) == 6
-    with pytest.raises(DataError, match=r"has 6 steps in training\.num_epochs=2, not 7"):
-        next(batches)
+@given(RUNS, st.integers(1, 40), st.data())
+def test_whole_epochs_have_the_same_steps_with_any_estimate(
+    run: WindowedRun, estimate: int, data: st.DataObject
+) -> None:
+    expected = run.list_steps()
+    assert _describe(run.open(estimate=estimate).iter_steps()) == expected
+    step = data.draw(st.integers(0, len(expected)))
+    earlier = run.open(estimate=estimate)
+    list(islice(earlier.iter_steps(), step))
+    assert _describe(run.open(earlier.find_start(step), estimate=estimate).iter_steps(step)) == expected[step:]
+
+
+@pytest.mark.parametrize(("estimate", "num_steps"), [(2, 5), (7, 7), (9, 9), (14, 10)])
+def test_a_fraction_of_an_epoch_follows_the_estimate_within_that_epoch(estimate: int, num_steps: int) -> None:
+    run = WindowedRun([3, 6], 2, num_epochs=2)
+    assert _describe(run.open(estimate=estimate, fraction=0.5).iter_steps()) == run.list_steps()[:num_steps]
 
 
 @settings(max_examples=50)

@@ -60,7 +60,7 @@ def test_the_held_out_rows_are_those_of_the_training(tiny_model_dir: Path, tmp_p
     settings = {"run.seed": 5, "training.max_steps": 1}
     config = load_config(TrainConfig, {"model.path": str(tiny_model_dir), "data": data, **settings})
     prepared = prepare_data(resolve(config, needs_weights=False), tmp_path, tmp_path)
-    assert len(prepared.dataset.windows) == (2 if window_bytes == 6000 else 1)
+    assert len(prepared.dataset.windows) == (3 if window_bytes == 6000 else 1)
     assert prepared.held_out is not None
     reader = WindowReader(prepared.dataset, "test")
     windows = [reader.read(number)[0] for number in range(len(prepared.dataset.windows))]
@@ -96,7 +96,7 @@ def test_many_copies_of_one_training_row_are_no_instruction(
     assert count(tmp_path, tiny_model_dir, capsys, f"data.eval={file}", "data.max_seq_len=1024")["data.eval"] == 10
 
 
-def test_the_statistics_need_neither_evaluation_rows_nor_tasks_nor_a_cluster(
+def test_the_statistics_need_neither_evaluation_rows_nor_tasks(
     tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_rows(tmp_path / "train.jsonl", [chat(prompt, "yes") for prompt in Writer().write_pairs(20)])
@@ -106,5 +106,3 @@ def test_the_statistics_need_neither_evaluation_rows_nor_tasks_nor_a_cluster(
     assert counts["data.train"] == 20
     assert "gone.jsonl" in str(counts["data.eval"])
     assert "lost.jsonl" in str(counts["task quiz"])
-    counts = count(tmp_path, tiny_model_dir, capsys, "data.piece_bytes=256", "cluster.address=ray://head:10001")
-    assert "ray://head:10001" in str(counts["data.train"])

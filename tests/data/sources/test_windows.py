@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.sources.pieces import DataPiece
+from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.windows import PiecePart, assign_windows
+from raylm.data.sources.windows import PiecePart, assign_windows, estimate_examples
 from tests.data.remote_support import put
 from tests.data.support import make_length_table, make_piece_source, make_texts, write_rows
 
@@ -96,7 +97,9 @@ def test_labels_that_take_turns_are_in_every_window(period: int) -> None:
     for (part,) in assign_windows(
         _make_pieces([[(800 * period, period)]]), FILES, window_bytes=1, shuffle=True, seed=0
     ):
-        assert np.bincount(part.list_rows() % period, minlength=period) == pytest.approx(800 / period, rel=0.05)
+        assert np.bincount(part.list_rows() % period, minlength=period) == pytest.approx(
+            part.num_rows / period, rel=0.05
+        )
 
 
 def test_small_windows_get_smaller_pieces(tmp_path: Path) -> None:
@@ -128,5 +131,33 @@ def test_a_small_compressed_dataset_is_spread_over_the_epoch(
         is_small = np.array([file for file, _ in _list_rows(parts)])
         epoch.append(is_small[order.list_examples(make_length_table([16] * len(is_small)), epoch=0, window=number)])
     ratios = np.concatenate(epoch).reshape(10, 2000).mean(axis=1)
-    assert len(windows) == 23
+    assert len(windows) == 24
     assert 0.04 <= ratios.min() <= ratios.max() <= 0.06
+
+
+@pytest.mark.parametrize("num_pieces", [65, 100, 640])
+def test_only_the_first_window_is_small_and_it_has_every_dataset(num_pieces: int) -> None:
+    pieces = _make_pieces([[(100, 100)] * num_pieces, [], [(1, 1)], [(2, 2)]])
+    first, *later = assign_windows(pieces, FILES, window_bytes=6400, shuffle=True, seed=1)
+    assert len(_list_rows(first)) <= 3250
+    assert [len(_list_rows(parts)) for parts in later] == pytest.approx([2 * len(_list_rows(first))] * len(later), 0.03)
+    assert {part.piece.file for part in first} == {0, 2, 3}
+
+
+@pytest.mark.parametrize("num_windows", [3, 9, 40])
+@pytest.mark.parametrize("num_sorted_runs", [1, 7, 200, 400_000])
+@pytest.mark.parametrize("long_rows", ["rejected", "chunked"])
+def test_the_estimate_is_within_two_percent_for_rows_sorted_by_length(
+    num_windows: int, num_sorted_runs: int, long_rows: str
+) -> None:
+    """A sixth of the rows are long, and they have half of the text."""
+    rng = np.random.default_rng(0)
+    lengths = np.sort(rng.lognormal(6, 1, (num_sorted_runs, 400_000 // num_sorted_runs))).astype(int).ravel() + 30
+    examples = lengths < 1100 if long_rows == "rejected" else 1 + lengths // 1100
+    window_bytes = int(lengths.sum()) // num_windows
+    starts = np.flatnonzero(np.diff(lengths.cumsum() // (window_bytes // 64))) + 1
+    pieces = _make_pieces([[(len(rows), int(rows.sum())) for rows in np.split(lengths, starts)]])
+    window = assign_windows(pieces, FILES, window_bytes=window_bytes, shuffle=True, seed=0)[0]
+    rows = np.concatenate([part.piece.first_index + part.list_rows() for part in window])
+    keys = make_row_keys(np.zeros_like(rows), rows).repeat(examples[rows])
+    assert estimate_examples(pieces, FILES, window, keys) == {0: pytest.approx(examples.sum(), rel=0.02)}

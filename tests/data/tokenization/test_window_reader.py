@@ -4,11 +4,13 @@ import gzip
 import shutil
 from collections.abc import Iterable
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from PIL import Image
 
@@ -292,3 +294,27 @@ def test_a_task_reads_its_own_piece_unless_only_this_node_has_a_copy(
         reader = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=is_background)
         assert _describe(reader.read_all()) == _read_plainly(dataset)
         assert ("FlatMap(read_pieces)->FlatMap(tokenize_piece)" in executions[-1].stats()) == is_fused
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
+@pytest.mark.parametrize("is_labeled", [False, True])
+def test_the_first_window_tokenizes_only_its_rows_and_gets_the_tokens_of_whole_pieces(
+    tiny_model_dir: Path, tmp_path: Path, suffix: str, is_labeled: bool
+) -> None:
+    """KTO's labeled rows depend on their neighbors, so they're the exception."""
+    label = {"label": True} if is_labeled else {}
+    rows = [{"prompt": f"q{number}", "completion": f"a{number}", **label} for number in range(500)]
+    write_rows(tmp_path / "a.jsonl", rows)
+    pq.write_table(pa.Table.from_pylist(rows), tmp_path / "a.parquet")
+    options = {"piece_bytes": 2**21, "sample": 0.9, "max_seq_len": 64}
+    open_file = partial(open_windows, tiny_model_dir, tmp_path, tmp_path / f"a.{suffix}", **options)
+    (piece,) = open_file(window_bytes=2**21).pieces
+    dataset = open_file(window_bytes=piece.num_bytes - 1)
+    reader = WindowReader(dataset, "test")
+    cold = reader.read(0)[0].stored
+    (name,) = dataset.cache.list_names()
+    assert decode_table(dataset.cache.read(name)).num_rows == (piece.num_rows if is_labeled else cold.num_rows)
+    assert reader.read(0)[0].stored["input_ids"] == cold["input_ids"]
+    assert reader.num_tokenized == 1
+    assert reader.read(1)[1].used == piece.num_rows - cold.num_rows
+    assert reader.read(0)[0].stored["input_ids"] == cold["input_ids"]

@@ -22,6 +22,8 @@ from raylm.training.callbacks import StepResult
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.job import WorkerJob
 from raylm.training.worker.main import train_worker
+from tests.data.batching.support import WindowedRun
+from tests.data.support import make_token_table
 from tests.support.ranks import Ranks
 from tests.support.tiny_model import build_tiny_model
 from tests.support.worker_data import GivenData
@@ -130,6 +132,21 @@ def alone(tiny_model_dir: Path, recorded: Path, options: Any, tmp_path_factory: 
         return done[objective]
 
     return get
+
+
+@pytest.mark.parametrize("estimate", [1, 3, 9])
+def test_an_estimated_epoch_of_prompts_ends_with_its_data(
+    tiny_model_dir: Path, recorded: Path, tmp_path: Path, estimate: int
+) -> None:
+    """Asking for a generation batch beyond the end would fail, because it isn't recorded."""
+    config = online_config(tiny_model_dir, tmp_path, recorded, "rollout.max_staleness=1")
+    run = RunDir(tmp_path)
+    order = WindowedRun([5, 5, 5], PROMPTS).open(estimate=estimate).order
+    window = make_token_table(range(5))
+    data = GivenData(window, order, lambda _: window, rollouts=lambda: RolloutCollector(config, run.rollouts, None, ()))
+    job = WorkerJob(config, run, estimate, (estimate,), None)
+    result = train_worker(job, data, torch.device("cpu"), rank=0, world_size=1)
+    assert (result.steps, result.stopped) == (STEPS, None)
 
 
 def assert_same(run: Path, other: Path) -> None:

@@ -7,11 +7,15 @@ from typing import Any
 import numpy as np
 import pytest
 
+from raylm.cli.entry import main
+from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
+from raylm.data.tokenization.piece_tokenizer import PieceTokenizer
 from raylm.data.tokenization.table import gather_sequences
 from raylm.data.tokenization.window_reader import WindowReader
 from raylm.errors import DataError
+from raylm.runs.progress import RunProgress
 from raylm.runs.run_dir import RunDir
 from raylm.training.data.datasets import PreparedData, make_reference_caches, prepare_data
 from raylm.training.data.run_length import plan_order
@@ -128,3 +132,31 @@ def test_stored_counts_are_used_only_for_the_same_data(tiny_model_dir: Path, tmp
     assert count_steps(120, 1) == (120, 120)
     assert count_steps(160, 1) == (160, 160)
     assert count_steps(160, 1.5) == (240, 240)
+
+
+def test_a_default_run_reads_one_window_and_shows_its_progress(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = write_rows(tmp_path / "rows.jsonl", make_texts(range(1500)))
+    settings = [f"model.path={tiny_model_dir}", f"data={file}", f"output={tmp_path}", "window_bytes=9000"]
+    monkeypatch.setattr("raylm.data.tokenization.progress.INTERVAL_S", 0)
+    progress = RunProgress(tmp_path)
+    data = prepare(load_config(TrainConfig, {}, settings), tmp_path)
+    assert data.report.rows < 200
+    assert (data.order.has_open_end, data.order.global_batch_size, data.order.steps_per_epoch[0]) == (True, 20, 75)
+    shown = progress.read_lines()
+    assert f"{data.report.rows} of {data.report.rows} rows" in shown.lines[0]
+    assert shown.interval_s < 30
+
+
+def test_nothing_is_tokenized_again_after_data_stats(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = [f"model.path={tiny_model_dir}", f"output={tmp_path}", "window_bytes=9000", f"cache={tmp_path}/cache"]
+    for name, count in (("train", 1500), ("eval", 500)):
+        settings.append(f"data.{name}={write_rows(tmp_path / f'{name}.jsonl', make_texts(range(count)))}")
+    assert main(["data", "stats", *settings]) == 0
+    monkeypatch.setattr(PieceTokenizer, "tokenize", lambda *_, **__: pytest.fail("a piece wasn't cached"))
+    assert main(["data", "stats", *settings]) == 0
+    data = prepare(load_config(TrainConfig, {}, settings), tmp_path)
+    assert sum(report.used for _, report in WindowReader(data.dataset, "test").read_all()) == 1500

@@ -49,13 +49,26 @@ def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
     ],
 )
 def test_a_row_that_stops_a_run_stops_it_at_its_window(start: Start, row: object, message: str) -> None:
-    _, checker = start({130: row})
+    _, checker = start({130: row}, "data.on_bad_row=error")
     checker.prepare(1)
     checker.prepare(2)
     with pytest.raises(DataError, match=message):
         checker.prepare(3)
     _, checker = start({130: row}, "data.on_bad_row=quarantine")
     assert len(checker.prepare(3).lengths) == 39
+
+
+def test_by_default_a_malformed_row_stops_a_run_only_before_training(
+    start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(DataError, match="line 40:"):
+        start({40: {"messages": []}})
+    data, checker = start({line: {"messages": []} for line in [41, *range(81, 111)]})
+    assert [len(checker.prepare(1).lengths) for _epoch in range(2)] == [39, 39]
+    assert caplog.text.count("line 41:") == 1
+    assert collect_reports(RunDir(tmp_path), data.report).rejected_by_reason == {"malformed": 1}
+    with pytest.raises(DataError, match="max_bad_ratio"):
+        checker.prepare(2)
 
 
 def test_unused_content_of_a_later_window_is_reported_once(

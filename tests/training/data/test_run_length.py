@@ -47,12 +47,15 @@ def test_max_steps_without_num_epochs_repeats_the_data(settings: list[str], step
         (0.5, 12, False, 9),
     ],
 )
-def test_the_steps_of_several_windows_are_counted_only_if_the_epochs_may_end_first(
-    num_epochs: int | str, max_steps: int | str, is_estimated: bool, steps: int
+@pytest.mark.parametrize("reason", ["data.shuffle=false", "objective.name=dpo"])
+def test_the_steps_of_several_windows_are_counted_only_for_a_reason_and_if_the_epochs_may_end_first(
+    num_epochs: int | str, max_steps: int | str, is_estimated: bool, steps: int, reason: str
 ) -> None:
     """Three windows, so an epoch has 18 steps."""
-    config = make_config(Path("m"), Path("r"), f"training.num_epochs={num_epochs}", f"training.max_steps={max_steps}")
-    order = estimate_order(config, TABLE, num_windows=3)
+    length = [f"training.num_epochs={num_epochs}", f"training.max_steps={max_steps}"]
+    assert estimate_order(make_config(Path("m"), Path("r"), *length), TABLE, scale=3, num_windows=3).num_steps == steps
+    config = make_config(Path("m"), Path("r"), *length, reason)
+    order = estimate_order(config, TABLE, scale=3, num_windows=3)
     assert (order is not None) == is_estimated
     if order is None:
         order = plan_order(config, TABLE, scale=3)

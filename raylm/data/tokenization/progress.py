@@ -1,0 +1,50 @@
+"""Counts the rows that have been tokenized, and estimates the time left."""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+
+from raylm.data.sources.pieces import DataPiece
+from raylm.data.sources.windows import PiecePart
+from raylm.utils.formatting import format_duration
+
+ShowProgress = Callable[[str], None]
+"""Displays a text such as `20,000 of 180,000 rows, 1:12 left`."""
+INTERVAL_S = 5.0
+
+
+class TokenizingProgress:
+    """The progress of reading some windows. Time is estimated from bytes, since files may be sorted by length."""
+
+    def __init__(self, parts: Iterable[PiecePart], show: ShowProgress) -> None:
+        self._show = show
+        self._rows_left = Counter[DataPiece]()
+        for part in parts:
+            self._rows_left[part.piece] += part.num_rows
+        self._num_rows = self._rows_left.total()
+        self._tokenized_bytes = 0.0
+        self._started = time.monotonic()
+        self._shown = self._started
+
+    def advance(self, piece: DataPiece, num_rows: int, *, is_cached: bool) -> None:
+        """Counts rows of a piece as done. Cached rows don't count toward the speed."""
+        num_rows = min(num_rows, self._rows_left[piece])
+        self._rows_left[piece] -= num_rows
+        if not is_cached:
+            self._tokenized_bytes += _count_bytes(piece, num_rows)
+        now = time.monotonic()
+        is_last_update = self._shown > self._started and not any(self._rows_left.values())
+        if num_rows and (now - self._shown >= INTERVAL_S or is_last_update):
+            self._shown = now
+            self._show(self._describe(now - self._started))
+
+    def _describe(self, elapsed_s: float) -> str:
+        rows = f"{self._num_rows - self._rows_left.total():,} of {self._num_rows:,} rows"
+        bytes_left = sum(_count_bytes(piece, num_rows) for piece, num_rows in self._rows_left.items())
+        if not (self._tokenized_bytes and bytes_left):
+            return rows
+        return f"{rows}, {format_duration(elapsed_s * bytes_left / self._tokenized_bytes)} left"
+
+
+def _count_bytes(piece: DataPiece, num_rows: int) -> float:
+    return piece.num_bytes * num_rows / piece.num_rows
