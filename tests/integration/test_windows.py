@@ -34,7 +34,7 @@ NUM_STEPS = 40
 
 @pytest.fixture
 def settings(tiny_model_dir: Path, tmp_path: Path) -> dict[str, Any]:
-    """A run over four windows and more than one epoch, in which Ray Data tokenizes each window."""
+    """A run over five windows and more than one epoch, in which Ray Data tokenizes each window."""
     return {
         **PLAIN_FULL,
         "model.path": str(tiny_model_dir),
@@ -234,7 +234,7 @@ def test_steps_do_not_depend_on_resuming_the_feeder_or_the_cache(settings: dict[
     settings |= {"training.global_batch_size": 20, "training.micro_batch_tokens": 32}
     with raylm.connect(num_cpus=5):
         result = in_process.train(settings)
-        assert (result.data["num_windows"], result.data["used"]) == (4, 200)
+        assert (result.data["num_windows"], result.data["used"]) == (5, 200)
         expected = read_steps(tmp_path / "run")
         assert len(expected) == NUM_STEPS
         losses = [line["train/loss"] for line in read_metrics(tmp_path / "run")]

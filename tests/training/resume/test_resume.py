@@ -30,7 +30,7 @@ OTHER = "learning rate {} (with the previous 20 steps: {})"
         (10, 20, 20, "step 11 of 20, learning rate 5e-05"),
         (10, 20, None, "step 11 of 20, learning rate 5e-05"),
         (10, 40, 20, f"step 11 of 40, {OTHER.format('7.5e-05', '5e-05')}"),
-        (20, 40, 20, f"step 21 of 40, {OTHER.format('5e-05', '0')}"),
+        (20, 40, 20, f"step 21 of 40, {OTHER.format('5e-05', '5e-06')}"),
         (20, 20, 20, "step 21 of 21, learning rate 5e-06"),
     ],
 )
