@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+import benchmarks  # noqa: F401  (ignores running Ray clusters)
 from raylm.utils.cores import count_cores
 
 STUDENT = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -16,6 +16,7 @@ import gc
 import json
 import multiprocessing
 import os
+import sys
 import tempfile
 import threading
 import time
@@ -25,6 +26,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
+import benchmarks  # noqa: F401  (ignores running Ray clusters)
 import raylm
 
 MIB = 2**20

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
+import benchmarks  # noqa: E402, F401  (ignores running Ray clusters)
+
 SIZES: dict[str, dict[str, int]] = {
     "5m": {
         "vocab_size": 8192,

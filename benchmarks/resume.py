@@ -26,6 +26,8 @@ from typing import Any
 
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
+import benchmarks  # noqa: E402, F401  (ignores running Ray clusters)
+
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ROW = 1024
 

@@ -17,6 +17,8 @@ from typing import Any
 
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
+import benchmarks  # noqa: E402, F401  (ignores running Ray clusters)
+
 SIZES = {"hidden_size": 256, "intermediate_size": 704, "num_hidden_layers": 4, "vocab_size": 4096}
 HEADS = {"num_attention_heads": 8, "num_key_value_heads": 4}
 

@@ -39,6 +39,7 @@ import torch
 from prometheus_client.parser import text_string_to_metric_families
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+import benchmarks  # noqa: F401  (ignores running Ray clusters)
 from raylm.config.serving import ServeConfig
 from raylm.config.speculative import SpeculationConfig
 from raylm.models.files.folder import resolve_model_folder

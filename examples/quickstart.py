@@ -4,6 +4,7 @@ Run it with `make quickstart`. It takes three to eight minutes on two CPU cores.
 """
 
 import json
+import os
 import socket
 import sys
 from contextlib import suppress
@@ -21,6 +22,8 @@ RUN_DIR = "runs/quickstart"
 
 
 def main() -> None:
+    os.environ["RAY_ADDRESS"] = "local"  # stay off any Ray cluster that happens to be running
+
     print("\n== 1/3 Fine-tuning on 128 conversations (Ray Data, Ray Train)", flush=True)
     train()
 
@@ -37,7 +40,7 @@ def main() -> None:
 
 def train() -> None:
     conversations = json.loads((HERE / "data/identity.json").read_text())["instances"]
-    with raylm.connect() as ray:  # starts a local Ray, unless this is a job on a cluster
+    with raylm.connect() as ray:  # starts a local Ray
         dataset = ray.data.from_items(conversations, override_num_blocks=1)
         config = {
             "model": {"path": BASE},

@@ -37,7 +37,7 @@ def test_the_page_is_written_from_the_stored_results() -> None:
 
 def test_every_script_is_measured() -> None:
     tools = {"measure", "headlines", "rounds", "optimizer_table", "sft_data"}
-    scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("*.py")} - tools
+    scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("[!_]*.py")} - tools
     assert scripts == set(measure.RUNS)
     assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts
 

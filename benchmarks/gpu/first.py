@@ -22,6 +22,8 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
+import benchmarks  # noqa: F401  (ignores running Ray clusters)
+
 IS_REHEARSAL = "--rehearse" in sys.argv
 if IS_REHEARSAL:  # before everything that asks PyTorch for a GPU
     from tests.gpu.pretended import pretended_gpu

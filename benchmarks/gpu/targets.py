@@ -23,6 +23,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
+import benchmarks  # noqa: F401  (ignores running Ray clusters)
+
 IS_REHEARSAL = "--rehearse" in sys.argv
 IS_PRETENDED = IS_REHEARSAL and "--rank" not in sys.argv
 if IS_PRETENDED:  # before everything that asks PyTorch for a GPU

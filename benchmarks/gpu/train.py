@@ -22,6 +22,8 @@ import torch
 
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT))
+import benchmarks  # noqa: E402, F401  (ignores running Ray clusters)
+
 SHAPE = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads")
 SIZES = {
     "8b": (4096, 14336, 32, 32, 8),  # Llama 3.1 8B
