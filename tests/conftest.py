@@ -35,6 +35,8 @@ from tests.support.vllm_programs import VllmPrograms
 if "RAYLM_DATA_CACHE" not in os.environ:  # never the user's own
     os.environ["RAYLM_DATA_CACHE"] = tempfile.mkdtemp(prefix="raylm-test-cache-")
     atexit.register(shutil.rmtree, os.environ["RAYLM_DATA_CACHE"], ignore_errors=True)
+os.environ["RAY_ADDRESS"] = "local"  # never a cluster that happens to be running
+os.environ.pop("RAY_API_SERVER_ADDRESS", None)
 # Known to Ray's workers too, which start with this environment, and never the user's own.
 os.environ |= {"AWS_ACCESS_KEY_ID": "raylm-test", "AWS_SECRET_ACCESS_KEY": "raylm-test-secret"}
 os.environ |= {"AWS_DEFAULT_REGION": "us-east-1", "AWS_EC2_METADATA_DISABLED": "true"}
@@ -180,7 +182,6 @@ def ray_dir(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     with long_temp_dir() as folder:
         monkeypatch.setenv("TMPDIR", str(folder))
         monkeypatch.delenv("RAY_TMPDIR", raising=False)
-        monkeypatch.delenv("RAY_ADDRESS", raising=False)
         yield folder
 
 

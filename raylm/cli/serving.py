@@ -24,7 +24,7 @@ def add(commands: Commands) -> None:
     )
     add_settings(serve, "raylm.config.serving:ServeConfig", raylm.serve)
     summary = "serve a model on a running cluster, or upgrade an application"
-    deploy = add_command(commands, "deploy", _deploy, summary, "/shared/runs/mine cluster_address=auto")
+    deploy = add_command(commands, "deploy", _deploy, summary, "/shared/runs/mine")
     others = deploy.add_mutually_exclusive_group()
     others.add_argument("--status", action="store_true", help="list raylm's applications, or just app_name=NAME")
     others.add_argument("--delete", action="store_true", help="delete an application")

@@ -34,7 +34,9 @@ def add(commands: Commands) -> None:
         metavar="X",
         help="measured throughput across all ranks, for the time estimate",
     )
-    plan.add_argument("--memory-gib", type=float, metavar="X", help="GiB of memory per rank (default: this machine's)")
+    plan.add_argument(
+        "--memory-gib", type=float, metavar="X", help="GiB of memory per rank (required for GPUs unlike this machine's)"
+    )
     add_settings(plan, _TRAIN_CONFIG, raylm.train)
     summary = "search for the best hyperparameters with Ray Tune"
     example = "Qwen/Qwen3-0.6B data=chats.jsonl eval_ratio=0.1 space.learning_rate=suggested trials=8"

@@ -17,14 +17,9 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from raylm.cluster.ray_internals import (
-    fetch_session_name,
-    has_started_ray,
-    ignore_uv_run,
-    keep_sigterm_handler,
-    list_local_clusters,
-)
-from raylm.errors import ClusterError, ClusterTokenError, first_line
+from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL, find_cluster, make_connection_error, reach_cluster
+from raylm.cluster.ray_internals import has_started_ray, ignore_uv_run, keep_sigterm_handler
+from raylm.errors import ClusterError, first_line
 from raylm.utils.cores import count_cores
 from raylm.utils.sockets import create_short_link, shorten_for_socket
 
@@ -60,9 +55,6 @@ _FALSE_ALARMS = (
 """Messages that Ray would print on stdout. It reads their filter when it's imported, so that can't wait."""
 # Needed with Ray 2.61. Drop a message once Ray no longer prints it in normal use.
 os.environ.setdefault("RAY_DEDUP_LOGS_SKIP_REGEX", "|".join(_FALSE_ALARMS))
-_TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "Unauthorized", "Forbidden")
-"""Texts in Ray's errors if a cluster rejects the token, over Ray's protocol or HTTP."""
-_JOB_REMEDY = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
 _LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
 """Longest path of a socket of a Ray without dashboard, relative to RAY_TMPDIR. The last number is a process id."""
 
@@ -79,7 +71,7 @@ def connect_to_ray(
 ) -> Iterator[ModuleType]:
     """Yields the connected `ray` module.
 
-    Reuses an open connection, or connects to `address`, RAY_ADDRESS or this job's cluster. Otherwise, starts Ray
+    Reuses an open connection, or connects to the cluster that `find_cluster` chooses. Otherwise, starts Ray
     locally with `num_cpus` logical CPUs (default: one per core) and stops it when the last block using it exits.
 
     Args:
@@ -93,11 +85,16 @@ def connect_to_ray(
     if not ray.is_initialized():
         num_cpus = count_cores() if num_cpus is None else num_cpus
         _CONNECTIONS.append(_Connection(_connect(ray, address, num_cpus, environment)))
-    elif address and address not in ("auto", "local") and has_started_ray():
+    elif address and address not in ("auto", LOCAL) and has_started_ray():
         logger.warning(
             "This process already started its own Ray instance, so the cluster at %s is not used. Call "
             "raylm.connect(address) or ray.init(address) before you create a Dataset.",
             address,
+        )
+    elif address == LOCAL and is_on_cluster():
+        logger.warning(
+            "This process is already connected to a cluster, so the address local is ignored. Call "
+            'raylm.connect("local") before you create a Dataset.'
         )
     with _CONNECTIONS[-1] if _CONNECTIONS else nullcontext():  # without one, the user has connected
         yield ray
@@ -149,16 +146,16 @@ def _connect(
     ray: ModuleType, address: str | None, num_cpus: int, environment: Mapping[str, str] | None
 ) -> Iterator[None]:
     quiet_ray()
-    remote = _choose_address(address)
+    remote = find_cluster(address)
     if remote:
-        remote = _resolve_dashboard_url(remote)
-        check_address(remote)
+        remote = reach_cluster(remote)
         try:
             with keep_sigterm_handler():
                 ray.init(address=remote, log_to_driver=False, logging_level=logging.WARNING)
         except (ConnectionError, RuntimeError, ValueError, ray.exceptions.AuthenticationError) as error:
-            raise _make_connection_error(remote, error) from None
-        logger.info("connected to the Ray cluster at %s", remote)
+            raise make_connection_error(remote, error) from None
+        origin = "" if address or os.environ.get(ADDRESS_VARIABLE) else " (from ray start; RAY_ADDRESS=local opts out)"
+        logger.info("connected to the Ray cluster at %s%s", remote, origin)
     else:
         logger.info("starting a local Ray instance")
         with set_default_variables({**LOCAL_ENVIRONMENT, **(environment or {})}):
@@ -208,53 +205,9 @@ def has_died(gcs_address: str) -> bool:
 
 
 def check_address(address: str | None) -> None:
-    """Raises ClusterError if Ray cannot connect to an address, by default RAY_ADDRESS, from this machine. Ray itself
-    needs a minute to notice that the machine is not a node. Does nothing if Ray is already connected."""
-    import psutil
-
-    address = _choose_address(address)
-    if not address or is_connected():
-        return
-    address = _resolve_dashboard_url(address)
-    if address.startswith("ray://"):
-        raise ClusterError(f"Ray cluster {address}", "raylm does not support Ray Client.", _JOB_REMEDY)
-    host, _, port = address.rpartition(":")
-    if not port.isdigit():  # `auto`
-        return
-    try:
-        socket.create_connection((host.strip("[]"), int(port)), timeout=10).close()
-    except OSError as error:
-        raise _make_connection_error(address, error) from None
-    if not any(process.info["name"] == "raylet" for process in psutil.process_iter(["name"])):
-        raise ClusterError(f"Ray cluster {address}", "this machine is not one of its nodes.", _JOB_REMEDY)
-
-
-def _choose_address(address: str | None) -> str | None:
-    """Returns the address of the cluster, or None for a local Ray. As in Ray, RAY_ADDRESS also replaces `auto`."""
-    if address and address != "auto":
-        return address
-    return os.environ.get("RAY_ADDRESS") or address
-
-
-def _resolve_dashboard_url(address: str) -> str:
-    """Returns `HOST:PORT` of the cluster behind the URL of a dashboard, and other addresses unchanged.
-
-    Raises:
-        ClusterError: This machine isn't a node of that cluster. A port of this machine may be forwarded to another
-            cluster, so the host in the URL does not show that.
-    """
-    if not address.startswith(("http://", "https://")):
-        return address
-    clusters = list_local_clusters()
-    try:
-        session_name = fetch_session_name(address) if clusters else ""
-    except (OSError, ValueError, KeyError) as error:
-        raise _make_connection_error(address, error) from None
-    if session_name not in clusters:
-        problem = "is a dashboard address, and this machine is not a node of its cluster."
-        remedy = f"{_JOB_REMEDY} Or unset RAY_ADDRESS to run on this machine."
-        raise ClusterError(f"Ray cluster {address}", problem, remedy)
-    return clusters[session_name]
+    """Raises ClusterError if `connect_to_ray` would fail to reach its cluster."""
+    if not is_connected() and (cluster := find_cluster(address)):
+        reach_cluster(cluster)
 
 
 def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: Any) -> dict[str, T]:
@@ -323,23 +276,6 @@ def list_other_nodes() -> list[dict[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"] and node["NodeID"] != here]
 
 
-def _make_connection_error(address: str, error: BaseException) -> ClusterError:
-    """Returns the error for a failed connection. Only the cause of Ray's error shows that a token was rejected."""
-    cause: BaseException | None = error
-    while cause is not None:
-        if any(sign in f"{type(cause).__name__}: {cause}" for sign in _TOKEN_ERRORS):
-            return ClusterTokenError(
-                f"Ray cluster {address}",
-                "token authentication failed.",
-                "Set RAY_AUTH_MODE=token, and store the cluster's token in RAY_AUTH_TOKEN or ~/.ray/auth_token. "
-                "If the cluster has no token, set RAY_AUTH_MODE=disabled.",
-            )
-        cause = cause.__cause__ or cause.__context__
-    problem = " ".join(str(error).split()[:30]).rstrip(".")
-    remedy = "Install matching versions here." if "Version mismatch" in problem else "Start it, or unset RAY_ADDRESS."
-    return ClusterError(f"Ray cluster {address}", f"does not respond: {problem}.", remedy)
-
-
 def is_connected() -> bool:
     """Returns whether this process is connected to Ray, without importing it."""
     ray = sys.modules.get("ray")
@@ -348,7 +284,12 @@ def is_connected() -> bool:
 
 def is_local(address: str | None) -> bool:
     """Returns whether `connect_to_ray` would start a local Ray."""
-    return not (is_connected() or address or os.environ.get("RAY_ADDRESS"))
+    return not (is_connected() or find_cluster(address))
+
+
+def uses_cluster(address: str | None) -> bool:
+    """Returns whether `connect_to_ray` would use a cluster that outlives this process."""
+    return is_on_cluster() if is_connected() else find_cluster(address) is not None
 
 
 def describe_connecting(address: str | None) -> str:

@@ -24,7 +24,7 @@ NODE_GROUP = "ray.io/node-group"
 BUILT_IN_RESOURCES = ("CPU", "GPU", "memory", "object_store_memory")
 ACCELERATOR_PREFIX = "accelerator_type:"
 """Prefix of the resource that Ray gives to each node with GPUs, such as `accelerator_type:H100`."""
-_ACCELERATOR_LABEL = "ray.io/accelerator-type"
+ACCELERATOR_LABEL = "ray.io/accelerator-type"
 _ACCELERATOR_AMOUNT = 0.001
 """Amount of this resource that Ray reserves for a process with an `accelerator_type`."""
 _ROUNDING = 1e-9
@@ -165,27 +165,44 @@ def sum_resource(nodes: Iterable[Node], name: str) -> float:
     return sum(node.resources.get(name, 0) for node in nodes)
 
 
-def should_use_gpus(placement: Placement, nodes: Sequence[Node], *, noun: str, setting: str) -> bool:
+def should_use_gpus(
+    placement: Placement, nodes: Sequence[Node], *, noun: str, setting: str, values: tuple[str, str] = ("true", "false")
+) -> bool:
     """Returns whether processes default to GPUs: they do if they have an `accelerator_type` or any matching node has a
-    GPU. A GPU shortage never causes a CPU fallback. Warns if the user is likely to expect GPUs.
+    GPU. A GPU shortage never causes a CPU fallback. Warns if the selection leaves out all of the cluster's GPUs.
 
     Args:
         noun: What one process is.
-        setting: What to set to ask for GPUs.
+        setting: The setting that chooses the device.
+        values: Its values for GPUs and for CPUs.
+
+    Raises:
+        ClusterError: There's no GPU yet, but an autoscaler might add one. Asked for CPUs, it could rent a GPU node and
+            leave the GPUs idle.
     """
     selected = placement.select(nodes)
-    selects_accelerator = not placement.label_selector.get(_ACCELERATOR_LABEL, "!").startswith("!")
+    selects_accelerator = not placement.label_selector.get(ACCELERATOR_LABEL, "!").startswith("!")
     if placement.accelerator_type or selects_accelerator or sum_resource(selected, "GPU"):
         return True
-    if can_grow(nodes) or (selected and sum_resource(nodes, "GPU")):
-        logger.warning(
-            "%s no GPU now, so the %ss run on CPUs. To request GPUs, set %s.", placement.describe_owner(), noun, setting
-        )
+    owner = placement.describe_owner()
+    for_gpus, for_cpus = (f"{setting}={value}" for value in values)
+    if selected and sum_resource(nodes, "GPU"):
+        logger.warning("%s no GPU now, so the %ss run on CPUs. To request GPUs, set %s.", owner, noun, for_gpus)
+    elif can_grow(nodes):
+        remedy = f"Set {for_gpus} to wait for GPUs, or {for_cpus} to run the {noun}s on CPUs."
+        raise ClusterError(setting, f"{owner} no GPU now, but an autoscaler may add some.", remedy)
     return False
 
 
 def plan_replica_gpus(
-    placement: Placement, nodes: Sequence[Node], *, noun: str, count: int, cpus: float, gpus: int
+    placement: Placement,
+    nodes: Sequence[Node],
+    *,
+    noun: str,
+    count: int,
+    cpus: float,
+    gpus: int,
+    use_gpu: bool | Literal["auto"] = "auto",
 ) -> bool:
     """Returns whether inference replicas use GPUs.
 
@@ -195,9 +212,10 @@ def plan_replica_gpus(
         gpus: GPUs per replica, which count only if they're used.
 
     Raises:
-        ClusterError: They don't fit.
+        ClusterError: They don't fit, or `auto` can't choose.
     """
-    use_gpu = should_use_gpus(placement, nodes, noun=noun, setting="accelerator_type")
+    if use_gpu == "auto":
+        use_gpu = should_use_gpus(placement, nodes, noun=noun, setting="use_gpu")
     resources = {"CPU": cpus, "GPU": gpus if use_gpu else 0}
     remedy = "Lower num_replicas or the replica size, or select other nodes."
     raise_or_wait(find_shortage([Demand(noun, count, resources, placement, "num_replicas", remedy)], nodes), nodes)

@@ -7,6 +7,7 @@ Ray is imported in the functions, so importing this module takes no time.
 
 import inspect
 import json
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -108,26 +109,38 @@ def ignore_uv_run() -> Iterator[None]:
         ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = was_enabled
 
 
-def read_started_cluster_address() -> str | None:
-    """Returns the address that `ray start` has recorded on this machine. No public function reads the record."""
+def read_started_cluster_address(temp_dir: str | None = None) -> str | None:
+    """Returns the address that `ray start` has recorded in a folder, by default Ray's. No public function reads it."""
     from ray._private.utils import read_ray_address
 
-    return read_ray_address()
+    with suppress(OSError, ValueError):  # all users share the folder
+        return read_ray_address(temp_dir)
+    return None
 
 
-def list_local_clusters() -> dict[str, str]:
-    """Returns session name -> `HOST:PORT` of each cluster that has a node on this machine. Only the command line of a
-    raylet has both without a connection."""
+@dataclass(frozen=True, slots=True)
+class Raylet:
+    """A Ray node on this machine. address: its cluster's `HOST:PORT`. is_own: whether this user started it."""
+
+    address: str
+    session_name: str
+    temp_dir: str
+    is_own: bool
+
+
+def list_raylets() -> list[Raylet]:
+    """Returns the nodes that run on this machine. Without a connection, only their command lines describe them."""
     import psutil
 
-    clusters = {}
+    raylets = []
     for process in psutil.process_iter(["name"]):
         if process.info["name"] != "raylet":
             continue
         with suppress(psutil.Error, KeyError):  # it has ended, or belongs to another version of Ray
             options = dict(word.split("=", 1) for word in process.cmdline() if "=" in word)
-            clusters[options["--session-name"]] = options["--gcs-address"]
-    return clusters
+            is_own = process.uids().real == os.getuid()
+            raylets.append(Raylet(options["--gcs-address"], options["--session-name"], options["--temp_dir"], is_own))
+    return raylets
 
 
 def fetch_session_name(dashboard_url: str) -> str:

@@ -57,7 +57,7 @@ class ChatConfig(ModelArgs):
     """File containing the server's API key. Default: OPENAI_API_KEY for OpenAI and OPENAI_BASE_URL, VLLM_API_KEY for
     localhost, and no key for other servers."""
     port: Annotated[int, Field(ge=1, le=65535)] | None = None
-    """Port of the server that the chat starts. Default: a free one."""
+    """Port of the server that the chat starts. Default: a free one, or Serve's port on a cluster."""
     cluster_address: str | None = None
     """Address of a running Ray cluster to run the model on, through a server."""
     start_timeout_s: float = Field(default=600.0, gt=0)
@@ -78,6 +78,8 @@ class ChatConfig(ModelArgs):
     def needs_server(self) -> bool:
         """Whether the settings rule out running the model in this process."""
         changed = self.dump_changes().keys() - _LOCAL_KEYS - {"engine"}
+        if self.cluster_address == "local":
+            changed.remove("cluster_address")
         return self.model.endswith(".gguf") or bool(changed or self.engine.keys() - _LOCAL_ENGINE_KEYS)
 
     def dump_changes(self) -> dict[str, Any]:

@@ -185,6 +185,8 @@ class EvaluateConfig(ActorPlacementConfig):
     request_options: dict[str, Any] = {"temperature": 0}
     """Parameters for requests to a server. Use {} if it doesn't support temperature, or null to omit a parameter that
     raylm would send. Losses and multiple-choice tasks use only `extra_headers`, `extra_query` and `timeout`."""
+    use_gpu: bool | Literal["auto"] = "auto"
+    """Run the model on GPUs. `auto` does so if the matching nodes have any GPU, or if `accelerator_type` is set."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. The default is the same as for `cluster.address`."""
 

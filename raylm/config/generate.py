@@ -104,6 +104,8 @@ class GenerateConfig(ActorPlacementConfig):
     """CPUs per engine. Without a GPU, also sets the thread count."""
     batch_size: int = Field(default=64, ge=1)
     """Rows to send to an engine and write out at a time. Each engine keeps several batches in flight."""
+    use_gpu: bool | Literal["auto"] = "auto"
+    """Run the model on GPUs. `auto` does so if the matching nodes have any GPU, or if `accelerator_type` is set."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. The default is the same as for `cluster.address`."""
 

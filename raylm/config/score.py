@@ -1,6 +1,6 @@
 """Configuration for `raylm score`."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -47,5 +47,7 @@ class ScoreConfig(ActorPlacementConfig):
     """Number of model copies to run in parallel, each on its own GPU if the nodes have GPUs."""
     num_cpus: int = Field(default=1, ge=1)
     """CPUs per replica. Without a GPU, also sets the thread count."""
+    use_gpu: bool | Literal["auto"] = "auto"
+    """Run the model on GPUs. `auto` does so if the matching nodes have any GPU, or if `accelerator_type` is set."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. The default is the same as for `cluster.address`."""

@@ -82,8 +82,8 @@ class ClusterConfig(WorkerPlacementConfig):
     """Workers and resources of a run."""
 
     address: str | None = None
-    """Address of a running Ray cluster. Default: RAY_ADDRESS or the current Ray job's cluster. With neither, Ray is
-    started locally for the run."""
+    """Address of a running Ray cluster. Default: RAY_ADDRESS or the current job's cluster, then your cluster from
+    `ray start`. Without one, or with `local`, Ray is started locally (docs/cluster.md#which-cluster-raylm-uses)."""
     num_workers: Annotated[int, Field(ge=1)] | tuple[Annotated[int, Field(ge=1)], Annotated[int, Field(ge=1)]] = 1
     """Number of training workers (ranks), one per GPU in multi-GPU training. `[min, max]` is elastic: the run uses as
     many workers as fit, continues with fewer if it loses one, and grows again when resources return."""
@@ -94,7 +94,8 @@ class ClusterConfig(WorkerPlacementConfig):
     the cluster's CPUs."""
     use_gpu: bool | Literal["auto"] = "auto"
     """Reserve one GPU per worker. `auto` does so if the matching nodes have any GPU, or if `accelerator_type` is set.
-    With too few GPUs, the run fails, or waits if the cluster can autoscale."""
+    With too few GPUs, the run fails, or waits if the cluster can autoscale. If such a cluster has no GPU yet, you must
+    choose `true` or `false`."""
     start_timeout_s: float = Field(default=1800.0, gt=0)
     """Seconds to wait for resources, for example while other runs are using them or the autoscaler adds nodes."""
     max_failures: int = Field(default=3, ge=0)

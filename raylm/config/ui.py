@@ -67,8 +67,10 @@ class UiConfig(BaseConfig):
     tls_key_file: AbsolutePath | None = None
     """The certificate's private key (PEM, no passphrase)."""
     cluster_address: str | None = None
-    """Address of the Ray cluster to submit runs to. Default: RAY_ADDRESS or the current Ray job's cluster. With
-    neither, runs start as local processes."""
+    """Address of the Ray cluster to submit runs to. The default is the same as for `cluster.address`. Without a
+    cluster, or with `local`, runs start as local processes."""
+    use_gpu: bool | Literal["auto"] = "auto"
+    """Whether runs, evaluations and chats use GPUs. Set it on an autoscaling cluster that may have no GPU node."""
 
     @model_validator(mode="after")
     def check_tls(self) -> Self:

@@ -13,8 +13,10 @@ from pathlib import Path
 
 from raylm.cluster.connection import connect_to_ray
 from raylm.cluster.placement import find_shortage, list_nodes, raise_or_wait
+from raylm.config.base import Mark
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.generate import GenerateConfig
+from raylm.config.names import map_marked
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.formats.content import PromptUse
@@ -31,6 +33,7 @@ from raylm.inference.result_log import Line
 from raylm.models.files.folder import find_exported_model, resolve_model_folder
 from raylm.models.tokenizer import load_tokenizer
 from raylm.rollouts.scores import Score, Status, find_most_common_problem
+from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.files import write_atomically
 
 _UNSCORED = {
@@ -157,6 +160,7 @@ def _generate(
         engine={"trust_remote_code": True} if config.trust_remote_code else {},
         dtype="float32" if config.precision == "fp32" else "auto",
         num_replicas=config.num_replicas,
+        use_gpu=config.use_gpu,
         cluster_address=config.cluster_address,
         overwrite=overwrite,
         **config.model_dump(include=ACTOR_PLACEMENT_KEYS),
@@ -206,6 +210,7 @@ def score_with_rewards(
     }
     with connect_to_ray(config.cluster_address):
         rollout = RolloutConfig(rewards=task.rewards).inherit_nodes(config)
+        rollout = map_marked(rollout, Mark.PATH, make_path_absolute)
         nodes = list_nodes()
         raise_or_wait(find_shortage([source.make_demand("rewards") for source in rollout.rewards], nodes), nodes)
         rewards = CombinedRewards(rollout, markers)

@@ -45,7 +45,7 @@ class LocalScorer(LoglikelihoodScorer):
         super().__init__(config, files)
         torch.set_num_threads(min(torch.get_num_threads(), count_cores()))  # PyTorch ignores a container's quota
         self._needs_gpu = needs_gpu
-        self._device = torch.device("cuda" if has_usable_gpu() else "cpu")
+        self._device = torch.device("cuda" if config.use_gpu is not False and has_usable_gpu() else "cpu")
         self._module: LossModule | None = None
         self._run: Callable[[PackedBatch], Any] | None = None
 

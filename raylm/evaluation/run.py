@@ -77,6 +77,7 @@ from raylm.models.files.folder import (
 )
 from raylm.runs.fingerprint import digest_rewards, fingerprint_template
 from raylm.runs.storage import find_run, open_existing_run
+from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult, shorten_paths
@@ -318,8 +319,10 @@ def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[Job]) 
 
 
 def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
-    """Returns whether local models run on this machine, and it has no GPU."""
-    return (is_local(config.cluster_address) or uses_local_ray()) and not count_usable_gpus()
+    """Returns whether local models run on this machine, without a GPU."""
+    if not (is_local(config.cluster_address) or uses_local_ray()):
+        return False
+    return not (count_usable_gpus() if config.use_gpu == "auto" else config.use_gpu)
 
 
 def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job) -> ResultLog:
@@ -401,8 +404,11 @@ def _score_locally(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) 
         scorer = LocalScorer(config, files)
         _score_models(pending_jobs, scorer.load, partial(itertools.starmap, scorer.score))
         return
+    config = config.model_copy(update={"template": make_yaml_absolute(config.template)})
     with connect_to_ray(config.cluster_address, num_cpus=max(count_cores(), config.num_replicas)) as ray:
-        use_gpu = plan_replica_gpus(placement, list_nodes(), noun="replica", count=config.num_replicas, cpus=1, gpus=1)
+        use_gpu = plan_replica_gpus(
+            placement, list_nodes(), noun="replica", count=config.num_replicas, cpus=1, gpus=1, use_gpu=config.use_gpu
+        )
         nodes = placement.select(list_nodes())
         cpus = 1
         if nodes and not use_gpu:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_LOCAL_SETTINGS = ("precision", "num_replicas", "rope")
+_LOCAL_SETTINGS = ("precision", "num_replicas", "use_gpu", "rope")
 """Settings that a server decides itself."""
 _PROMPT_SETTINGS = ("template", "max_seq_len")
 """Settings that a server decides itself if it gets messages instead of token ids, as in generative tasks."""

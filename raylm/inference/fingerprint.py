@@ -33,6 +33,7 @@ _MAY_CHANGE = {
     "trust_remote_code",
     "num_replicas",
     "num_cpus",
+    "use_gpu",
     "batch_size",
     "cluster_address",
     "kv_cache_gib",

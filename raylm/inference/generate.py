@@ -59,6 +59,7 @@ from raylm.models.files.folder import find_exported_model, resolve_model_folder
 from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support, locate_adapter
 from raylm.models.rope import check_lengths
 from raylm.models.template_defaults import read_default_system, read_default_variables
+from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import parse_path, to_location
 from raylm.utils.cores import count_cores
@@ -265,10 +266,17 @@ def _generate_batches(
 
     # Not earlier, because a run must also resume in another folder.
     config = config.model_copy(update={"engine": make_engine_paths_absolute(config.engine)})
+    config = config.model_copy(update={"template": make_yaml_absolute(config.template)})
     gpus = count_engine_gpus(config.engine)
     placement = config.placement
     use_gpu = plan_replica_gpus(
-        placement, list_nodes(), noun="engine", count=config.num_replicas, cpus=config.num_cpus, gpus=gpus
+        placement,
+        list_nodes(),
+        noun="engine",
+        count=config.num_replicas,
+        cpus=config.num_cpus,
+        gpus=gpus,
+        use_gpu=config.use_gpu,
     )
     warn_if_change_is_lost(folder, config.dtype, use_gpu=use_gpu)
     environment = make_engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)

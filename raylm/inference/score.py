@@ -34,6 +34,7 @@ from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import find_exported_model, resolve_model_folder
+from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
 
@@ -112,11 +113,18 @@ def _score_all(
 ) -> None:
     totals = result_log.totals
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.prompt_tokens)
+    config = config.model_copy(update={"template": make_yaml_absolute(config.template)})
     cpus = max(count_cores(), config.num_replicas * config.num_cpus + 1)
     with connect_to_ray(config.cluster_address, num_cpus=cpus) as ray:
         placement = config.placement
         use_gpu = plan_replica_gpus(
-            placement, list_nodes(), noun="replica", count=config.num_replicas, cpus=config.num_cpus, gpus=1
+            placement,
+            list_nodes(),
+            noun="replica",
+            count=config.num_replicas,
+            cpus=config.num_cpus,
+            gpus=1,
+            use_gpu=config.use_gpu,
         )
         dataset = read_unfinished_batches(
             files, result_log, batch_size=config.batch_size, max_rows=config.max_rows

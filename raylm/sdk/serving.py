@@ -116,7 +116,7 @@ def deploy(
         overrides: More settings, as in `train`.
         model: Hub ID, folder, URI, GGUF file or run.
         app_name: The application to create or upgrade. Default: raylm.
-        cluster_address: Address of the running cluster, or `auto`.
+        cluster_address: The cluster's address. Default: RAY_ADDRESS, or your cluster from `ray start`.
         host: Address to listen on. Default: 127.0.0.1.
         port: Port to listen on. Default: 8000.
         api_key_file: File with the API key. Default: VLLM_API_KEY, if set.
@@ -131,7 +131,7 @@ def deploy(
         RaylmError: Same as `serve`. The previous version then keeps running.
 
     Example:
-        print(raylm.deploy("/shared/runs/mine", cluster_address="auto").url)
+        print(raylm.deploy("/shared/runs/mine").url)
     """
     from raylm.config.load import load_config
     from raylm.config.serving import ServeConfig

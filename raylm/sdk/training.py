@@ -54,8 +54,8 @@ def train(
 ) -> TrainResult:
     """Fine-tunes a model with SFT, preference optimization, RLHF or distillation, depending on `objective.name`.
 
-    Uses the current Ray connection or RAY_ADDRESS, and otherwise starts Ray locally. Workers always run as separate
-    processes. `data` and `eval` also accept a `ray.data.Dataset`, a `datasets.Dataset`, a DataFrame, an
+    Uses the current Ray connection or a running cluster, and otherwise starts Ray locally. Workers always run as
+    separate processes. `data` and `eval` also accept a `ray.data.Dataset`, a `datasets.Dataset`, a DataFrame, an
     Arrow table or a list of rows. The run saves a copy so that it can resume (docs/data.md#python-objects).
     A reward, loss, environment or agent can be the function or class itself. Pass it again to resume
     (docs/training.md#functions-as-python-objects).
@@ -150,7 +150,7 @@ def plan(
         max_seq_len: Maximum tokens per example. Default: 4,096, or less for a shorter context.
         num_workers: Number of workers, one per GPU. Default: 1.
         tokens_per_second: Measured throughput across all ranks. Without it, the duration is a range.
-        memory_gib: Memory per rank in GiB. Default: this machine's.
+        memory_gib: Memory per rank in GiB. Required for GPUs unlike this machine's.
         settings: Any other setting (docs/configuration.md#raylm-train).
 
     Returns:
@@ -379,8 +379,8 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> Abstract
     """Keeps Ray connected for several calls. Otherwise, each call opens and closes its own connection.
 
     Args:
-        address: `HOST:PORT` of a cluster, or `auto`. Default: RAY_ADDRESS or this job's cluster; otherwise a local one
-            is started.
+        address: `HOST:PORT` of a cluster, or `local` to ignore running clusters. Default: RAY_ADDRESS or this job's
+            cluster, then your cluster from `ray start`; otherwise a local one is started.
         num_cpus: Logical CPUs for a local cluster. Default: the machine's CPUs, plus one for data loading.
 
     Returns:

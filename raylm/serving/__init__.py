@@ -20,11 +20,14 @@ def build_app(args: ServeArgs | Mapping[str, Any]) -> "Application":
     With only ServeArgs as the annotation, Serve would validate the arguments itself, without raylm's error messages.
 
     Raises:
-        RaylmError: The arguments are invalid, or the model can't be served.
+        RaylmError: The arguments are invalid, or the model can't be served on the cluster.
     """
     from raylm.config.load import load_config
     from raylm.serving.application import build_application, plan_for_serve
+    from raylm.serving.serve_run import connect_for_serve_run
 
     if not isinstance(args, ServeArgs):
         args = load_config(ServeArgs, args)
-    return build_application(plan_for_serve(args))
+    with connect_for_serve_run():
+        plan = plan_for_serve(args)
+    return build_application(plan)

@@ -7,15 +7,15 @@ All of this needs Ray 2.60. Earlier versions stop each old replica first, so req
 """
 
 import logging
-import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from raylm.cluster.connection import connect_to_ray
-from raylm.cluster.ray_internals import list_route_prefixes, read_started_cluster_address
+from raylm.cluster.connection import connect_to_ray, is_local
+from raylm.cluster.discovery import make_no_cluster_error
+from raylm.cluster.ray_internals import list_route_prefixes
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
-from raylm.errors import ClusterError, ServingError
+from raylm.errors import ServingError
 from raylm.runs.progress import show_phases
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application, make_surge_options
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock
@@ -67,9 +67,8 @@ class Deployment(ReadableResult):
 def deploy_app(config: ServeConfig) -> Deployment:
     """Deploys the application to the cluster and leaves it running, starting Serve if needed.
 
-    Returns once the new version has taken over all requests. Uses the current Ray connection, falling back to
-    `cluster_address`, RAY_ADDRESS, or the cluster this machine started or joined with `ray start`. On failure, raises
-    RaylmError and leaves the previous version running. Other applications are unaffected.
+    Returns once the new version has taken over all requests. On failure, raises RaylmError and leaves the previous
+    version running. Other applications are unaffected.
     """
     app_name = config.app_name
     with (
@@ -263,17 +262,9 @@ def _describe_running(app_name: str) -> Deployment:
 
 @contextmanager
 def _connect_to_cluster(address: str | None) -> Iterator[None]:
-    """Connects to `address`, RAY_ADDRESS, or the cluster that `ray start` has recorded on this machine.
-
-    Ray's `auto` is not used, because it also finds a local Ray that another program has started for itself.
-    """
-    import ray
-
-    explicit = [name for name in (address, os.environ.get("RAY_ADDRESS")) if name not in (None, "", "auto")]
-    target = explicit[0] if explicit else read_started_cluster_address()
-    if not target and not ray.is_initialized():
-        remedy = "Start one: ray get-auth-token --generate && ray start --head, or set cluster_address."
-        raise ClusterError("raylm deploy", "found no running Ray cluster.", remedy)
-    with connect_to_ray(target, num_cpus=0):
+    """Like `connect_to_ray`, but never starts a local Ray, which would end with this process."""
+    if is_local(address):
+        raise make_no_cluster_error("raylm deploy")
+    with connect_to_ray(address):
         hide_serve_log()
         yield

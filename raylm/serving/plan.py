@@ -15,9 +15,8 @@ from typing import Any
 
 from pydantic import Field
 
-from raylm.cluster.connection import count_usable_gpus
-from raylm.cluster.placement import ACCELERATOR_PREFIX, Node, list_nodes, should_use_gpus
-from raylm.cluster.ray_internals import detect_gpu_type
+from raylm.cluster.nodes import find_nodes
+from raylm.cluster.placement import Node, should_use_gpus
 from raylm.config.base import BaseConfig
 from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute
 from raylm.config.load import load_config
@@ -43,7 +42,6 @@ from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.storage.urls import LOOPBACK
-from raylm.utils.cores import count_cores
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
@@ -126,7 +124,7 @@ def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may
     Error messages name the entry of `models`.
 
     Args:
-        nodes: Defaults to the connected cluster's nodes, or this machine if Ray isn't connected.
+        nodes: Defaults to the cluster's nodes, or this machine if there's no cluster.
         may_grow: Whether the cluster may get more nodes, so that the replicas do not have to fit yet.
 
     Raises:
@@ -136,7 +134,7 @@ def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may
         ClusterError: The replicas don't fit the cluster.
     """
     if nodes is None:
-        nodes = list_serving_nodes()
+        nodes = find_nodes(config.cluster_address)
     admission = load_admission_settings(config)
     if config.tls_cert_file and config.tls_key_file:
         check_tls(config.tls_cert_file, config.tls_key_file)
@@ -157,18 +155,6 @@ def warn_if_open(admission: AdmissionSettings, host: str) -> None:
     """Warns if other machines can use the server without an API key. `host` is the listening address."""
     if not admission.keys and host not in LOOPBACK:
         logger.warning("host %s is reachable from other machines without an API key: set api_key_file", host)
-
-
-def list_serving_nodes() -> list[Node]:
-    """Returns the connected cluster's nodes, or this machine if Ray isn't connected."""
-    import ray
-
-    if ray.is_initialized():
-        return list_nodes()
-    resources = {"CPU": count_cores(), "GPU": count_usable_gpus()}
-    if resources["GPU"] and (gpu_type := detect_gpu_type()):
-        return [Node({**resources, f"{ACCELERATOR_PREFIX}{gpu_type}": 1}, {"ray.io/accelerator-type": gpu_type})]
-    return [Node(resources)]
 
 
 def split_models(config: ServeArgs) -> list[ModelArgs]:
@@ -249,10 +235,11 @@ def _plan_model(
     args = resolve_template(entry, folder)
     args = args.model_copy(update={"engine": add_hf_overrides(args.engine, rope_overrides)})
     warn_about_model(args, folder)
+    engine_gpus = count_engine_gpus(entry.engine)
     if entry.num_gpus != "auto":
         num_gpus = float(entry.num_gpus)
-    elif should_use_gpus(entry.placement, nodes, noun="replica", setting="num_gpus"):
-        num_gpus = float(count_engine_gpus(entry.engine))
+    elif should_use_gpus(entry.placement, nodes, noun="replica", setting="num_gpus", values=(str(engine_gpus), "0")):
+        num_gpus = float(engine_gpus)
     else:
         num_gpus = 0.0
     check_placement_group(entry, num_gpus)

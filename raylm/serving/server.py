@@ -98,8 +98,8 @@ def plan_endpoint(config: ServeConfig) -> ServePlan:
 def run_server(config: ServeConfig) -> Iterator[Endpoint]:
     """Runs an OpenAI-compatible server until the block exits. Listens on loopback unless `host` is set.
 
-    Uses the current Ray connection, then `cluster_address` or RAY_ADDRESS, and otherwise starts Ray locally. Ctrl-C or
-    SIGTERM exits the block and stops the application and all its processes. Serve stays up for any other applications.
+    Uses the current Ray connection or a running cluster (`find_cluster`), and otherwise starts Ray locally. Ctrl-C
+    or SIGTERM exits the block and stops the application and all its processes. Serve stays up for other applications.
 
     Raises:
         ConfigError: A setting is invalid.

@@ -36,13 +36,14 @@ from raylm.optim.checks import check_optimizer_use
 from raylm.optim.learning_rate import choose_learning_rate
 from raylm.runs.metrics import list_run_metrics
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
+from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
 from raylm.storage.filesystem import get_scheme
-from raylm.storage.urls import has_hidden_argument, to_local_path
+from raylm.storage.urls import has_hidden_argument
 from raylm.training.callbacks.load import load_callback
 from raylm.training.resume.code_fingerprints import digest_code
 from raylm.training.resume.pins import HubPins, pin_defaults
 from raylm.training.resume.point import find_origin, find_resumed_attempt
-from raylm.user_code.imports import is_object_name, load_function
+from raylm.user_code.imports import load_function
 
 if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource
@@ -146,8 +147,8 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     config = map_marked(config, Mark.MODEL, find_exported_model)
     if config.lora.adapter:
         config = config.model_copy(update={"lora": adopt_adapter_settings(config.lora)})
-    config = map_marked(config, Mark.MODEL | Mark.PATH | Mark.CODE, _make_absolute)
-    config = map_marked(config, Mark.YAML, _make_yaml_absolute)
+    config = map_marked(config, Mark.MODEL | Mark.PATH | Mark.CODE, make_path_absolute)
+    config = map_marked(config, Mark.YAML, make_yaml_absolute)
     config = map_marked(config, Mark.DATASET, _make_dataset_absolute)
     config = map_marked(config, Mark.CHECKPOINT, _make_checkpoint_absolute)
     return map_marked(config, Mark.ENGINE, make_engine_paths_absolute)
@@ -181,23 +182,6 @@ def check_settings(config: TrainConfig) -> None:
 def _read_context(path: str, revision: str | None) -> float:
     folder = resolve_model_folder(path, revision, needs_weights=False)
     return get_max_positions(read_config_json(folder, revision)) or math.inf
-
-
-def _make_absolute(path: str) -> str:
-    """Makes the path of an existing file or folder absolute, including in `file.py:Name`."""
-    file, separator, name = path.partition(".py:")
-    local = Path(f"{file}.py" if separator else file).expanduser()
-    # An object's name passes replay's trust check, so it must never become a file's. Path.exists fails on long text.
-    if is_object_name(path) or not os.path.exists(local):
-        return path
-    return f"{local.resolve()}:{name}" if separator else str(local.resolve())
-
-
-def _make_yaml_absolute(setting: str) -> str:
-    """Makes a setting absolute if it is the path of a YAML file, and not a name."""
-    if not setting.endswith((".yaml", ".yml")):
-        return setting
-    return str(to_local_path(setting).resolve())
 
 
 def _make_dataset_absolute(path: str) -> str:

@@ -1,21 +1,33 @@
 """Works out how many trials can run concurrently, and whether the cluster can run any at all."""
 
+import logging
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Literal
 
-from raylm.cluster.placement import Demand, Node, Placement, find_shortage, raise_or_wait, sum_resource
+from raylm.cluster.placement import (
+    Demand,
+    Node,
+    Placement,
+    can_grow,
+    find_shortage,
+    raise_or_wait,
+    should_use_gpus,
+    sum_resource,
+)
 from raylm.config.engine import count_engine_gpus
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
 from raylm.optim.registry import get_optimizer_spec
 from raylm.training.job import Resources
-from raylm.training.launch.nodes import list_rollout_demands, resolve_use_gpu
+from raylm.training.launch.nodes import list_rollout_demands
 from raylm.utils.cores import count_cores, read_requested_threads
 from raylm.utils.formatting import format_count
+
+logger = logging.getLogger(__name__)
 
 DATA_CPUS = 1
 """CPUs that no trial holds, so that Ray Data's tasks can always run."""
@@ -68,7 +80,11 @@ def plan_resources(
     workers, cpus = _find_largest_trial(configs)
     gpus = resources_config.gpus_per_worker
     if gpus is None:
-        gpus = float(resolve_use_gpu(cluster, nodes))
+        use_gpu = cluster.use_gpu
+        if use_gpu == "auto":
+            setting = "resources.gpus_per_worker"
+            use_gpu = should_use_gpus(cluster.placement, nodes, noun="trial", setting=setting, values=("1", "0"))
+        gpus = float(use_gpu)
     threads = read_requested_threads() or cpus
     resources = Resources(workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=threads)
     find_trial_shortage = partial(_find_trial_shortage, max(configs, key=_count_engine_gpus), resources, nodes)
@@ -85,6 +101,12 @@ def plan_resources(
         if _count_engine_gpus(configs[0]):  # the workers of waiting trials would take the GPUs of the engines
             raise shortage
     raise_or_wait(shortage, nodes)
+    if concurrency == "auto" and can_grow(nodes):  # how many nodes to pay for is the user's decision
+        logger.warning(
+            "Running %s at a time, based on the current nodes. To have an autoscaler add more, set "
+            "max_concurrent_trials.",
+            format_count(num_trials, "trial"),
+        )
     return replace(resources, shares_nodes=num_trials > 1), num_trials
 
 

@@ -160,3 +160,13 @@ def test_images_belong_to_one_message(tmp_path: Path) -> None:
     assert first == [{"role": "user", "content": [image, image, {"type": "text", "text": "what?"}]}]
     assert second[-1] == {"role": "user", "content": "and now?"}
     assert any("absent.png cannot be read: there is no such file" in text for text in written)
+
+
+def test_a_chats_server_on_a_cluster_has_its_own_name_and_route(tiny_model_dir: Path) -> None:
+    config = ChatConfig(model=str(tiny_model_dir), cluster_address="head:6379")
+    first = configure_chat_server(config)
+    second = configure_chat_server(config)
+    assert first.app_name != second.app_name
+    assert first.route_prefix != second.route_prefix
+    assert "port" not in first.model_fields_set
+    assert not ChatConfig(model=str(tiny_model_dir), cluster_address="local").needs_server

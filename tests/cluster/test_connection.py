@@ -15,13 +15,13 @@ from ray._private.utils import check_version_info
 
 from raylm.cluster.connection import (
     _keep_token_private,
-    _make_connection_error,
     _set_variables,
     call_on_nodes,
     check_address,
     connect_to_ray,
     set_default_variables,
 )
+from raylm.cluster.discovery import make_connection_error
 from raylm.errors import ClusterError
 
 PROGRAM = """
@@ -76,14 +76,14 @@ def not_connected(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_addresses_that_only_other_programs_can_use(
     address: str, problem: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raylm.cluster.connection.list_local_clusters", dict)  # other tests may run a node
+    monkeypatch.setattr("raylm.cluster.discovery.list_raylets", list)  # other tests may run a node
     with pytest.raises(ClusterError, match=re.escape(problem)):
         check_address(address)
 
 
 @pytest.mark.usefixtures("not_connected")
 def test_a_cluster_that_does_not_respond() -> None:
-    with pytest.raises(ClusterError, match=r"does not respond: .*refused.* Start it, or unset RAY_ADDRESS"):
+    with pytest.raises(ClusterError, match=r"does not respond: .*refused.* RAY_ADDRESS=local"):
         check_address("127.0.0.1:9")
 
 
@@ -91,7 +91,7 @@ def test_a_cluster_with_another_version_of_ray_is_described() -> None:
     cluster = {"ray_version": "2.1.0", "python_version": "3.9.1"}
     with pytest.raises(RuntimeError) as raised:
         check_version_info(cluster, "10.0.0.2")
-    said = str(_make_connection_error("10.0.0.1:6379", raised.value))
+    said = str(make_connection_error("10.0.0.1:6379", raised.value))
     assert "The cluster was started with: Ray: 2.1.0 Python: 3.9.1 This process on 10.0.0.2 was started with: " in said
 
 

@@ -59,7 +59,7 @@ def _pods(manifest: Any) -> list[Any]:
 
 def test_the_options_are_found() -> None:
     options = [name.split()[1] for name in VARIANTS if " " in name]
-    assert options == ["labels:", "labels:", "num_gpus:", "gcsFaultToleranceOptions:"]
+    assert options == ["labels:", "labels:", "gcsFaultToleranceOptions:"]
 
 
 @pytest.mark.parametrize("name", VARIANTS)

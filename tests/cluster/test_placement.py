@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raylm.cluster.placement import Node, Placement, PlacementStrategy, plan_replica_gpus
+from raylm.cluster.placement import NODE_GROUP, Node, Placement, PlacementStrategy, plan_replica_gpus
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.errors import ClusterError, ConfigError
@@ -106,3 +106,13 @@ def test_a_generation_may_resume_on_other_nodes() -> None:
     moved = load("accelerator_type=L4", "label_selector.team=a", "resources.disk=1")
     assert fingerprint_inference(moved, [], []) == fingerprint_inference(load(), [], [])
     assert fingerprint_inference(load("seed=1"), [], []) != fingerprint_inference(load(), [], [])
+
+
+def test_a_cluster_that_has_no_gpu_yet_needs_a_choice() -> None:
+    nodes = [Node({"CPU": 4}, {NODE_GROUP: "head"})]
+    options: dict[str, Any] = {"noun": "engine", "count": 1, "cpus": 1, "gpus": 1}
+    with pytest.raises(ClusterError) as caught:
+        plan_replica_gpus(Placement(), nodes, **options)
+    assert caught.value.where == "use_gpu"
+    for use_gpu in (True, False):
+        assert plan_replica_gpus(Placement(), nodes, use_gpu=use_gpu, **options) == use_gpu

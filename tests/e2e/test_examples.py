@@ -52,7 +52,7 @@ def test_an_example_would_start(path: Path, tiny: Path, tmp_path: Path, monkeypa
     if config.objective.is_online:
         check_run(config)
         return
-    plan = raylm.plan(path, overrides, tokens_per_second=1000.0)
+    plan = raylm.plan(path, overrides, tokens_per_second=1000.0, memory_gib=24)
     assert plan.steps >= 4
     assert plan.fits
     assert plan.trainable_parameters > 0

@@ -2,7 +2,6 @@
 
 import gzip
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -70,12 +69,8 @@ def words_of(config: dict[str, Any]) -> list[str]:
 
 def start(config: dict[str, Any]) -> subprocess.Popen[str]:
     """Starts `raylm generate` in a separate process with its own Ray."""
-    environment = dict(os.environ)
-    environment.pop("RAY_ADDRESS", None)
     command = [sys.executable, "-m", "raylm.cli", *words_of(config)]
-    return subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=ROOT, env=environment
-    )
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=ROOT)
 
 
 def count_stored_rows(log: Path) -> int:

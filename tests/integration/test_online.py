@@ -235,7 +235,6 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
     config = load_config(TrainConfig, settings, changed | {"run.output": str(run)})
     (tmp_path / "run.yaml").write_text(dump_yaml(config))
     command = [str(Path(sys.executable).parent / "raylm"), "train", str(tmp_path / "run.yaml"), "training.resume=auto"]
-    environment = {key: value for key, value in os.environ.items() if key != "RAY_ADDRESS"}
 
     def complete_lines() -> set[str]:
         lines = set[str]()
@@ -244,7 +243,7 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
                 lines.update(log.read_text().split("\n")[1:-1])
         return lines
 
-    process = psutil.Popen(command, env=environment)
+    process = psutil.Popen(command)
     while not (any(run.glob("checkpoints/step-*")) and len(complete_lines()) >= 2):
         assert process.poll() is None
         time.sleep(0.05)

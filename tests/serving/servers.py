@@ -114,8 +114,7 @@ def running_server(
     ]
     log_file = folder / "log"
     with long_temp_dir() as ray_dir, log_file.open("w") as log:
-        environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
-        environment |= {"RAY_TMPDIR": str(ray_dir), "TMPDIR": str(ray_dir)}
+        environment = os.environ | {"RAY_TMPDIR": str(ray_dir), "TMPDIR": str(ray_dir)}
         command = [sys.executable, "-c", PROGRAM, *options]
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, env=environment)
         try:

@@ -6,19 +6,17 @@ import shutil
 import socket
 import subprocess
 import sys
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raylm.cli import main
-from raylm.cluster.placement import Node
+from raylm.cluster.placement import NODE_GROUP, Node
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.errors import ServingError
+from raylm.errors import ClusterError, ServingError
 from raylm.serving.deploy import (
-    _connect_to_cluster,
     delete_deployment,
     deploy_app,
 )
@@ -41,24 +39,6 @@ def test_without_a_cluster_the_error_says_how_to_start_one(
     done = subprocess.run(command, capture_output=True, text=True, env=environment, timeout=120)
     assert done.returncode == 2
     assert "found no running Ray cluster. Start one: ray get-auth-token --generate && ray start --head" in done.stderr
-
-
-def test_the_cluster_of_ray_start_is_found_by_its_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from ray._private.utils import write_ray_address
-
-    def connect(address: str, *, num_cpus: int) -> AbstractContextManager[None]:
-        addresses.append(address)
-        return nullcontext()
-
-    addresses: list[str] = []
-    monkeypatch.setattr("raylm.serving.deploy.connect_to_ray", connect)
-    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
-    (tmp_path / "ray").mkdir()
-    write_ray_address("10.0.0.1:6379", str(tmp_path / "ray"))  # what `ray start` calls
-    for address in (None, "auto", "10.0.0.2:6379"):
-        with _connect_to_cluster(address):
-            pass
-    assert addresses == ["10.0.0.1:6379", "10.0.0.1:6379", "10.0.0.2:6379"]
 
 
 def test_a_plan_names_files_that_are_found_from_any_folder(
@@ -132,3 +112,12 @@ def test_a_deployment_on_a_port_in_use_fails(ray_cluster: Any, served_model_dir:
 def test_what_the_command_refuses(words: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["deploy", *words]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_a_cluster_that_has_no_gpu_yet_needs_a_choice(served_model_dir: Path) -> None:
+    nodes = [Node({"CPU": 4}, {NODE_GROUP: "head"})]
+    with pytest.raises(ClusterError) as caught:
+        plan_server(ServeConfig(model=str(served_model_dir)), nodes)
+    assert caught.value.where == "num_gpus"
+    for count in (0, 1):
+        assert plan_server(ServeConfig(model=str(served_model_dir), num_gpus=count), nodes).models[0].num_gpus == count

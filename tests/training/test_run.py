@@ -24,6 +24,7 @@ TINY = Path(__file__).parents[2] / "examples/tiny.yaml"
         ("cluster.use_gpu=true", 0, False),
         ("cluster.num_workers=2", 0, False),
         ("training.strategy=deepspeed", 0, False),
+        ("cluster.address=local", 0, True),
         ("cluster.address=head:6379", 0, False),
         ("cluster.label_selector={zone: a}", 0, False),
     ],
@@ -31,8 +32,7 @@ TINY = Path(__file__).parents[2] / "examples/tiny.yaml"
 def test_only_a_single_local_cpu_worker_is_a_plain_call(
     setting: str, num_gpus: int, fits: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("RAYLM_OWN_RAY", "RAY_ADDRESS"):
-        monkeypatch.delenv(name, raising=False)
+    monkeypatch.delenv("RAYLM_OWN_RAY", raising=False)
     monkeypatch.setattr("raylm.cluster.connection.is_connected", lambda: False)
     monkeypatch.setattr("raylm.cluster.connection.count_usable_gpus", lambda: num_gpus)
     assert fits_in_process(make_config(tmp_path, tmp_path, setting)) == fits

@@ -123,3 +123,13 @@ def test_only_an_actor_that_trains_holds_the_gpu(tmp_path: Path) -> None:
     for key, value in on_ray_train.items():
         configs.build(0, {key: value})
         assert request_resources(configs, resources, {key: value}).required_resources.keys() == {HEAD}
+
+
+def test_a_cluster_that_has_no_gpu_yet_needs_a_choice(caplog: pytest.LogCaptureFixture) -> None:
+    nodes = [Node({"CPU": 4}, {NODE_GROUP: "head"})]
+    with pytest.raises(ClusterError) as caught:
+        plan_resources([config()], ResourcesConfig(), "auto", nodes)
+    assert caught.value.where == "resources.gpus_per_worker"
+    assert plan_resources([config()], ResourcesConfig(gpus_per_worker=1), "auto", nodes)[1] == 1
+    assert "set max_concurrent_trials" in caplog.text
+    assert plan_resources([config(use_gpu=True)], ResourcesConfig(), 4, nodes)[1] == 4

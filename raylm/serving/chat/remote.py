@@ -6,6 +6,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from raylm.cluster.connection import uses_cluster
 from raylm.config.chat import REQUEST_KEYS, ChatConfig
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
@@ -63,13 +64,16 @@ def connect_for_chat(config: ChatConfig) -> Iterator[ServerConnection]:
 
 def configure_chat_server(config: ChatConfig) -> ServeConfig:
     """Returns the configuration of a chat's own server. Raises ModelError if it would have no chat template."""
+    from raylm.serving.other_applications import name_temporary_application
     from raylm.serving.proxy import find_free_ports
 
     if config.template == "auto" and lacks_chat_template(resolve_model_folder(config.model), config.engine):
         remedy = "Set template to one of the presets that `raylm data templates` lists."
         raise ModelError(config.model, "has no chat template.", remedy)
     settings = {key: value for key, value in config.dump_changes().items() if key not in REQUEST_KEYS}
-    if config.port is None and config.cluster_address in (None, "local"):  # a cluster's applications share one port
+    if uses_cluster(config.cluster_address):
+        settings |= name_temporary_application("chat")
+    elif config.port is None:
         settings["port"] = find_free_ports(1)[0]
     return load_config(ServeConfig, settings)
 

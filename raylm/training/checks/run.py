@@ -1,6 +1,9 @@
 """Checks that the model, its tokenizer and the settings fit together. Needs neither Ray nor weights."""
 
+import tempfile
+import uuid
 from dataclasses import replace
+from pathlib import Path
 
 from raylm.cluster.connection import check_address
 from raylm.config.train import TrainConfig
@@ -8,6 +11,7 @@ from raylm.errors import ConfigError
 from raylm.runs.run_dir import check_run_dir
 from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.resolve import ResolvedRun, resolve
+from raylm.utils.display import is_ray_job
 
 
 def check_run(config: TrainConfig) -> ResolvedRun:
@@ -26,6 +30,10 @@ def check_destination(config: TrainConfig) -> None:
 def check_planned_run(config: TrainConfig) -> ResolvedRun:
     """Like `check_run`, but for `raylm plan`: needs no cluster, and accepts existing results in the run directory and
     model folders without weights."""
+    if is_ray_job() and not config.run.storage_path and not Path(config.run.output).expanduser().is_absolute():
+        # Training would lose its results with the job's folder, but a plan writes nothing.
+        unused = Path(tempfile.gettempdir(), uuid.uuid4().hex)
+        config = config.model_copy(update={"run": config.run.model_copy(update={"output": str(unused)})})
     check_trackers(config.metrics)
     check_run_dir(config.model_copy(update={"run": config.run.model_copy(update={"overwrite": True})}))
     return check_before_start(resolve(config, needs_weights=False))

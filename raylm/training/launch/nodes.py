@@ -89,7 +89,7 @@ def plan_resources(config: TrainConfig, nodes: Sequence[Node]) -> Resources:
 def resolve_use_gpu(cluster: ClusterConfig, nodes: Sequence[Node]) -> bool:
     """Returns whether the workers use GPUs on this cluster."""
     if cluster.use_gpu == "auto":
-        return should_use_gpus(cluster.placement, nodes, noun="worker", setting="cluster.use_gpu=true")
+        return should_use_gpus(cluster.placement, nodes, noun="worker", setting="cluster.use_gpu")
     return cluster.use_gpu
 
 

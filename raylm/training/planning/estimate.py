@@ -1,12 +1,11 @@
 """`raylm plan`: estimates a run's steps, time and memory before it starts.
 
-It needs neither Ray nor the weights, and checks the settings, model and files just as a real run would.
+It doesn't start Ray or read the weights, and checks the settings, model and files just as a real run would.
 """
 
 import math
 from functools import partial
 
-import psutil
 import torch
 
 from raylm.config.train import TrainConfig
@@ -36,14 +35,12 @@ from raylm.training.passes import (
 )
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
 from raylm.training.planning.gradient_checkpointing import Setting, advise_checkpointing
+from raylm.training.planning.hardware import PROCESS_BYTES, find_hardware
 from raylm.training.planning.lisa import convert_parked_matrices, freeze_inactive_blocks
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.plan import Plan
 from raylm.training.resolve import ResolvedRun
 from raylm.utils.device import resolve_precision
-
-PROCESS_BYTES = 600 * 2**20
-"""Host memory of a worker before it loads the model: Python, PyTorch, Transformers and Ray."""
 
 
 def plan_training(
@@ -52,14 +49,11 @@ def plan_training(
     tokens_per_second: float | None = None,
     memory_gib: float | None = None,
 ) -> Plan:
-    """Returns the plan of a run on machines with this machine's kind of device.
-
-    With `cluster.use_gpu=true` or `cluster.accelerator_type`, and `memory_gib`, the plan is for GPUs, even if this
-    machine has none.
+    """Returns the plan of a run on the cluster that it would use, or on this machine.
 
     Args:
         tokens_per_second: Measured throughput of all ranks. Without it, the duration is a range.
-        memory_gib: Memory per rank. Default: the GPU's VRAM, or an equal share of this machine's memory.
+        memory_gib: Memory per rank. Default: the GPU's VRAM, or an equal share of a node's memory.
 
     Raises:
         RaylmError: For every problem that would stop the run before it starts.
@@ -73,7 +67,9 @@ def plan_training(
             f"{config.objective.name} cannot be planned, because completion lengths aren't known in advance.",
             "Measure a few steps instead: raylm train FILE training.max_steps=3.",
         )
-    device = _choose_device(config, memory_gib)
+    hardware = find_hardware(config.cluster, memory_gib)
+    device = hardware.device
+    limit = hardware.limit_bytes
     on_gpu = device.type == "cuda"
     is_gpu_assumed = on_gpu and not torch.cuda.is_available()
     check_device(config, on_gpu=on_gpu)
@@ -90,9 +86,6 @@ def plan_training(
         if evaluated.exact:
             check_validation_sets(config, evaluated.table)
     workers = config.cluster.max_workers
-    node_workers = min(workers, torch.cuda.device_count() or workers) if on_gpu else workers
-    node_limit = 0 if memory_gib else psutil.virtual_memory().total
-    limit, limit_source = _find_memory_limit(device, workers, memory_gib)
     config = resolve_checkpointing(config, device)
     module, trainable = build_meta_module(config, precision)
     obstacle = find_obstacle(config, unwrap_model(module.model))
@@ -174,11 +167,11 @@ def plan_training(
         gradient_checkpointing=config.training.gradient_checkpointing,
         checkpointing_advice=advice,
         limit_bytes=limit,
-        limit_source=limit_source,
+        limit_source=hardware.limit_source,
         memory=memory,
-        node_workers=node_workers,
-        node_bytes=max(node_workers * rank_bytes, chosen.exporting),
-        node_limit_bytes=node_limit,
+        node_workers=hardware.node_workers,
+        node_bytes=max(hardware.node_workers * rank_bytes, chosen.exporting),
+        node_limit_bytes=hardware.node_limit_bytes,
     )
 
 
@@ -218,26 +211,3 @@ def _check_options(tokens_per_second: float | None, memory_gib: float | None) ->
     for name, value in (("tokens_per_second", tokens_per_second), ("memory_gib", memory_gib)):
         if value is not None and not 1e-6 <= value <= 1e15:
             raise ConfigError(name, f"{value} is not between 1e-6 and 1e15.")
-
-
-def _choose_device(config: TrainConfig, memory_gib: float | None) -> torch.device:
-    cluster = config.cluster
-    asks_for_gpu = cluster.use_gpu is True or cluster.accelerator_type is not None
-    can_plan_gpu = torch.cuda.is_available() or (asks_for_gpu and memory_gib is not None)
-    gpu = can_plan_gpu and cluster.use_gpu is not False
-    return torch.device("cuda", 0) if gpu else torch.device("cpu")
-
-
-def _find_memory_limit(device: torch.device, workers: int, memory_gib: float | None) -> tuple[int, str]:
-    """Returns the memory for the tensors of a rank, and a description of where the number comes from."""
-    if device.type == "cuda" and memory_gib is None:
-        return int(torch.cuda.get_device_properties(device).total_memory), torch.cuda.get_device_name(device)
-    if memory_gib is None:
-        total = psutil.virtual_memory().total // workers
-        source = f"this machine's memory divided by {workers}"
-    else:
-        total = round(memory_gib * 2**30)
-        source = "given"
-    if device.type == "cuda":
-        return total, source
-    return total - PROCESS_BYTES, f"{source}, minus {PROCESS_BYTES / 2**30:.2f} for Python and its libraries"

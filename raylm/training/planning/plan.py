@@ -36,8 +36,8 @@ class Plan(ReadableResult):
         checkpointing_advice: A recommendation for a faster or leaner value, or an empty string.
         limit_bytes: Memory available for tensors on each rank.
         memory: Per-rank memory for each strategy.
-        node_bytes: Maximum host memory that the workers or the export need on a node like this machine.
-        node_limit_bytes: Host memory of this machine; 0 if `memory_gib` is set.
+        node_bytes: Maximum host memory that the workers or the export need on one node.
+        node_limit_bytes: A node's host memory; 0 if `memory_gib` is set.
 
     Example:
         plan = raylm.plan("run.yaml", memory_gib=80)

@@ -5,7 +5,6 @@ so each model gets its own engine, as it does for other methods. If a pair doesn
 """
 
 import logging
-import secrets
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from dataclasses import dataclass
 from pydantic import JsonValue
 
 from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import sum_resource
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
@@ -21,7 +21,7 @@ from raylm.errors import ModelError, RaylmError
 from raylm.models.files.folder import derive_model_name, has_score_head, is_adapter, read_json
 from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.template_defaults import read_default_variables
-from raylm.serving.plan import list_serving_nodes
+from raylm.serving.other_applications import name_temporary_application
 from raylm.serving.proxy import find_free_ports
 from raylm.serving.server import run_server
 from raylm.ui.commands.spec import BASE_SUFFIX, CommandReport, CommandSpec
@@ -101,10 +101,11 @@ def configure_server(spec: CommandSpec, models: _Settings) -> ServeConfig:
     """Returns a server's configuration. Its API key comes from the environment."""
     address: _Settings
     if spec.cluster_address:  # Serve's port and proxy are shared by the whole cluster, so they keep their defaults
-        name = f"raylm-ui-{secrets.token_hex(4)}"
-        address = {"cluster_address": spec.cluster_address, "app_name": name, "route_prefix": f"/{name}"}
+        address = {"cluster_address": spec.cluster_address, **name_temporary_application("ui")}
     else:
         address = {"port": find_free_ports(1)[0], "proxy": "python"}
+    if spec.use_gpu != "auto":
+        models = {"num_gpus": int(spec.use_gpu), **models}
     return load_config(
         ServeConfig, models | address, {"start_timeout_s": _START_TIMEOUT_S, "graceful_shutdown_timeout_s": 0}
     )
@@ -131,12 +132,12 @@ def _measure_resources(spec: CommandSpec) -> ChatResources:
 
     from raylm.training.worker.memory import measure_rank_memory
 
-    nodes = list_serving_nodes()
-    num_gpus = int(sum_resource(nodes, "GPU"))
+    nodes = find_nodes(spec.cluster_address)
+    num_gpus = 0 if spec.use_gpu is False else int(sum_resource(nodes, "GPU"))
     if spec.cluster_address:
         free = ray.available_resources()
         num_cpus = min(2, int(free.get("CPU", 0)))  # the rest stays free for training
-        if num_gpus:  # if none is free, the server waits for one
+        if num_gpus or spec.use_gpu is True:  # if none is free, the server waits for one
             return ChatResources(num_cpus, max(1, int(free.get("GPU", 0))), 0)
         return ChatResources(num_cpus, 0, min(node.resources.get("memory", 0) for node in nodes))
     memory_bytes = torch.cuda.get_device_properties(0).total_memory if num_gpus else measure_rank_memory(1).node_free

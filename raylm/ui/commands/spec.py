@@ -36,6 +36,7 @@ class CommandSpec(BaseModel):
     """Hub ID or folder of the base model. None if it's anything else, such as a URL, which would get our API keys."""
     base_revision: str | None
     cluster_address: str | None
+    use_gpu: bool | Literal["auto"]
 
     @property
     def run(self) -> RunDir:
@@ -81,6 +82,7 @@ def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpe
         base=base.path if is_local or is_on_hub else None,
         base_revision=base.revision if is_on_hub else None,
         cluster_address=config.cluster_address,
+        use_gpu=config.use_gpu,
     )
 
 

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from raylm.cluster.connection import count_usable_gpus
+from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
 from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ClusterError
 from raylm.runs.error_reports import BUG, report_error
@@ -43,7 +44,7 @@ def main() -> None:
     logging.getLogger("raylm").setLevel(logging.INFO)
     spec = CommandSpec.model_validate_json(sys.argv[1])
     if spec.cluster_address is None:
-        os.environ.pop("RAY_ADDRESS", None)  # the web UI has already chosen this machine
+        os.environ[ADDRESS_VARIABLE] = LOCAL  # the web UI has already chosen this machine
     try:
         with clean_up_processes(), ExitStack() as stack:
             if spec.name != "export" and spec.cluster_address is None and count_usable_gpus():
@@ -138,6 +139,7 @@ def _evaluate(spec: CommandSpec) -> None:
         output=str(locate_evaluation(spec.folder, spec.run)),
         overwrite=True,
         cluster_address=spec.cluster_address,
+        use_gpu=spec.use_gpu,
     )
     with show_phases("scoring the validation set"):
         run_evaluation(config)

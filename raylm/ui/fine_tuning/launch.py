@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import IO, TypeVar
 
 from raylm.cluster.connection import HEAD
+from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
 from raylm.cluster.ray_jobs import STOP_WAIT_VARIABLE
 from raylm.errors import ClusterError, first_line
 from raylm.serving.application import make_runtime_env
@@ -31,7 +32,10 @@ def start_process(job: JobFolder, attempt: int, lock: IO[str]) -> None:
     """
     with job.locate_log(attempt).open("ab") as log:
         command = [*_build_command(job, attempt), f"--lock={lock.fileno()}"]
-        process = start_command(command, stdout=log, log=log, cwd=job.path, lock=lock.fileno(), is_detached=True)
+        variables = {ADDRESS_VARIABLE: LOCAL}  # the web UI has already chosen this machine
+        process = start_command(
+            command, stdout=log, log=log, cwd=job.path, variables=variables, lock=lock.fileno(), is_detached=True
+        )
     threading.Thread(target=process.wait, name="raylm-job", daemon=True).start()  # else it would become a zombie
 
 

@@ -55,6 +55,8 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
     uploads = [store.find(file_id) for file_id in request.file_ids]
     try:
         settings = _translate(request, [store.locate(upload) for upload in uploads])
+        if config.use_gpu != "auto":
+            settings["cluster.use_gpu"] = config.use_gpu
         train_config = load_config(TrainConfig, settings)
         rows = check_rows(train_config)
         if multiplier := request.options.learning_rate_multiplier:

@@ -12,6 +12,7 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import HTMLResponse
 from pydantic import JsonValue, TypeAdapter
 
+from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
 from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import RaylmError
@@ -96,11 +97,10 @@ def create_router(config: UiConfig) -> APIRouter:
                 return ""
             checked = await run_in_threadpool(check_job, config, request)
             run_dir = await run_in_threadpool(choose_run_dir, config, request)
-            plan = await _compute_plan(checked.format_yaml(run_dir), gpu_memory_gib, connection)
+            plan = await _compute_plan(checked.format_yaml(run_dir), config.cluster_address, gpu_memory_gib, connection)
         if plan is None:
             return ""
-        is_other_machine = config.cluster_address is not None and not gpu_memory_gib
-        return render("ui/new_run/plan.html.jinja", plan=plan, is_other_machine=is_other_machine, gib=format_gib)
+        return render("ui/new_run/plan.html.jinja", plan=plan, gib=format_gib)
 
     return router
 
@@ -118,11 +118,13 @@ def _read_form_values(job: FineTuneJob) -> dict[str, JsonValue]:
     return values
 
 
-async def _compute_plan(yaml: str, gpu_memory_gib: float | None, connection: Request) -> "Plan | None":
+async def _compute_plan(
+    yaml: str, cluster_address: str | None, gpu_memory_gib: float | None, connection: Request
+) -> "Plan | None":
     """Runs `raylm plan` in a subprocess, because measuring the device would leave a CUDA context in the server.
 
     Args:
-        gpu_memory_gib: Plans for GPUs of this size. Default: for the devices of this machine.
+        gpu_memory_gib: Plans for GPUs of this size. Default: for the workers' devices.
 
     Returns:
         None if the client disconnects. The command is then stopped, so it doesn't delay the next plan or the run.
@@ -135,9 +137,10 @@ async def _compute_plan(yaml: str, gpu_memory_gib: float | None, connection: Req
     command = ["raylm.cli", "plan", "--json", "run.yaml"]
     if gpu_memory_gib:
         command += ["cluster.use_gpu=true", f"--memory-gib={gpu_memory_gib}"]
+    variables = {ADDRESS_VARIABLE: cluster_address or LOCAL}
     with TemporaryDirectory(prefix="raylm-plan-") as folder, TemporaryFile() as stdout, TemporaryFile() as log:
         (Path(folder) / "run.yaml").write_text(yaml, encoding="utf-8")
-        with start_command(command, stdout=stdout, log=log, cwd=Path(folder)) as process:
+        with start_command(command, stdout=stdout, log=log, cwd=Path(folder), variables=variables) as process:
             deadline = time.monotonic() + _TIMEOUT_S
             try:
                 while (exit_code := process.poll()) is None:

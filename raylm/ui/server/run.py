@@ -205,9 +205,9 @@ def _has_cluster(address: str | None) -> bool:
     """
     ray = sys.modules.get("ray")  # if it is not imported, it is not connected
     if not (ray and ray.is_initialized()):
-        return not is_local(address) and (address or os.environ.get("RAY_ADDRESS")) != "local"
+        return not is_local(address)
     if not has_started_ray():
-        return True
+        return address != "local"
     if address not in (None, "auto", "local"):
         problem = "cannot be used, because this process has already started its own Ray instance."
         raise ClusterError(f"Ray cluster {address}", problem, "Call raylm.connect(address) before other functions.")

@@ -173,8 +173,6 @@ def test_more_workers_than_the_cluster_has() -> None:
         ({"use_gpu": True}, 0, True, "2 workers need 2 GPUs, but the cluster has 0. Waiting"),
         ({"accelerator_type": "H100"}, 0, True, "no node matches accelerator_type=H100"),
         ({"label_selector": {"ray.io/accelerator-type": "H100"}}, 0, True, "no node matches label_selector"),
-        ({"label_selector": {"ray.io/accelerator-type": "!H100"}}, 0, False, "so the workers run on CPUs"),
-        ({}, 0, False, "so the workers run on CPUs. To request GPUs, set cluster.use_gpu=true"),
         ({"use_gpu": False}, 0, False, ""),
     ],
 )
@@ -304,3 +302,10 @@ def test_workers_get_the_users_thread_count_but_not_rays(
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     assert find_resources(_config()).threads == threads
+
+
+@pytest.mark.parametrize("selector", [{}, {"team": "a"}, {"ray.io/accelerator-type": "!H100"}])
+def test_a_cluster_that_has_no_gpu_yet_needs_a_choice(selector: dict[str, str]) -> None:
+    with pytest.raises(ClusterError) as caught:
+        plan_resources(_config(label_selector=selector), [Node({"CPU": 4}, {NODE_GROUP: "head"})])
+    assert caught.value.where == "cluster.use_gpu"

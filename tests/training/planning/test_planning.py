@@ -23,7 +23,8 @@ from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.training.checks.run import check_run
-from raylm.training.planning.estimate import PROCESS_BYTES, Plan
+from raylm.training.planning.estimate import Plan
+from raylm.training.planning.hardware import PROCESS_BYTES
 from raylm.training.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
 from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.planning.plan import _format_parts, _format_totals, format_plan
@@ -475,3 +476,9 @@ def test_copies_of_a_sharded_model_need_more_memory(make_plan: Any) -> None:
     copies = make_plan(*fsdp, "cluster.num_workers=4", "fsdp.shard_size=2").chosen
     two = make_plan(*fsdp, "cluster.num_workers=2").chosen
     assert (copies.weights, copies.gradients, copies.optimizer) == (two.weights, two.gradients, two.optimizer)
+
+
+@pytest.mark.parametrize("output", ["auto", "runs/mine"])
+def test_a_plan_in_a_job_needs_no_shared_output(make_plan: Any, output: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
+    assert make_plan(f"run.output={output}").fits

@@ -128,7 +128,7 @@ def test_a_plan_is_stopped_when_the_form_changes() -> None:
         started.update(set(psutil.Process().children()) - children)
         return {"type": "http.disconnect"}
 
-    assert asyncio.run(_compute_plan("", None, Request({"type": "http"}, disconnect))) is None
+    assert asyncio.run(_compute_plan("", None, None, Request({"type": "http"}, disconnect))) is None
     assert [process.is_running() for process in started] == [False]
 
 

@@ -1,0 +1,39 @@
+"""Makes Ray's `serve run IMPORT_PATH` choose its cluster as raylm's commands do, and spare other applications."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from raylm.cluster.connection import connect_to_ray, is_connected
+from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL, LOCAL_REMEDY, find_cluster
+from raylm.errors import ServingError
+from raylm.serving.other_applications import describe_application
+from raylm.serving.status import list_applications
+
+
+@contextmanager
+def connect_for_serve_run() -> Iterator[None]:
+    """Connects for the block to the cluster that `serve run` is about to deploy to. Does nothing in other programs.
+
+    Raises:
+        ClusterError: The cluster can't be reached.
+        ServingError: It has applications. As of Ray 2.61, `serve run` deletes them all on Ctrl-C and on any error.
+    """
+    context = click.get_current_context(silent=True)
+    # With --reload, the application is built again while it's running.
+    if context is None or context.command_path != "serve run" or is_connected():
+        yield
+        return
+    cluster = find_cluster(context.params["address"])
+    os.environ[ADDRESS_VARIABLE] = cluster or LOCAL  # for the command's own `ray.init`, which trusts any record
+    if cluster is None:
+        yield
+        return
+    with connect_to_ray(cluster):
+        if names := list(list_applications()):
+            problem = f"would delete the {describe_application(names[0])} when it stops."
+            remedy = f"Use raylm serve or raylm deploy, which can share a cluster. {LOCAL_REMEDY}"
+            raise ServingError("serve run", problem, remedy)
+        yield

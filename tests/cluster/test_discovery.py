@@ -1,0 +1,108 @@
+"""Which cluster a command uses."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from ray._private.utils import write_ray_address
+
+from raylm.cluster.discovery import find_cluster
+from raylm.errors import ClusterError
+from tests.support.ports import free_port
+from tests.support.ray_head import BIN, HeadNode, head_node
+
+ROOT = Path(__file__).parents[2]
+
+ASK_FOR_NODES = """
+import sys
+import ray
+from raylm.config.serving import ServeArgs
+from raylm.config.shared import ClusterConfig
+from raylm.serving.application import plan_for_serve
+from raylm.training.planning.hardware import find_hardware
+
+assert plan_for_serve(ServeArgs(model=sys.argv[1])).models[0].num_gpus == 1
+hardware = find_hardware(ClusterConfig(num_workers=16), 80)
+assert (hardware.device.type, hardware.node_workers) == ("cuda", 8)
+assert not ray.is_initialized()
+"""
+SERVE_RUN = """
+import subprocess
+import sys
+import raylm
+from ray import serve
+
+with raylm.connect():
+    serve.start(http_options={"port": int(sys.argv[1])})
+    serve.run(serve.deployment(name="other")(lambda: "hello").bind(), name="other")
+    done = subprocess.run(sys.argv[2:], capture_output=True, text=True, timeout=200)
+    assert "ServingError: serve run:" in done.stderr, done.stderr
+    assert list(serve.status().applications) == ["other"]
+"""
+
+
+@pytest.fixture(scope="module")
+def head() -> Iterator[HeadNode]:
+    with head_node(num_cpus=1, num_gpus=8) as node:
+        yield node
+
+
+@pytest.mark.parametrize(
+    ("address", "variable", "expected"),
+    [
+        ("a:1", "b:2", "a:1"),
+        ("a:1", "local", "a:1"),
+        (None, "b:2", "b:2"),
+        ("auto", "b:2", "b:2"),
+        ("local", "b:2", None),
+        (None, "local", None),
+        (None, "", None),
+    ],
+)
+def test_an_address_precedes_the_variable_and_a_stale_record_is_ignored(
+    address: str | None, variable: str, expected: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAY_ADDRESS", variable)
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
+    (tmp_path / "ray").mkdir()
+    write_ray_address("192.0.2.1:6379", str(tmp_path / "ray"))
+    assert find_cluster(address) == expected
+
+
+def test_benchmarks_ignore_running_clusters() -> None:
+    command = [sys.executable, "-c", "import os, benchmarks; print(os.environ['RAY_ADDRESS'])"]
+    assert subprocess.check_output(command, cwd=ROOT, env=os.environ | {"RAY_ADDRESS": "a:1"}, text=True) == "local\n"
+
+
+@pytest.mark.integration
+def test_only_this_users_recorded_cluster_is_found(
+    head: HeadNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAY_TMPDIR", head.environment["RAY_TMPDIR"])
+    assert find_cluster(None) is None  # the tests opt out
+    monkeypatch.delenv("RAY_ADDRESS")
+    assert str(find_cluster(None)).endswith(head.address.removeprefix("127.0.0.1"))
+    assert find_cluster("local") is None
+    with monkeypatch.context() as other_user:
+        other_user.setattr(os, "getuid", lambda: 54321)
+        assert find_cluster(None) is None
+        with pytest.raises(ClusterError):
+            find_cluster("auto")
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))  # as after `ray start --temp-dir`
+    assert find_cluster(None) is None
+    assert find_cluster("auto")
+
+
+@pytest.mark.integration
+def test_plans_use_the_gpus_of_the_found_cluster(head: HeadNode, served_model_dir: Path) -> None:
+    subprocess.run([sys.executable, "-c", ASK_FOR_NODES, served_model_dir], env=head.environment, check=True)
+
+
+@pytest.mark.slow
+def test_serve_run_spares_other_applications(head: HeadNode, served_model_dir: Path) -> None:
+    command = [str(BIN / "serve"), "run", "serve.chat:app", f"model={served_model_dir}"]
+    program = [sys.executable, "-c", SERVE_RUN, str(free_port()), *command]
+    subprocess.run(program, cwd=ROOT, env=head.environment, check=True)
