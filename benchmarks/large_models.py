@@ -182,7 +182,7 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     def save(strategy: FsdpStrategy, name: str) -> Path:
         writer = CheckpointWriter(folder / name, rank=rank, world_size=ranks, asynchronous=False)
         dist.barrier()  # on rank 0, it has deleted incomplete checkpoints
-        writer.save(strategy.collect_ranges(), CheckpointMeta(1), last=True)
+        writer.save(strategy.collect_ranges(), CheckpointMeta(1))
         writer.wait()
         dist.barrier()
         return list_checkpoints(folder / name)[-1]

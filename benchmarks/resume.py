@@ -7,6 +7,8 @@
 2. Takes steps of 4,096 tokens with SmolLM2-135M: without checkpoints, with a checkpoint after every step that is
    written in the background, and with one that training waits for. The result is the additional time per step, relative
    to a step without a checkpoint. The three take turns in one process, after a round to warm up.
+3. With `--memory`, instead: the extra host memory of a blocking save, for 1.5 GiB of state in tensors of 128 MiB.
+   They're on a GPU, which is simulated in PyTorch's CPU build.
 
 The last line of stdout is one JSON object.
 """
@@ -21,6 +23,7 @@ import sys
 import tempfile
 import threading
 import time
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -176,14 +179,37 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
     return extra, step, num_bytes
 
 
+def _measure_save_memory() -> float:
+    """Returns the extra MiB of a blocking save. Needs a new process, because the simulation changes PyTorch."""
+    is_simulated = metadata.version("torch").endswith("+cpu")
+    if is_simulated:
+        from tests.gpu.pretended import OnGpu
+    import torch
+
+    from benchmarks.large_models import Peak
+    from raylm.runs.checkpoints.layout import CheckpointMeta
+    from raylm.runs.checkpoints.state import TensorRange
+    from raylm.runs.checkpoints.writer import CheckpointWriter
+
+    tensors = [OnGpu(torch.ones(2**25)) if is_simulated else torch.ones(2**25, device="cuda") for _ in range(12)]
+    ranges = {f"model/{number}": TensorRange(tensor, 0, (len(tensor),)) for number, tensor in enumerate(tensors)}
+    with tempfile.TemporaryDirectory() as folder, Peak() as peak:
+        CheckpointWriter(Path(folder), asynchronous=False).save(ranges, CheckpointMeta(1))
+    return peak.mib
+
+
 def main() -> None:
-    """Runs both parts."""
+    """Runs the parts."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--model", default=SMOLLM2)
     parser.add_argument("--tokens", type=int, default=4096)
     parser.add_argument("--steps", type=int, default=3)
     parser.add_argument("--quick", action="store_true", help="a tiny model: checks the script, not the figures")
+    parser.add_argument("--memory", action="store_true", help="only measure the host memory of a blocking save")
     options = parser.parse_args()
+    if options.memory:
+        print(json.dumps({"extra host memory of a blocking save of 1,536 MiB, MiB": round(_measure_save_memory())}))
+        return
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         _settings(folder)

@@ -370,7 +370,7 @@ class CheckpointConfig(BaseConfig):
     mode: Literal["min", "max"] | None = None
     """Whether a lower or a higher value is better. Default: `max` for accuracies and rewards, otherwise `min`."""
     asynchronous: bool = True
-    """Write checkpoints in the background. Needs enough host memory for a copy of each rank's state."""
+    """Write checkpoints in the background whenever host memory has room for a copy of the state."""
 
     @model_validator(mode="after")
     def check_intervals(self) -> Self:

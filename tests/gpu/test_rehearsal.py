@@ -106,6 +106,42 @@ def test_a_kernel_with_wrong_gradients_stops_the_run(process: Ranks, model: Path
         process.run(1, train_with_fault, model, tmp_path / "auto", "scale", [])
 
 
+def measure_saves(rank: int, world_size: int, folder: Path) -> list[int]:
+    """Returns how many of 12 tensors are in host memory at once, in a blocking and in a background save."""
+    import torch
+    from torch.multiprocessing.reductions import StorageWeakRef
+
+    from raylm.runs.checkpoints.layout import CheckpointMeta
+    from raylm.runs.checkpoints.state import TensorRange
+    from raylm.runs.checkpoints.writer import CheckpointWriter
+    from tests.gpu import pretended
+
+    run = pretended.run
+    copies = []
+    peaks: list[int] = []
+
+    def count_copies(*arguments: Any) -> Any:
+        result = run(*arguments)
+        if type(result) is torch.Tensor:
+            copies.append(StorageWeakRef(result.untyped_storage()))
+            peaks[-1] = max(peaks[-1], sum(not copy.expired() for copy in copies))
+        return result
+
+    ranges = {str(n): TensorRange(pretended.OnGpu(torch.ones(8)), 0, (8,), is_constant=n < 6) for n in range(12)}
+    writer = CheckpointWriter(folder)
+    with mock.patch.object(pretended, "run", count_copies):
+        for step, copy in enumerate((False, True)):
+            peaks.append(0)
+            writer.save(ranges, CheckpointMeta(step), copy=copy)
+            writer.wait()
+    assert all(copy.expired() for copy in copies)
+    return peaks
+
+
+def test_a_blocking_save_streams_from_the_gpu(process: Ranks, tmp_path: Path) -> None:
+    assert process.run(1, measure_saves, tmp_path) == [[2, 12]]
+
+
 def waits_of_steps(rank: int, world_size: int, model: Path, folder: Path) -> list[Any]:
     """Returns where the host waits for the GPU in two steps, and how often."""
     from tests.gpu.pretended import GPU, pretended_gpu, waits

@@ -60,9 +60,12 @@ class _Handler(BaseHTTPRequestHandler):
                 for name, content in commits[match[1]].items()
             ]
             self._send(200, json.dumps(entries).encode())
-        elif match := re.fullmatch(r"/datasets/org/rows/resolve/(\w+)/(.+)", path):
+        elif match := re.fullmatch(r"(?:/datasets)?/org/rows/resolve/(\w+)/(.+)", path):
             cdn = self.headers["Host"].replace("127.0.0.1", "http://localhost")
-            content = commits[match[1]][match[2]]
+            content = commits[match[1]].get(match[2])
+            if content is None:
+                self._send(404, headers={"X-Error-Code": "EntryNotFound", "X-Repo-Commit": match[1]})
+                return
             headers = {
                 "Location": f"{cdn}/cdn{self.path}?signature=secret",
                 "X-Linked-Size": str(len(content)),

@@ -27,6 +27,8 @@ from raylm.storage.safetensors_header import encode_header, parse_header
 
 _CHECKED_BYTES = 2**20
 """How much of a tensor one checksum covers."""
+_COPIED_BYTES = 16 * _CHECKED_BYTES
+"""How much of a tensor is copied to host memory at a time."""
 _MAX_UNUSED_BYTES = 2 * 2**20
 """Downloading this much takes about as long as starting another request."""
 _DTYPES = {
@@ -50,23 +52,30 @@ def get_kind(name: str) -> str:
     return parts[-1] if parts[0] == "optimizer" else parts[0]
 
 
-def serialize_shard(tensors: Mapping[str, Tensor], *, has_checksums: bool = True) -> Iterator[memoryview]:
-    """Yields the header, and then the content of flat CPU tensors in chunks, without copying it."""
-    keys = sorted(tensors, key=lambda key: _get_section_key(key, tensors[key].dtype))
+def serialize_shard(
+    tensors: Mapping[str, Tensor], *, has_checksums: bool = True, dtype: torch.dtype | None = None
+) -> Iterator[memoryview]:
+    """Yields the header, and then the flattened tensors in chunks, converted to `dtype` if it's given.
+
+    Tensors on a GPU are never in host memory as a whole. The cost is copying them twice, first for the checksums.
+    """
+    dtypes = {key: dtype or tensor.dtype for key, tensor in tensors.items()}
+    keys = sorted(tensors, key=lambda key: _get_section_key(key, dtypes[key]))
     entries = {}
     offset = 0
     for key in keys:
-        tensor = tensors[key]
+        end = offset + tensors[key].numel() * dtypes[key].itemsize
+        chunks = _read_chunks(tensors[key], dtypes[key]) if has_checksums else ()
         entries[key] = {
-            "dtype": _DTYPE_NAMES[tensor.dtype],
-            "shape": [len(tensor)],
-            "data_offsets": [offset, offset + tensor.nbytes],
-            "crc32": _compute_checksums(_view_bytes(tensor)) if has_checksums else [],
+            "dtype": _DTYPE_NAMES[dtypes[key]],
+            "shape": [tensors[key].numel()],
+            "data_offsets": [offset, end],
+            "crc32": [checksum for chunk in chunks for checksum in _compute_checksums(chunk)],
         }
-        offset += tensor.nbytes
+        offset = end
     yield memoryview(encode_header(entries))
     for key in keys:
-        yield from _split(_view_bytes(tensors[key]), CHUNK_BYTES)
+        yield from _read_chunks(tensors[key], dtypes[key])
 
 
 @dataclass(slots=True)
@@ -212,15 +221,12 @@ def _view_pages(mapping: mmap.mmap, start: int, end: int) -> memoryview:
     return view
 
 
-def _view_bytes(tensor: Tensor) -> memoryview:
-    values = tensor.contiguous()
-    # PyTorch calls a single element contiguous whatever its stride, but `view` needs a stride of 1.
-    return memoryview(values.as_strided(values.shape, (1,)).view(torch.uint8).numpy().data)
-
-
-def _split(data: memoryview, num_bytes: int) -> list[memoryview]:
-    return [data[start : start + num_bytes] for start in range(0, len(data), num_bytes)]
+def _read_chunks(tensor: Tensor, dtype: torch.dtype) -> Iterator[memoryview]:
+    for chunk in tensor.flatten().split(_COPIED_BYTES // dtype.itemsize):
+        values = chunk.to("cpu", dtype).contiguous()
+        # PyTorch calls a single element contiguous whatever its stride, but `view` needs a stride of 1.
+        yield memoryview(values.as_strided(values.shape, (1,)).view(torch.uint8).numpy().data)
 
 
 def _compute_checksums(data: memoryview) -> list[int]:
-    return [zlib.crc32(block) for block in _split(data, _CHECKED_BYTES)]
+    return [zlib.crc32(data[start : start + _CHECKED_BYTES]) for start in range(0, len(data), _CHECKED_BYTES)]

@@ -28,13 +28,18 @@ class TensorRange:
         values: The elements, in any shape.
         start: Index of the first element.
         shape: Shape of the full tensor.
-        is_constant: Whether `values` never change, so that they can be written during training without a copy.
+        is_constant: Whether `values` never change.
     """
 
     values: Tensor
     start: int
     shape: tuple[int, ...]
     is_constant: bool = False
+
+    @property
+    def needs_copy(self) -> bool:
+        """Whether `values` must be copied to host memory to be written while training continues."""
+        return not (self.is_constant and self.values.is_cpu)
 
 
 def select_rank_ranges(state: Mapping[str, Tensor], *, rank: int, world_size: int) -> dict[str, TensorRange]:

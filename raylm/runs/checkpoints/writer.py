@@ -1,6 +1,6 @@
 """Writes checkpoints to a folder or to object storage while training continues.
 
-Each rank copies its ranges of the state into host memory. A thread streams them to the rank's shard, and then writes a
+On each rank, a thread streams its ranges of the state (or a copy, if training goes on) to a shard, and then writes a
 receipt. Rank 0 waits for all receipts and writes checkpoint.json, so a checkpoint counts only when it's complete. Each
 group of workers has a token that keeps out the files of a lost group. On disk, the token names a hidden folder that is
 renamed at the end. Object storage can't rename, so there it's part of the file names.
@@ -37,6 +37,7 @@ from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, make_folder, retry, write_file
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor
 
     from raylm.runs.checkpoints.state import TensorRange
@@ -58,6 +59,7 @@ class CheckpointWriter:
         token: str = "alone",
         asynchronous: bool = True,
         durable: bool = True,
+        dtype: "torch.dtype | None" = None,
         keep_last: int | None = None,
         keep_best: bool = False,
         store_history: Callable[[], None] = lambda: None,
@@ -69,6 +71,7 @@ class CheckpointWriter:
             token: A new random string, the same on all ranks.
             asynchronous: Whether `save` returns before the checkpoint is written.
             durable: Whether checkpoints must survive this process, and have checksums.
+            dtype: The type in which all tensors are written. By default, each keeps its own.
             keep_last: Number of checkpoints to keep, None for all.
             keep_best: Whether the best checkpoint is kept in addition.
             store_history: Called before this rank's shard counts, so a checkpoint is never ahead of the stored metrics.
@@ -77,6 +80,7 @@ class CheckpointWriter:
         self._step_file = step_file
         self._store_history = store_history
         self._durable = durable
+        self._dtype = dtype
         self._root = root
         self._rank = rank
         self._world_size = world_size
@@ -94,11 +98,11 @@ class CheckpointWriter:
         if rank == 0:
             retry(_delete_leftovers, root)
 
-    def save(self, ranges: "Mapping[str, TensorRange]", meta: CheckpointMeta, *, last: bool = False) -> None:
+    def save(self, ranges: "Mapping[str, TensorRange]", meta: CheckpointMeta, *, copy: bool = True) -> None:
         """Waits for the previous write, then starts writing a checkpoint.
 
         Args:
-            last: True if the ranges won't change before they're written, so they need no copy.
+            copy: False if the caller waits for the write before it changes the ranges.
 
         Raises:
             CheckpointError: A checkpoint can't be written.
@@ -107,15 +111,13 @@ class CheckpointWriter:
         self._started_at = time.monotonic()
         self.write_s = math.inf
         shapes = {name: list(tensor_range.shape) for name, tensor_range in ranges.items()}
-        training_continues = self._asynchronous and not last
-        changing: dict[str, Tensor] = {}
         tensors: dict[str, Tensor] = {}  # in the order of `ranges`, which reading ahead relies on
         for name, tensor_range in ranges.items():
-            key = f"{name}@{tensor_range.start}"
-            tensors[key] = tensor_range.values.detach().flatten()
-            if training_continues and not tensor_range.is_constant:
-                changing[key] = tensors[key]
-        tensors = {key: tensor.cpu() for key, tensor in (tensors | _copy(changing)).items()}
+            values = tensor_range.values.detach()
+            if self._asynchronous and copy and tensor_range.needs_copy:
+                # Not pinned: PyTorch rounds pinned blocks up to powers of two, and never releases them.
+                values = values.to("cpu", copy=True)
+            tensors[f"{name}@{tensor_range.start}"] = values
         self._thread = threading.Thread(target=self._write, args=(tensors, shapes, meta), daemon=True)
         self._thread.start()
         if not self._asynchronous:
@@ -180,7 +182,7 @@ class CheckpointWriter:
         """Returns the shard's entry in `CheckpointMeta.files`."""
         from raylm.runs.checkpoints.shard import serialize_shard
 
-        chunks = serialize_shard(tensors, has_checksums=self._durable)
+        chunks = serialize_shard(tensors, has_checksums=self._durable, dtype=self._dtype)
         header = next(chunks)
         size = 0
         flushed = 0
@@ -256,21 +258,6 @@ def _rename_durably(folder: Path, name: str) -> None:
     folder.rename(folder.with_name(name))
     with contextlib.suppress(OSError):
         _flush(folder.parent)
-
-
-def _copy(tensors: "dict[str, Tensor]") -> "dict[str, Tensor]":
-    """Copies tensors into host memory. Copies from a GPU use pinned memory, which torch reuses for the next
-    checkpoint."""
-    import torch
-
-    pinned = any(tensor.is_cuda for tensor in tensors.values())
-    copies = {}
-    for key, tensor in tensors.items():
-        copy = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=pinned)
-        copies[key] = copy.copy_(tensor, non_blocking=pinned)
-    if pinned:
-        torch.cuda.synchronize()
-    return copies
 
 
 def _flush(path: Path) -> None:

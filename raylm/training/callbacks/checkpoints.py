@@ -1,9 +1,10 @@
 """Reads a checkpoint before the first step, and writes checkpoints at intervals and at the end."""
 
 import contextlib
+import logging
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import torch
 
@@ -19,6 +20,9 @@ from raylm.storage.remote_path import retry
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
 from raylm.training.worker.data import WorkerData
+from raylm.training.worker.memory import fits_in_host_memory
+
+logger = logging.getLogger(__name__)
 
 DEFAULT_INTERVAL_S = 600.0
 MAX_WRITING_RATIO = 0.05
@@ -32,6 +36,7 @@ class Checkpoints(Callback):
     def __init__(self, data: WorkerData, store_history: Callable[[], None]) -> None:
         self._store_history = store_history
         self._data = data
+        self._has_logged_waiting = False
 
     def start(self, run: Run) -> None:
         """Loads the checkpoint that the run resumes from, and creates the writer."""
@@ -82,7 +87,7 @@ class Checkpoints(Callback):
             run.needs_backup = time.monotonic() - self._saved_at >= interval_s
 
     def save(self, run: Run) -> None:
-        """Writes a checkpoint. After the last step, waits until the checkpoint is complete."""
+        """Writes a checkpoint. Waits until it's complete after the last step, or if a copy of the state doesn't fit."""
         self._saved_at = time.monotonic()
         if run.job.replay and not (run.job.replay.saves and run.is_over):
             return
@@ -104,10 +109,18 @@ class Checkpoints(Callback):
             window_start=self._data.find_window_start(run),
             epoch=self._data.count_epochs(run),
         )
-        waits = run.is_over or not run.config.checkpoint.asynchronous
-        self._writer.save(ranges, meta, last=waits)
-        if waits:
+        in_background = run.config.checkpoint.asynchronous and not run.is_over and self._can_copy(run, ranges.values())
+        self._writer.save(ranges, meta, copy=in_background)
+        if not in_background:
             self._wait(run)
+
+    def _can_copy(self, run: Run, ranges: Iterable[TensorRange]) -> bool:
+        num_bytes = sum(tensor_range.values.nbytes for tensor_range in ranges if tensor_range.needs_copy)
+        fits = fits_in_host_memory(num_bytes, world_size=run.strategy.world_size)
+        if not fits and run.strategy.rank == 0 and not self._has_logged_waiting:
+            logger.info("training pauses for checkpoints: there's too little RAM to write them in the background")
+            self._has_logged_waiting = True
+        return fits
 
     def _wait(self, run: Run) -> None:
         """Waits until all ranks have written their shards. Any rank's bytes are a heartbeat for all of them, so waiting

@@ -8,7 +8,6 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
@@ -70,11 +69,11 @@ class RolloutEvaluation(Callback):
         if self._start_engines:
             self._engines = self._start_engines()
         run.show(Phase.STARTING_ENGINES)
-        self._dtype = self._wait(run, self._submit(lambda engines: engines.start()), "is starting the engines")
+        dtype = self._wait(run, self._submit(lambda engines: engines.start()), "is starting the engines")
         folder = None
         if run.strategy.rank == 0:
             trainable = run.strategy.module.named_trainable_parameters()
-            num_bytes = sum(parameter.numel() for _, parameter in trainable) * self._dtype.itemsize
+            num_bytes = sum(parameter.numel() for _, parameter in trainable) * dtype.itemsize
             parent = choose_weights_folder(run.job.run.rollouts, num_bytes * (self._num_kept + 1))
             folder = self._folders.enter_context(work_folder(parent))
         folder = run.strategy.broadcast(folder)
@@ -86,6 +85,7 @@ class RolloutEvaluation(Callback):
             world_size=run.strategy.world_size,
             asynchronous=False,
             durable=False,
+            dtype=dtype,
             keep_last=self._num_kept,
         )
 
@@ -111,11 +111,8 @@ class RolloutEvaluation(Callback):
     def _publish_weights(self, run: Run) -> PolicyWeights:
         """Writes the trainable weights for the engines, unless it has done so in this step. All ranks must call it."""
         if self._weights is None or self._weights.step != run.step:
-            ranges = {
-                name: replace(tensor_range, values=tensor_range.values.detach().to("cpu", self._dtype))
-                for name, tensor_range in run.strategy.collect_ranges().items()
-                if name.startswith("model/")
-            }
+            state = run.strategy.collect_ranges()
+            ranges = {name: state[name] for name in state if name.startswith("model/")}
             torch.cuda.empty_cache()  # for engines that share the GPU
             self._writer.save(ranges, CheckpointMeta(self._num_published))
             self._weights = PolicyWeights(run.step, self._folder / format_checkpoint_name(self._num_published))

@@ -1,4 +1,4 @@
-"""Decides where QLoRA keeps a model's experts until they are quantized: in host memory or on disk.
+"""Decides what fits in host memory: QLoRA's experts until they are quantized, and a checkpoint's copy of the state.
 
 The workers decide, because a restart can bring different nodes or a different number of workers.
 """
@@ -25,13 +25,17 @@ logger = logging.getLogger(__name__)
 
 _CGROUP_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
 """Files with the memory limit of a container, in versions 2 and 1 of cgroups."""
+_CGROUP_USAGE = ("anon", "shmem", "rss")
+"""The entries in either version's memory.stat that the kernel can't reclaim, unlike cached files."""
+_RAY_RESERVE_RATIO = 0.05
+"""Ray kills workers when less than this fraction of a node's memory is free."""
 _HOST_SHARE_OF_EXPERTS = 0.8
 """Fraction of a rank's host memory that experts may take before they are quantized."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankMemory:
-    """The host memory of a rank before it loads the model, in bytes.
+    """The host memory of a rank, in bytes.
 
     Attributes:
         node_free: Free host memory, which all ranks of the node share.
@@ -71,12 +75,26 @@ def choose_experts_folder(job: WorkerJob, host_share: float, *, rank: int, world
     return job.run.path
 
 
+def fits_in_host_memory(num_bytes: int, *, world_size: int) -> bool:
+    """Returns whether all ranks can allocate their own `num_bytes` at once, and leave as much again for the next steps.
+
+    All ranks must call it, and get the same answer.
+    """
+    ranks = [(measure_rank_memory(1.0), num_bytes)] * world_size
+    if world_size > 1:
+        dist.all_gather_object(ranks, ranks[0])
+    needed = Counter[str]()
+    for rank, rank_bytes in ranks:
+        needed[rank.node] += rank_bytes
+    return all(2 * needed[rank.node] <= rank.node_free - _RAY_RESERVE_RATIO * rank.host_reserved for rank, _ in ranks)
+
+
 def measure_rank_memory(host_share: float) -> RankMemory:
     """Returns the memory that this process can use now."""
     host = psutil.virtual_memory()
     container = _read_container_limit()
     reserved = min(host.total, container) * host_share
-    return RankMemory(socket.gethostname(), min(host.available, container), reserved)
+    return RankMemory(socket.gethostname(), min(host.available, container - _read_container_usage()), reserved)
 
 
 def find_host_limit(ranks: Sequence[RankMemory]) -> float:
@@ -90,6 +108,14 @@ def _read_container_limit() -> float:
         with suppress(OSError, ValueError):  # no such file, or `max`
             return int(file.read_text())
     return math.inf
+
+
+def _read_container_usage() -> int:
+    for file in _CGROUP_LIMITS:
+        with suppress(OSError):
+            entries = map(str.split, file.with_name("memory.stat").read_text().splitlines())
+            return sum(int(entry[1]) for entry in entries if entry[0] in _CGROUP_USAGE)
+    return 0
 
 
 def _count_quantized_expert_weights(config: TrainConfig) -> int:

@@ -236,7 +236,7 @@ def test_a_rank_that_cannot_write_is_named_by_both(tmp_path: Path) -> None:
 
 
 def test_what_changes_while_it_is_written_is_not_in_it(tmp_path: Path) -> None:
-    """`save` copies the ranges before it returns, except for the last checkpoint."""
+    """`save` copies the ranges before it returns, unless the caller will wait."""
     weights = torch.zeros(3_000_000)
     writer = CheckpointWriter(tmp_path)
     for step in (1, 2):
@@ -271,7 +271,7 @@ def test_constant_ranges_are_written_without_a_copy(tmp_path: Path, monkeypatch:
 def test_ranges_that_are_missing_are_found(tmp_path: Path) -> None:
     for step, start in ((1, 1), (2, 0)):
         writer = CheckpointWriter(tmp_path)
-        writer.save({"a": TensorRange(torch.ones(2), start, (4,))}, CheckpointMeta(step), last=True)
+        writer.save({"a": TensorRange(torch.ones(2), start, (4,))}, CheckpointMeta(step), copy=False)
         writer.wait()
         path = tmp_path / f"step-{step:08d}"
         with pytest.raises(CheckpointError, match=r"is missing elements of a"):

@@ -1,6 +1,8 @@
 """Checkpoints that the ranks write straight to object storage."""
 
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -40,6 +42,26 @@ def test_shards_are_safetensors_files(tmp_path: Path) -> None:
     path = find_checkpoint(tmp_path, "last")
     for name, tensor in tensors.items():
         torch.testing.assert_close(SavedState(path, read_meta(path)).read_range(name, 1, 2), tensor[1:])
+
+
+def test_a_retry_streams_and_converts_all_chunks_again(root: RemotePath, monkeypatch: pytest.MonkeyPatch) -> None:
+    failures = [StorageError("s3://data", "is unreachable.")]
+
+    def fail_midway(tensors: Mapping[str, torch.Tensor], **options: Any) -> Iterator[memoryview]:
+        for number, chunk in enumerate(serialize_shard(tensors, **options)):
+            if number == 2 and failures:
+                raise failures.pop()
+            yield chunk
+
+    monkeypatch.setattr("raylm.runs.checkpoints.shard.serialize_shard", fail_midway)
+    monkeypatch.setattr("raylm.runs.checkpoints.shard._COPIED_BYTES", 2**20)
+    monkeypatch.setattr("raylm.storage.remote_path.RETRY_DELAYS_S", (0,))
+    transposed = torch.randn(1100, 1001).T
+    writer = CheckpointWriter(root, asynchronous=False, dtype=torch.bfloat16)
+    writer.save({"a": TensorRange(transposed, 0, (1001, 1100))}, CheckpointMeta(1))
+    path = find_checkpoint(root, "last")
+    assert not failures
+    assert torch.equal(SavedState(path, read_meta(path))["a"], transposed.bfloat16())
 
 
 def test_a_large_shard_is_split_into_files(root: RemotePath, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,157 @@
+"""Checks that the workers' disks have room for the model's download, the checkpoints and the export."""
+
+import math
+import shutil
+import socket
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from raylm.cluster.connection import call_on_nodes, is_on_cluster
+from raylm.cluster.placement import list_nodes
+from raylm.config.train import TrainConfig
+from raylm.errors import RaylmError, RunDirError
+from raylm.models.files.download import open_model_uri
+from raylm.models.files.folder import INDEX_FILE, fetch_model_files, list_model_files, read_json
+from raylm.runs.checkpoints.layout import list_checkpoint_folders, list_checkpoints, parse_checkpoint_step
+from raylm.runs.run_dir import RunDir
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.urls import HUB_TIMEOUT_S
+from raylm.utils.formatting import format_count, format_gib, join_names
+
+
+@dataclass(frozen=True, slots=True)
+class _Need:
+    """How much a folder grows at most during training, and by the end of the export. `setting` moves the folder."""
+
+    name: str
+    folder: Path
+    setting: str
+    training_bytes: int
+    final_bytes: int
+
+
+def find_disk_shortage(
+    config: TrainConfig, run: RunDir, *, checkpoint_bytes: int, export_bytes: int, num_steps: int | None = None
+) -> RaylmError | None:
+    """Returns an error if a file system would fill up on one of the nodes that the workers may be placed on.
+
+    Args:
+        checkpoint_bytes: One checkpoint, summed over all ranks.
+        export_bytes: The exported model and adapter. For a run in object storage, add the checkpoint's weights.
+        num_steps: The run's length, if known. A short run writes fewer checkpoints than it could keep.
+    """
+
+    def check_node() -> RaylmError | None:
+        needs = list(_list_downloads(config))
+        replaced = () if config.training.resume else (run.export, run.adapter)
+        freed = _sum_sizes(file for folder in replaced for file in list_model_files(folder))
+        added = export_bytes if config.export.enabled else 0
+        needs.append(_Need("the export", run.path, "XDG_CACHE_HOME" if run.uri else "output", -freed, added - freed))
+        if not isinstance(run.checkpoints, Path):
+            return _find_full_disk(needs)
+        planned, fewest = (
+            _plan_checkpoints(config, run.checkpoints, checkpoint_bytes, keep_last, num_steps)
+            for keep_last in (config.checkpoint.keep_last, 1)
+        )
+        advice = "" if _find_full_disk([*needs, fewest]) else " Setting checkpoint.keep_last=1 is also enough."
+        return _find_full_disk([*needs, planned], advice)
+
+    if not is_on_cluster():
+        return check_node()
+    nodes = [node for node in config.cluster.placement.select(list_nodes()) if node.resources.get("CPU")]
+    gpu_nodes = [node for node in nodes if node.resources.get("GPU")]
+    if config.cluster.use_gpu is True or (config.cluster.use_gpu == "auto" and gpu_nodes):
+        nodes = gpu_nodes
+    return next(filter(None, call_on_nodes([node.id for node in nodes], check_node).values()), None)
+
+
+def _find_full_disk(needs: Iterable[_Need], advice: str = "") -> RunDirError | None:
+    disks: dict[int, list[_Need]] = {}
+    for need in needs:
+        disks.setdefault(_find_existing(need.folder).stat().st_dev, []).append(need)
+    for disk in disks.values():
+        num_bytes = max(sum(need.training_bytes for need in disk), sum(need.final_bytes for need in disk))
+        usage = shutil.disk_usage(_find_existing(disk[0].folder))
+        if usage.total and num_bytes > usage.free:  # some mounted buckets report no size
+            growing = [need for need in disk if max(need.training_bytes, need.final_bytes) > 0]
+            names = join_names([need.name for need in growing])
+            settings = join_names(sorted({need.setting for need in growing}))
+            return RunDirError(
+                f"{growing[-1].folder} on {socket.gethostname()}",
+                f"has {format_gib(usage.free)} GiB free, but needs {format_gib(num_bytes)} GiB for {names}.",
+                f"Free up disk space, or point {settings} to a larger disk.{advice}",
+            )
+    return None
+
+
+def _plan_checkpoints(config: TrainConfig, root: Path, num_bytes: int, keep_last: int, num_steps: int | None) -> _Need:
+    """Old checkpoints are only deleted once a new one is complete. Those of an overwritten run are deleted first."""
+    checkpoint = config.checkpoint
+    resumed = list_checkpoints(root) if config.training.resume else []
+    has_scores = config.exports_best or checkpoint.interval_steps or checkpoint.saves_per_epoch
+    num_kept = keep_last + bool(checkpoint.keep_best and has_scores)
+    num_written = len(resumed) + _count_saves(config, max(map(parse_checkpoint_step, resumed), default=0), num_steps)
+    peak = int(min(num_written, max(num_kept, len(resumed)) + 1))
+    final = min(peak, num_kept) if peak > len(resumed) else peak
+    deleted = [*root.glob(".step-*"), *(() if config.training.resume else list_checkpoint_folders(root))]
+    held = len(resumed) * num_bytes + _sum_sizes(file for folder in deleted for file in folder.glob("*"))
+    name = f"up to {format_count(peak, 'checkpoint')} of {format_gib(num_bytes)} GiB"
+    return _Need(name, root, "output", peak * num_bytes - held, final * num_bytes - held)
+
+
+def _count_saves(config: TrainConfig, first_step: int, num_steps: int | None) -> float:
+    """Returns how many checkpoints the remaining steps write at most, which is infinite for an unknown length."""
+    training = config.training
+    last_step = num_steps or training.max_steps
+    steps_left = max(0, last_step - first_step) if last_step else math.inf
+    if config.exports_best:  # every improvement is saved
+        return steps_left
+    if last_step and (interval := config.checkpoint.interval_steps):
+        return min(steps_left, max(0, math.ceil(last_step / interval) - first_step // interval))
+    if config.checkpoint.saves_per_epoch and not training.max_steps and training.num_epochs != "auto":
+        return min(steps_left, config.checkpoint.saves_per_epoch * math.ceil(training.num_epochs))
+    return steps_left
+
+
+def _list_downloads(config: TrainConfig) -> Iterator[_Need]:
+    """Yields the weights that this node's caches lack."""
+    models = [(config.model.path, config.model.revision), (config.objective.teacher, config.objective.teacher_revision)]
+    for model, revision in dict.fromkeys(models):
+        if not model or Path(model).exists():
+            continue
+        folder = Path(fetch_model_files(["config.json"], model, revision))
+        if not folder.is_dir() or (folder / "model.safetensors").is_file():
+            continue
+        fetch_model_files([INDEX_FILE], model, revision)
+        names = set(read_json(folder / INDEX_FILE).get("weight_map", {}).values()) or {"model.safetensors"}
+        missing = [name for name in names if not (folder / name).is_file()]
+        if get_scheme(model):
+            num_bytes = sum(size for name, size in open_model_uri(model).list_sizes().items() if name in missing)
+        else:
+            num_bytes = _measure_hub_files(model, folder, missing) if missing else 0
+        setting = "XDG_CACHE_HOME" if get_scheme(model) else "HF_HUB_CACHE"
+        yield _Need(f"the {format_gib(num_bytes)} GiB download of {model}", folder, setting, num_bytes, num_bytes)
+
+
+def _measure_hub_files(model: str, snapshot: Path, names: Iterable[str]) -> int:
+    """Returns the bytes to download. Commits share unchanged files, and a model's bf16 copy replaces all of them."""
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url
+
+    from raylm.models.files.dequantize import find_converted_snapshot
+
+    if not find_converted_snapshot(snapshot):
+        with suppress(Exception):  # the Hub's errors have no common class, and the download will report them
+            urls = [hf_hub_url(model, name, revision=snapshot.name) for name in names]
+            files = [get_hf_file_metadata(url, timeout=HUB_TIMEOUT_S) for url in urls]
+            return sum(file.size or 0 for file in files if not (snapshot.parents[1] / f"blobs/{file.etag}").exists())
+    return 0
+
+
+def _find_existing(folder: Path) -> Path:
+    return next(filter(Path.exists, [folder, *folder.parents]))
+
+
+def _sum_sizes(files: Iterable[Path]) -> int:
+    return sum(file.lstat().st_size for file in files)
