@@ -18,6 +18,7 @@ from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL, find_cluster, make_connection_error, reach_cluster
+from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
 from raylm.cluster.ray_internals import has_started_ray, ignore_uv_run, keep_sigterm_handler
 from raylm.errors import ClusterError, first_line
 from raylm.utils.cores import count_cores
@@ -334,7 +335,13 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
     user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
     temp_dir = shorten_for_socket(user_folder, _LONGEST_SOCKET)
     python = make_shell_safe_python()
+    variables = {"RAY_TMPDIR": temp_dir}
     num_gpus = find_local_gpus()
+    if num_gpus and (avoided := list_avoided_gpus(read_visible_gpus(), os.environ)):
+        free = [str(index) for index in range(num_gpus) if index not in avoided]
+        num_gpus = len(free)
+        variables |= {"CUDA_VISIBLE_DEVICES": ",".join(free), "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
+        logger.info("skipping the busy GPUs %s (set CUDA_VISIBLE_DEVICES to choose your own)", avoided)
     for attempt in (1, 2):
         try:
             with (
@@ -342,7 +349,7 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
                 ignore_uv_run(),
                 _keep_token_private(),
                 _set_executable(python),
-                _set_variables({"RAY_TMPDIR": temp_dir}),
+                _set_variables(variables),
             ):
                 ray.init(
                     address="local",

@@ -1,8 +1,19 @@
 """Finds out which GPUs and how much memory a cluster's nodes have free."""
 
-from dataclasses import dataclass
+import logging
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
-from raylm.cluster.placement import Placement
+from raylm.cluster.connection import call_on_nodes, is_connected
+from raylm.cluster.discovery import LOCAL
+from raylm.cluster.gpus import GpuStatus, list_avoided_gpus, read_visible_gpus
+from raylm.cluster.nodes import find_nodes
+from raylm.cluster.placement import Node, Placement, can_grow
+from raylm.cluster.ray_internals import read_free_resources
+from raylm.utils.cores import read_host_bytes
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +37,8 @@ class Hardware:
     Attributes:
         gpu: The weakest GPU that Ray might assign. None if there are no GPUs, or their size is unknown.
         free_gpus: For each node with GPUs, how many neither Ray nor other programs are using.
-        total_gpus: For the same nodes, how many there will be once Ray's other work has ended.
+        total_gpus: For the same nodes, how many there will be once Ray's other work has ended. Both counts are
+            0 if other programs use every GPU. Ray still assigns those, and `gpu` has the memory that's left.
         host_bytes: The smallest host memory among the nodes, or 0 if it's unknown.
         can_grow: Whether an autoscaler may add nodes.
     """
@@ -38,6 +50,92 @@ class Hardware:
     can_grow: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class NodeStatus:
+    """What a node and Ray's scheduler report.
+
+    Attributes:
+        gpus: The GPUs that its workers can see, if their size is known.
+        num_gpus: How many GPUs it has declared to Ray.
+        num_unreserved: How many of them Ray hasn't assigned.
+    """
+
+    host_bytes: int = 0
+    gpus: Sequence[GpuStatus] = ()
+    num_gpus: int = 0
+    num_unreserved: int = 0
+
+
 def find_hardware(placement: Placement, *, use_gpu: bool) -> Hardware:
-    """Asks the connected cluster's matching nodes, or this machine if Ray isn't running."""
-    raise NotImplementedError
+    """Asks the connected cluster's matching nodes, or this machine if Ray isn't running.
+
+    Args:
+        use_gpu: Whether to describe the nodes with GPUs. Otherwise, only the host memory of nodes with CPUs is read.
+    """
+    nodes = find_nodes(None if is_connected() else LOCAL)
+    hosts = [node for node in placement.select(nodes) if node.resources.get("GPU" if use_gpu else "CPU")]
+    if is_connected():
+        statuses = _ask_nodes(hosts, use_gpu)
+    else:
+        statuses = [_read_this_machine(int(node.resources["GPU"]) if use_gpu else 0) for node in hosts]
+    return replace(summarize_nodes(statuses), can_grow=can_grow(nodes))
+
+
+def summarize_nodes(nodes: Sequence[NodeStatus]) -> Hardware:
+    """Returns what these nodes can offer.
+
+    Ray doesn't say which GPUs it has assigned, so the fullest ones are taken to be those. They'll be empty when Ray
+    assigns them again. Any other GPU may be assigned as it is, even if another program is using it.
+    """
+    candidates: list[Gpu] = []
+    free_gpus = []
+    total_gpus = []
+    for node in nodes:
+        if not node.num_gpus:
+            continue
+        gpus = sorted(node.gpus[: node.num_gpus], key=lambda gpu: gpu.total_bytes - gpu.free_bytes)
+        unreserved = gpus[: node.num_unreserved]
+        candidates += [Gpu(gpu.name, gpu.free_bytes, gpu.capability) for gpu in unreserved]
+        candidates += [Gpu(gpu.name, gpu.total_bytes, gpu.capability) for gpu in gpus[node.num_unreserved :]]
+        num_busy = sum(gpu.is_busy for gpu in unreserved)
+        free_gpus.append(node.num_unreserved - num_busy)
+        total_gpus.append(node.num_gpus - num_busy)
+    weakest = None
+    if candidates and len(candidates) == sum(node.num_gpus for node in nodes):
+        smallest = min(candidates, key=lambda gpu: gpu.memory_bytes)
+        weakest = replace(smallest, capability=min(gpu.capability for gpu in candidates))
+    return Hardware(weakest, tuple(free_gpus), tuple(total_gpus), min((node.host_bytes for node in nodes), default=0))
+
+
+def _read_this_machine(num_gpus: int) -> NodeStatus:
+    """Returns the node that a local Ray instance would have."""
+    visible = read_visible_gpus() if num_gpus else []
+    avoided = list_avoided_gpus(visible, os.environ)
+    gpus = [gpu for index, gpu in enumerate(visible) if index not in avoided]
+    return NodeStatus(read_host_bytes(), gpus, num_gpus, num_gpus)
+
+
+def _ask_nodes(nodes: Sequence[Node], use_gpu: bool) -> list[NodeStatus]:
+    import ray
+
+    ids = [node.id for node in nodes]
+    # Only a worker has the node's CUDA_VISIBLE_DEVICES, but host memory isn't worth starting one.
+    if not use_gpu and ids == [ray.get_runtime_context().get_node_id()]:
+        return [_read_node(use_gpu)]
+    try:
+        answers = call_on_nodes(ids, _read_node, use_gpu)
+    except ray.exceptions.RayTaskError as error:  # such as a node without raylm, which later checks explain
+        logger.debug("could not read the nodes' hardware: %s", error)
+        answers = dict.fromkeys(ids, NodeStatus())
+    if not use_gpu:
+        return list(answers.values())
+    declared = {node.id: int(node.resources["GPU"]) for node in nodes}
+    free = read_free_resources()
+    return [
+        replace(status, num_gpus=declared[node], num_unreserved=int(free.get(node, {}).get("GPU", 0)))
+        for node, status in answers.items()
+    ]
+
+
+def _read_node(use_gpu: bool) -> NodeStatus:
+    return NodeStatus(read_host_bytes(), read_visible_gpus() if use_gpu else ())

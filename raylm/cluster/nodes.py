@@ -1,6 +1,9 @@
 """Tells planners which nodes a command would run on, without starting Ray."""
 
+import os
+
 from raylm.cluster.connection import connect_to_ray, count_usable_gpus, is_local
+from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
 from raylm.cluster.placement import ACCELERATOR_LABEL, ACCELERATOR_PREFIX, Node, list_nodes
 from raylm.cluster.ray_internals import detect_gpu_type
 from raylm.utils.cores import count_cores
@@ -18,6 +21,8 @@ def find_nodes(address: str | None) -> list[Node]:
         with connect_to_ray(address):
             return list_nodes()
     resources = {"CPU": count_cores(), "GPU": count_usable_gpus()}
+    if resources["GPU"]:
+        resources["GPU"] -= len(list_avoided_gpus(read_visible_gpus(), os.environ))
     if resources["GPU"] and (gpu_type := detect_gpu_type()):
         return [Node({**resources, f"{ACCELERATOR_PREFIX}{gpu_type}": 1}, {ACCELERATOR_LABEL: gpu_type})]
     return [Node(resources)]

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -211,6 +212,13 @@ def detect_gpu_type() -> str | None:
 
     manager = get_accelerator_manager_for_resource("GPU")
     return manager.get_current_node_accelerator_type() if manager else None
+
+
+def import_nvml() -> ModuleType:
+    """Returns Ray's copy of NVIDIA's NVML bindings, which every node has."""
+    from ray._private.thirdparty import pynvml
+
+    return pynvml
 
 
 # Ray Train

@@ -1,6 +1,6 @@
-"""Counts the cores that this process may use. Slurm, `taskset` and containers allow fewer than the machine has.
+"""Counts the cores and memory that this process may use, which Slurm, `taskset` and containers can limit.
 
-Ray's own count is private, slow to import, and ignores CPU affinity.
+Ray's own counts are private, slow to import, and ignore CPU affinity and nested cgroups.
 """
 
 import ctypes
@@ -11,6 +11,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+_MEMBERSHIP_FILE = Path("/proc/self/cgroup")
+_CGROUP_MOUNT = Path("/sys/fs/cgroup")
+
 
 def count_cores() -> int:
     """Returns the number of logical cores within this process's CPU affinity and cgroup quotas, at least 1.
@@ -19,8 +22,18 @@ def count_cores() -> int:
     """
     if sys.platform != "linux":
         return os.cpu_count() or 1  # noqa: TID251
-    quotas = _read_quotas(Path("/proc/self/cgroup"), Path("/sys/fs/cgroup"))
+    quotas = _read_quotas(_MEMBERSHIP_FILE, _CGROUP_MOUNT)
     return min([_count_allowed_cores(), *quotas])
+
+
+def read_host_bytes() -> int:
+    """Returns this machine's total memory, or this process's cgroup limit if that's lower."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for folder in _list_cgroups("memory", _MEMBERSHIP_FILE, _CGROUP_MOUNT):
+        for file in ("memory.max", "memory.limit_in_bytes"):  # cgroup v2 and v1
+            with suppress(OSError, ValueError):  # no such file, or `max`
+                limits.append(int((folder / file).read_text()))
+    return min(limits)
 
 
 def read_requested_threads() -> int | None:
@@ -45,25 +58,25 @@ def _count_allowed_cores() -> int:
 
 
 def _read_quotas(membership_file: Path, mount: Path) -> Iterator[int]:
-    """Yields the quotas, in cores, of this process's cgroup and its ancestors. A container may see only its own cgroup,
-    at the root of the mount."""
+    """Yields this process's CPU quotas, in cores."""
+    for folder in _list_cgroups("cpu", membership_file, mount):
+        for files in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):  # cgroup v2 and v1
+            with suppress(OSError):
+                quota, period = " ".join((folder / file).read_text() for file in files).split()
+                if quota.isdigit():  # `max` and -1 mean no limit
+                    yield max(1, int(quota) // int(period))
+
+
+def _list_cgroups(controller: str, membership_file: Path, mount: Path) -> Iterator[Path]:
+    """Yields the folders of this process's cgroup and its ancestors. A container may see only its own cgroup, at the
+    root of the mount."""
     try:
         lines = membership_file.read_text().splitlines()
     except OSError:
         return
     for line in lines:
         _, controllers, name = line.split(":", 2)
-        if not controllers:  # cgroup v2
-            root = mount
-            files = ["cpu.max"]
-        elif "cpu" in controllers.split(","):
-            root = mount / "cpu"
-            files = ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
-        else:
-            continue
-        group = Path(name.lstrip("/"))
-        for folder in (group, *group.parents):
-            with suppress(OSError):
-                quota, period = " ".join((root / folder / file).read_text() for file in files).split()
-                if quota.isdigit():  # `max` and -1 mean no limit
-                    yield max(1, int(quota) // int(period))
+        if not controllers or controller in controllers.split(","):
+            root = mount / controller if controllers else mount  # cgroup v2 has a single tree
+            group = Path(name.lstrip("/"))
+            yield from (root / folder for folder in (group, *group.parents))

@@ -5,9 +5,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
-from raylm.utils.cores import _read_quotas, count_cores
+from raylm.utils.cores import _read_quotas, count_cores, read_host_bytes
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has affinity masks and cgroups")
 
@@ -44,3 +45,23 @@ def test_quotas_of_both_cgroup_versions_are_read(files: dict[str, str], quotas: 
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert list(_read_quotas(tmp_path / "self", tmp_path)) == quotas
+
+
+@pytest.mark.parametrize(
+    ("files", "limit"),
+    [
+        ({"self": "0::/", "memory.max": "max"}, None),
+        ({"self": "0::/job/step", "job/step/memory.max": "max", "job/memory.max": "400"}, 400),
+        ({"self": "1:memory:/docker/a", "memory/memory.limit_in_bytes": "300"}, 300),
+        ({"self": "1:memory:/", "memory/memory.limit_in_bytes": "9223372036854771712"}, None),
+    ],
+)
+def test_cgroups_limit_the_host_memory(
+    files: dict[str, str], limit: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    monkeypatch.setattr("raylm.utils.cores._MEMBERSHIP_FILE", tmp_path / "self")
+    monkeypatch.setattr("raylm.utils.cores._CGROUP_MOUNT", tmp_path)
+    assert read_host_bytes() == (limit or psutil.virtual_memory().total)
