@@ -1,4 +1,5 @@
-"""Chooses in-memory dtypes: fp32 for trainable weights, and the stored dtype for most frozen ones."""
+"""Chooses the precision that a model computes in, and its weights' dtypes in memory: fp32 for trainable weights, and
+the stored dtype for most frozen ones."""
 
 from typing import TYPE_CHECKING
 
@@ -10,7 +11,32 @@ from raylm.models.structure import unwrap_model
 
 if TYPE_CHECKING:
     from peft import PeftModel
-    from transformers import PreTrainedModel
+    from transformers import PreTrainedConfig, PreTrainedModel
+
+_OVERFLOW_IN_FP16 = ("gemma2", "gemma3", "glm4", "gpt_oss")
+"""Prefixes of the `model_type`s whose activations exceed fp16's largest value, 65,504 (transformers#36822)."""
+
+
+def choose_precision(
+    setting: str, model_config: "PreTrainedConfig", *, on_gpu: bool, has_bf16: bool, loss_scaling: bool = True
+) -> str:
+    """Returns bf16, fp16 or fp32. `auto` is bf16 if possible, else fp16 on GPUs if the model allows it, else fp32.
+
+    Args:
+        setting: `auto`, or a precision, which is returned unchanged.
+        has_bf16: Whether the device supports bf16 natively.
+        loss_scaling: False if the training strategy does not support it, which rules out fp16.
+    """
+    if setting != "auto":
+        return setting
+    if has_bf16:
+        return "bf16"
+    return "fp16" if on_gpu and loss_scaling and not overflows_in_fp16(model_config) else "fp32"
+
+
+def overflows_in_fp16(model_config: "PreTrainedConfig") -> bool:
+    """Returns whether a model, or the language model inside it, is known to need the range of bf16 or fp32."""
+    return any(part.model_type.startswith(_OVERFLOW_IN_FP16) for part in (model_config, model_config.get_text_config()))
 
 
 def select_weights_kept_as_stored(model: "PreTrainedModel | PeftModel", precision: str) -> set[nn.Parameter]:
