@@ -51,13 +51,7 @@ def _serve(options: Namespace) -> None:
 
         _print_result(plan_endpoint(config).summarize(), options)
         return
-    from raylm.cluster.connection import count_usable_gpus, is_local
-    from raylm.serving.processes import lower_ray_priority
-
-    has_own_ray = is_local(config.cluster_address)
     with raylm.serve(config) as server:
-        if has_own_ray and not count_usable_gpus():  # vLLM's GPU build has no CPU engines
-            lower_ray_priority()
         if options.json:
             result = {"url": server.url, "model": server.adapter or server.model, "models": server.models}
             print(json.dumps(result), flush=True)

@@ -1,9 +1,8 @@
-"""Cleans up the processes that a server leaves behind, and keeps Ray's own out of a CPU engine's way."""
+"""Cleans up the processes that a server leaves behind."""
 
 import logging
 import math
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -23,12 +22,6 @@ logger = logging.getLogger(__name__)
 
 _GRACE_S = 5.0
 _POLL_S = 0.25
-_LOWEST_PRIORITY = 19
-_RAY_BACKGROUND = re.compile(
-    r"/(gcs_server|monitor\.py|log_monitor\.py|dashboard\.py)$"
-    r"|^ray(-dashboard-|::DashboardAgent|::RuntimeEnvAgent|::ServeController)"
-)
-"""Programs that handle no requests. The raylet and idle workers are left out: replicas would inherit their priority."""
 
 
 class ChildProcesses:
@@ -112,20 +105,6 @@ def clean_up_processes(*, has_own_ray: bool = False) -> Iterator[ChildProcesses]
         if is_main_thread:
             signal.signal(signal.SIGTERM, previous_handler)
         children.kill_orphans()
-
-
-def lower_ray_priority() -> None:
-    """Gives the lowest CPU priority to the background processes of the Ray that this process started.
-
-    Even when idle, they keep interrupting one of a CPU engine's threads, and the others then wait for it. Only root
-    could undo this, so it's meant for a Ray that ends with its server.
-    """
-    for process in psutil.Process().children(recursive=True):
-        with suppress(psutil.Error):
-            if any(_RAY_BACKGROUND.search(word) for word in process.cmdline()[:3]):  # as in `python -u FILE`
-                for thread in process.threads():  # on Linux, each has its own priority
-                    with suppress(OSError):
-                        os.setpriority(os.PRIO_PROCESS, thread.id, _LOWEST_PRIORITY)
 
 
 def _send_signal(signal_number: int, processes: Iterable[psutil.Process]) -> None:

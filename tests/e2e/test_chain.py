@@ -2,11 +2,9 @@
 starts Ray or vLLM. `make test-gpu` runs it on the GPUs, followed by one step of GRPO."""
 
 import json
-import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -70,16 +68,6 @@ def encode_prompt(client: OpenAI, **contents: str) -> list[int]:
     return list(response.model_dump()["prompt_token_ids"])
 
 
-def list_priorities(processes: list[psutil.Process], name: str) -> set[int]:
-    """Returns the nice values of all threads of the processes that have a name in their command line."""
-    priorities = set()
-    for process in processes:
-        for thread in process.threads() if name in command_line(process) else ():
-            with suppress(ProcessLookupError):
-                priorities.add(os.getpriority(os.PRIO_PROCESS, thread.id))
-    return priorities
-
-
 def train(file: Path, *settings: str) -> dict[str, Any]:
     """Runs `raylm train` and returns its result."""
     done = subprocess.run([RAYLM, "train", str(file), *settings, "--json"], capture_output=True, text=True)
@@ -124,11 +112,6 @@ def test_a_server_generates_what_zero_3_has_trained(use_gpu: bool, tmp_path: Pat
         raylet = f"{Path(ray.__file__).parent}/core/src/ray/raylet/raylet"  # commands must use the Ray under test
         for name in (raylet, "ray::ServeReplica", "VLLM::EngineCore"):
             assert any(name in command_line(process) for process in processes), name
-        for name in (raylet, "ray::ServeReplica", "VLLM::EngineCore", "ray::ProxyActor", "haproxy"):
-            assert 19 not in list_priorities(processes, name), name
-        is_on_cpu = torch.version.cuda is None
-        for name in ("gcs/gcs_server", "log_monitor.py", "ray::DashboardAgent", "ray::ServeController"):
-            assert (list_priorities(processes, name) == {19}) == is_on_cpu, name
     finally:
         server.send_signal(signal.SIGINT)
         server.wait(timeout=300)
