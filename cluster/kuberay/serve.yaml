@@ -46,28 +46,14 @@ spec:
                 - {name: RAY_SERVE_HAPROXY_HARD_STOP_AFTER_S, value: "600"}
                 - {name: RAY_SERVE_HAPROXY_MAXCONN, value: "4096"}
                 - {name: RAY_SERVE_HAPROXY_METRICS_ENABLED, value: "0"}
-                - {name: RAY_SERVE_HAPROXY_TUNE_BUFSIZE, value: "65536"}
                 - name: RAY_SERVE_HAPROXY_RETRY_ON # lets HAProxy notice clients that disconnect early
                   value: "conn-failure\nno option splice-request"
-                # To turn off chat affinity, delete the lines from `acl is_chat` to `default-server weight`.
-                - name: RAY_SERVE_HAPROXY_HEALTH_CHECK_INTER
+                - name: RAY_SERVE_HAPROXY_HEALTH_CHECK_INTER # makes /health return 503 while no replica is running
                   value: |-
                     5s
                     http-request set-var(txn.is_health) bool(true) if { path_end /health }
                     http-request set-header x-request-timeout-seconds 2 if { path_end /health }
                     http-response set-status 503 if { status 408 } { var(txn.is_health) -m found }
-                    acl is_chat path_end /v1/chat/completions /v1/messages /v1/responses
-                    http-request wait-for-body time 30s at-least 48000 if is_chat { nbsrv gt 1 }
-                    http-request set-var(txn.body) req.body,bytes(0,48000) if is_chat { nbsrv gt 1 }
-                    http-request set-var(txn.chat) rand
-                    acl has_user var(txn.body) -m reg '"role"\s*:\s*"user"'
-                    http-request set-var(txn.body) "var(txn.body),regsub('(?s)^.*?\"(messages|input)\"\\s*:\\s*\\[','')" if has_user
-                    http-request set-var(txn.body) "var(txn.body),regsub('(?s)(\"role\"\\s*:\\s*\"user\"[^}]{0,8000}).*','\\1')" if has_user
-                    http-request set-var(txn.chat) var(txn.body),xxh32 if has_user
-                    balance hash var(txn.chat)
-                    hash-type consistent
-                    hash-balance-factor 150
-                    default-server weight 100
                     default-server
               volumeMounts: &mounts
                 - {name: shared, mountPath: /shared}

@@ -223,6 +223,8 @@ def make_controller_environment(
     }
     if proxy == "python":
         return environment
+    if chat_affinity:  # makes room for the headers, and the part of the body that identifies a chat
+        environment["RAY_SERVE_HAPROXY_TUNE_BUFSIZE"] = "65536"
     # Ray's default ports would be shared with any other Serve on the machine. The fallback is the Python proxy to which
     # HAProxy forwards requests while no replica runs. With a shared port, the proxy of another server would respond.
     names = ("HAPROXY_METRICS", "HAPROXY_STATS", "FALLBACK_PROXY_HTTP", "FALLBACK_PROXY_GRPC")
@@ -235,7 +237,6 @@ def make_controller_environment(
         "RAY_SERVE_HAPROXY_MAXCONN": os.environ.get("RAY_SERVE_HAPROXY_MAXCONN", "4096"),
         "RAY_SERVE_HAPROXY_METRICS_ENABLED": "0",
         **make_haproxy_additions(_HEALTH_RULES + (_AFFINITY_RULES if chat_affinity else "")),
-        "RAY_SERVE_HAPROXY_TUNE_BUFSIZE": "65536",  # for the headers, and the part of the body that identifies a chat
         "RAY_SERVE_HAPROXY_CONFIG_FILE_LOC": f"{private_folder}/haproxy.cfg",
         "RAY_SERVE_HAPROXY_SOCKET_PATH": f"{private_folder}/admin.sock",
         "RAY_SERVE_HAPROXY_EXPORTER_SOCKET_PATH": f"{private_folder}/stats.sock",

@@ -122,7 +122,7 @@ def test_the_server_uses_valid_settings_and_fits_into_a_pod_also_during_an_upgra
 
 def test_every_serving_pod_has_the_variables_that_raylm_sets_itself() -> None:
     """A pod doesn't share its ports or folders, so it keeps Ray's defaults for them."""
-    own = make_controller_environment("haproxy", "/private", port=8000, drains=True)
+    own = make_controller_environment("haproxy", "/private", port=8000, drains=True, chat_affinity=False)
     expected = {name: value for name, value in own.items() if not name.endswith("_PORT") and "/private" not in value}
     for pod in _pods(VARIANTS["serve"]):
         variables = pod["containers"][0]["env"]
