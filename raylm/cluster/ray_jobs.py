@@ -9,6 +9,7 @@ import logging
 import os
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from raylm.utils.display import is_ray_job
 
 logger = logging.getLogger(__name__)
 
+IGNORE_FILE = ".rayignore"
 STOP_WAIT_VARIABLE = "RAY_JOB_STOP_WAIT_TIME_S"
 DEFAULT_STOP_WAIT_S = 3
 """Ray's default time between SIGTERM and SIGKILL in `ray job stop`."""
@@ -37,6 +39,27 @@ def read_stop_wait_s() -> int | None:
 def is_in_job_folder(path: str | Path) -> bool:
     """Returns whether a path is in the temporary working directory of a job."""
     return _JOB_PATH.fullmatch(os.path.abspath(path)) is not None
+
+
+def exclude_from_uploads(folder: Path) -> None:
+    """Keeps one of raylm's output folders out of `--working-dir`, which Ray limits to 100 MiB.
+
+    A .gitignore would work too, but Git and `hf upload` would then skip the model and any files that the user adds.
+    """
+    # An existing file may have been edited. On a full disk, the caller's own writes report the problem.
+    with suppress(OSError), (folder / IGNORE_FILE).open("x") as file:
+        file.write("# Written by raylm. To upload this folder with `ray job submit`, remove the next line.\n*\n")
+
+
+def suggest_upload(path: str | Path) -> str:
+    """Returns advice for a missing file if it should be in a job's working directory, or else ""."""
+    local = os.path.expanduser(path)
+    if "://" in local or not is_in_job_folder(local):
+        return ""
+    return (
+        f"Ray doesn't upload what a .gitignore or {IGNORE_FILE} excludes, such as raylm's output folders. "
+        "Check the path and those rules, or use an absolute path on shared storage."
+    )
 
 
 def make_job_paths_relative(value: Any) -> Any:

@@ -9,7 +9,7 @@ from typing import Any, TypeGuard
 import yaml
 from pydantic import BaseModel, ValidationError
 
-from raylm.cluster.ray_jobs import make_job_paths_relative
+from raylm.cluster.ray_jobs import make_job_paths_relative, suggest_upload
 from raylm.config.base import STORED, BaseConfig, ConfigT, PlainScalar, accepts, collect_types, convert_path, map_values
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
 from raylm.config.migration import refuse_other_tool
@@ -146,7 +146,8 @@ def read_yaml(path: Path) -> dict[str, Any]:
     try:
         text = path.read_text(encoding="utf-8-sig")
     except FileNotFoundError:
-        raise ConfigError(str(path), "there is no such file.", "Check the configuration path.") from None
+        remedy = suggest_upload(path) or "Check the configuration path."
+        raise ConfigError(str(path), "there is no such file.", remedy) from None
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(str(path), f"cannot be read: {error}.") from None
     try:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any
 
-from raylm.cluster.ray_jobs import check_shared_folder, make_job_paths_relative
+from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, make_job_paths_relative
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig
@@ -409,6 +409,7 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
     run = RunDir(check_run_dir(config).path, secrets.token_hex(8), resolve_storage_uri(config))
     with lock_file(run.path / MARKER, wait_s=wait_s) as lock:
         check_run_dir(config)  # again, because another process may have used it before the lock
+        exclude_from_uploads(run.path)
         store = run.store
         if not (store / MARKER).is_file():
             (store / MARKER).write_bytes(b"")

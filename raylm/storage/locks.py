@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
 
+from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.errors import RunDirError
 
 logger = logging.getLogger(__name__)
@@ -96,6 +97,7 @@ def work_folder(target: Path, before_removal: Callable[[Path], None] = lambda fo
             shutil.rmtree(leftover.parent, ignore_errors=True)
     folder = target.with_name(f".{target.name}.{time.time_ns()}")
     lock = lock_file(folder / "lock")
+    exclude_from_uploads(folder)
     try:
         yield folder
     finally:

@@ -12,7 +12,7 @@ from typing import Any
 
 from raylm.cluster.connection import connect_to_ray, connect_when_needed, is_local
 from raylm.cluster.placement import list_nodes
-from raylm.cluster.ray_jobs import check_shared_folder, make_job_paths_relative
+from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, make_job_paths_relative
 from raylm.config.load import Overrides, load_config, to_yaml
 from raylm.config.sweep import SweepConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, count_needed_rows
@@ -83,6 +83,7 @@ def run_sweep(config: SweepConfig, source: str = "") -> SweepResult:
     configs, samples = _check(config, sweep_dir, source)
     with lock_file(sweep_dir / MARKER):
         _check_unused(sweep_dir)  # another sweep may have started there meanwhile
+        exclude_from_uploads(sweep_dir)
         return _run(configs, samples, source, retry_failed=False)
 
 

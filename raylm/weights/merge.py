@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import ExportConfig
@@ -106,6 +107,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
         setting="--dtype=",
         end_tokens=ends,
     )
+    exclude_from_uploads(output)
     merged = load_memory_mapped(ModelConfig(path=str(output)), output.parent, scores=is_reward_model)
     difference = float((compute_sample_logits(merged) - expected).abs().max())
     return MergeResult(str(output), base, difference, written.dtype, written.kept_ratio)

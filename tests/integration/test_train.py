@@ -152,7 +152,7 @@ def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], o
     assert {"starting", "tokenizing", "placing the model", "exporting"} <= set(re.findall("<th>(.*?)</th>", report))
     assert json.loads((run / "data.json").read_text())["used"] == 2 * len(PAIRS)
     delete_run(run)
-    assert [path.name for path in run.iterdir()] == [".raylm-run"]  # all that a run writes is known as its own
+    assert {path.name for path in run.iterdir()} == {".raylm-run", ".rayignore"}  # it knows all its other files
 
 
 @pytest.mark.parametrize(

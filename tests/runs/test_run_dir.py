@@ -62,7 +62,7 @@ def test_overwriting_deletes_the_run_and_keeps_the_files_of_the_user(tmp_path: P
     _open(tmp_path / "run", "training.resume=auto")
     assert _files(tmp_path / "run") == before
     _open(tmp_path / "run", "run.overwrite=true")
-    assert _files(tmp_path / "run") == {".raylm-run", "config.yaml", *USERS}
+    assert _files(tmp_path / "run") == {".raylm-run", ".rayignore", "config.yaml", *USERS}
 
 
 def test_folders_can_be_links_to_another_disk(tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_a_killed_start_does_not_leave_a_part_of_the_earlier_run(
         _open(run.path, "run.overwrite=true")
     monkeypatch.setattr(shutil, "rmtree", delete)
     _open(run.path, "training.resume=auto")
-    assert _files(run.path) == {".raylm-run", "config.yaml", *USERS}
+    assert _files(run.path) == {".raylm-run", ".rayignore", "config.yaml", *USERS}
 
 
 def test_a_run_that_took_no_step_does_not_block_its_folder(tmp_path: Path) -> None:

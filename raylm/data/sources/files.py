@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from raylm.cluster.ray_jobs import is_in_job_folder
+from raylm.cluster.ray_jobs import is_in_job_folder, suggest_upload
 from raylm.data.schema import RowProblem
 from raylm.errors import DataError
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
@@ -109,7 +109,7 @@ def expand_path(path: str, suffixes: tuple[str, ...], setting: str, *, revision:
             problem = f"the folder contains no {kinds}"
         else:
             problem = "there is no such file or folder"
-        remedy = f"Check {setting}."
+        remedy = suggest_upload(path) or f"Check {setting}."
         if re.fullmatch(r"[\w-]+/[\w-]+(\.\d[\w.-]*)?", path) and not Path(path).parent.exists():
             remedy += f" For a dataset on the Hugging Face Hub, write hf://{path}."
         raise DataError(format_path(path), f"{problem}.", remedy)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from raylm.cluster.ray_jobs import check_outlasts_job
+from raylm.cluster.ray_jobs import IGNORE_FILE, check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.export.shards import iterate_unique_tensors, write_model
@@ -141,5 +141,5 @@ def check_output_folder(target: Path) -> None:
     """Raises ModelError if the folder exists and is not empty, and RunDirError if it would be deleted with a Ray
     job."""
     check_outlasts_job(target, "output")
-    if target.exists() and (not target.is_dir() or any(target.iterdir())):
+    if target.exists() and (not target.is_dir() or any(path.name != IGNORE_FILE for path in target.iterdir())):
         raise ModelError(str(target), "exists and is not an empty folder.", "Choose another output.")

@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
+from raylm.cluster.ray_jobs import suggest_upload
 from raylm.errors import ModelError
 from raylm.models.files.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri
 from raylm.models.files.generation_config import list_eos_token_ids
@@ -97,9 +98,11 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
         _refuse_pointers([local])
         return ModelLocation("gguf", str(local.resolve()))
     if path.startswith((".", "/", "~")) or path.count("/") > 1 or local.suffix == ".gguf":
-        raise ModelError(path, "there is no such file or folder.", "Use a Hub ID, a model folder or a GGUF file.")
+        remedy = suggest_upload(path) or "Use a Hub ID, a model folder or a GGUF file."
+        raise ModelError(path, "there is no such file or folder.", remedy)
     if path.startswith(_RUNS):  # without this check, the Hub would be asked, which takes long
-        raise ModelError(path, "there is no such file or folder.", "Run `raylm runs` to list your runs.")
+        remedy = suggest_upload(path) or "Run `raylm runs` to list your runs."
+        raise ModelError(path, "there is no such file or folder.", remedy)
     return ModelLocation("hub", path)
 
 

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from raylm.cluster.ray_jobs import warn_about_job_files
+from raylm.cluster.ray_jobs import exclude_from_uploads, warn_about_job_files
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.shared import ModelConfig
@@ -145,6 +145,7 @@ def run_quantization(model: str, target: Path, kind: str, data: str | None) -> Q
     baseline = _measure_baseline(source, data_config, data, kind)
     with write_model_folder(target) as folder:
         folder.mkdir()
+        exclude_from_uploads(folder)
         calibrated = folder.with_name("calibrated")  # removed with the hidden folder around both
         calibrated.mkdir()
         if rows:

@@ -6,6 +6,7 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError, ModelError
@@ -105,6 +106,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     with write_model_folder(output, model.config) as scratch:
         write_model(model, iterate_unique_tensors(model), scratch, read_stored_dtype(config.base_model_config))
         extension.save(scratch)
+        exclude_from_uploads(scratch)
         copy_processor(folder, config.revision, scratch)
         if Path(folder).is_dir():
             for pattern in _NOTICES:

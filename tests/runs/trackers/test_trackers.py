@@ -196,7 +196,7 @@ def test_a_run_without_steps_leaves_nothing_in_trackers(tmp_path: Path) -> None:
     config = make_run(tmp_path, "metrics.report_to=[mlflow, wandb, tensorboard]", "metrics.wandb.mode=offline")
     with send_metrics(config, tmp_path):
         pass
-    assert {path.name for path in tmp_path.iterdir()} - {"home"} == {".raylm-run", "config.yaml", "ranks"}
+    assert {path.name for path in tmp_path.iterdir()} - {"home"} == {".raylm-run", ".rayignore", "config.yaml", "ranks"}
 
 
 @pytest.mark.integration
