@@ -42,6 +42,8 @@ class TrainConfig(BaseConfig):
     SHORT_NAMES = {
         "max_rows": "data.max_rows",
         "cluster_address": "cluster.address",
+        "accelerator_type": "cluster.accelerator_type",  # rollouts inherit these two
+        "label_selector": "cluster.label_selector",
     }
     HINTS = {
         "dry_run": "To check a run without starting it, use raylm plan with the same settings.",

@@ -106,6 +106,17 @@ class WorkerJob:
 
 
 @dataclass(frozen=True, slots=True)
+class Launcher:
+    """What started a worker, for the run's header. `node_id` is the worker's Ray node, if Ray placed it."""
+
+    name: str
+    node_id: str | None = None
+
+
+THIS_PROCESS = Launcher("this process")
+
+
+@dataclass(frozen=True, slots=True)
 class WorkerResult:
     """The result of a worker."""
 

@@ -26,7 +26,7 @@ from raylm.runs.worker_log import set_up_worker_logging
 from raylm.storage.locks import work_folder
 from raylm.training.checks.cluster import check_device
 from raylm.training.data.feeder import feed_workers
-from raylm.training.job import Resources, WorkerResult
+from raylm.training.job import Launcher, Resources, WorkerResult
 from raylm.training.launch import ray_train
 from raylm.training.launch.failures import describe_failure, find_lasting_error, record_failure
 from raylm.training.launch.in_process import train_in_process
@@ -152,7 +152,7 @@ class RunningTrial:
         job = self._job
         with run_lock, feed_workers(job, self._data) as worker_data:
             if trains_in_actor(job.config):
-                result = train_in_process(job, worker_data)
+                result = train_in_process(job, worker_data, Launcher("the Ray Tune trial's process"))
             else:
                 from ray.train.torch import TorchTrainer
 

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, ParamSpec, TypeVar
 
-from raylm.utils.formatting import align_columns
+from raylm.utils.formatting import align_columns, unwrap_labeled
 
 Arguments = ParamSpec("Arguments")
 ResultT = TypeVar("ResultT")
@@ -77,7 +77,8 @@ def shorten_paths(text: str) -> str:
 
 class _Formatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return shorten_paths(super().formatMessage(record))
+        text = shorten_paths(super().formatMessage(record))
+        return unwrap_labeled(text) if self.usesTime() else text  # a wrapped line would have no timestamp
 
 
 class InternalHandler(logging.Handler):

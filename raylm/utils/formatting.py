@@ -1,5 +1,6 @@
 """Formats lists, counts, settings, times and tables for messages."""
 
+import re
 import textwrap
 from collections.abc import Sequence
 
@@ -67,3 +68,8 @@ def format_labeled(rows: Sequence[tuple[str, str]]) -> str:
             parts = textwrap.wrap(text, _TEXT_WIDTH, break_long_words=False, break_on_hyphens=False)
         lines.append(f"{label:<{_LABEL_WIDTH}}" + f"\n{'':<{_LABEL_WIDTH}}".join(parts))
     return "\n".join(lines)
+
+
+def unwrap_labeled(text: str) -> str:
+    """Rejoins the lines that `format_labeled` wrapped."""
+    return re.sub(rf"\n {{{_LABEL_WIDTH}}}(?=\S)", " ", text)

@@ -210,6 +210,7 @@ def test_train_runs_as_a_job(
 
     assert re.search(r"workers +1 on CPU, \w+, strategy single\n", job.stdout), job.stdout
     assert f"output          {run_dir}\n" in job.stdout
+    assert "runs in         Ray Train, 1 worker on 1 node" in job.stdout
     assert "attention implementation: segments" in (run_dir / "events.jsonl").read_text()
     assert "attention implementation" not in job.stdout
     assert re.search(r"^[\d-]{10} [\d:]{8} INFO step 4/4  loss \S+$", job.stdout, re.MULTILINE)
@@ -220,7 +221,7 @@ def test_train_runs_as_a_job(
     (reported,) = state["checkpoint_results"]
     assert state["current_report_index"] == 2  # the metrics of the first step, and the checkpoint
     assert reported["metrics"]["eval/loss"] == result_of(job)["metrics"]["eval/loss"]
-    (pointer,) = run_dir.glob(f"ray/*/{reported['checkpoint_dir_name']}")
+    (pointer,) = run_dir.glob(f"ray/{run_dir.name}-*/{reported['checkpoint_dir_name']}")
     assert Checkpoint.from_directory(pointer).get_metadata() == {"checkpoint": f"{run_dir}/checkpoints/step-00000004"}
     assert not list(run_dir.glob("ray/**/*.safetensors"))
 

@@ -71,3 +71,12 @@ def test_a_summary_wraps_its_text_but_not_its_commands() -> None:
     command = f"raylm train {'a' * 60} resume=auto"
     lines = format_labeled([("note", "word " * 14), ("try it", command)]).splitlines()
     assert lines == [f"note{' ' * 11}{' word' * 13}", f"{' ' * 16}word", f"try it          {command}"]
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_only_a_terminal_wraps_the_header(is_terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.stderr.isatty", lambda: is_terminal)
+    text = "word " * 14 + "learning_rate=0.001"
+    line = make_log_formatter().format(logging.makeLogRecord({"msg": format_labeled([("auto", text)])}))
+    assert ("\n" in line) == is_terminal
+    assert line.endswith(text) != is_terminal

@@ -11,7 +11,7 @@ from raylm.cluster.ray_internals import is_node_draining
 from raylm.config.train import TrainConfig
 from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
-from raylm.training.job import WorkerJob, WorkerResult
+from raylm.training.job import THIS_PROCESS, Launcher, WorkerJob, WorkerResult
 from raylm.training.launch.failures import explain_worker_errors, record_failure
 from raylm.training.launch.nodes import read_node_resources
 from raylm.training.worker.data import WorkerData
@@ -28,7 +28,7 @@ def fits_in_process(config: TrainConfig) -> bool:
     return not (find_local_gpus() if cluster.use_gpu == "auto" else cluster.use_gpu)
 
 
-def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
+def train_in_process(job: WorkerJob, data: WorkerData, launcher: Launcher = THIS_PROCESS) -> WorkerResult:
     """Trains as the only worker. If that fails, marks the run as failed and raises the error."""
     import torch
 
@@ -55,6 +55,7 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
             device,
             rank=0,
             world_size=1,
+            launcher=launcher,
             is_node_preempted=lambda: is_on_cluster() and is_node_draining(),
             host_share=host_share,
             store_history=store_history,

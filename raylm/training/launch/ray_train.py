@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -31,7 +32,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
-from raylm.training.job import Resources, WorkerJob, WorkerResult
+from raylm.training.job import Launcher, Resources, WorkerJob, WorkerResult
 from raylm.training.launch.failures import (
     describe_loss,
     explain_error,
@@ -77,6 +78,7 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
     context = ray.train.get_context()
     rank = context.get_world_rank()
     world_size = context.get_world_size()
+    node_id = ray.get_runtime_context().get_node_id()
     group = ray.util.get_current_placement_group() if rank == 0 and uses_local_ray() else None
     if group:
         job.run.placement_group.write_text(group.id.hex())  # for `free_placement_group`
@@ -102,12 +104,13 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
             device,
             rank=rank,
             world_size=world_size,
+            launcher=Launcher("Ray Train", node_id),
             is_node_preempted=is_preempted,
             host_share=job.resources.compute_host_share(read_node_resources()),
             report=_report_to_ray_train,
             store_history=store_history,
         )
-    return replace(result, node_id=ray.get_runtime_context().get_node_id())
+    return replace(result, node_id=node_id)
 
 
 def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
@@ -131,7 +134,7 @@ def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
         ),
         "torch_config": _configure_process_group(job.config, job.resources),
         "run_config": train.RunConfig(
-            name=f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}",
+            name=_name_attempt(job.run),
             storage_path=str(job.run.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
             failure_config=train.FailureConfig(max_failures=cluster.max_failures),
@@ -167,6 +170,12 @@ def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
         raise TrainingError(str(job.run.store), problem, "Continue with training.resume=auto.")
     wait_for_results(job.run, partial(retry, _find_missing_result, job, result))
     return result
+
+
+def _name_attempt(run: RunDir) -> str:
+    """Returns the name for Ray Train's logs and metrics. It's unique, or Ray Train would restore an earlier attempt."""
+    name = re.sub(r"[^A-Za-z0-9_.-]", "_", run.path.name)[:100]
+    return f"{name}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
 
 
 def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:

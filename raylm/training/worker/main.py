@@ -40,7 +40,7 @@ from raylm.training.callbacks.prefix_sharing import PrefixSharingLog
 from raylm.training.callbacks.reports import Reports
 from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
-from raylm.training.job import Report, WorkerJob, WorkerResult
+from raylm.training.job import THIS_PROCESS, Launcher, Report, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.build import build_strategy
 from raylm.training.worker.conversion import convert_models
@@ -62,6 +62,7 @@ def train_worker(
     *,
     rank: int,
     world_size: int,
+    launcher: Launcher = THIS_PROCESS,
     is_node_preempted: Callable[[], bool] = lambda: False,
     host_share: float = 1.0,
     report: Report = lambda metrics, checkpoint: None,
@@ -86,7 +87,7 @@ def train_worker(
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
     start_step = job.read_start_step()
-    log_overview(job, device, precision, rank=rank, world_size=world_size)
+    log_overview(job, device, precision, launcher, rank=rank, world_size=world_size)
     convert_models(config, device, world_size)
     config = resolve_checkpointing(config, device)
     job = replace(job, config=config)

@@ -1,31 +1,43 @@
 """Logs the rest of a run's header. Only the workers know its devices and precision."""
 
 import logging
+import socket
 from collections import Counter
+from dataclasses import dataclass
 
 import torch
 import torch.distributed as dist
 
 from raylm.config.train import TrainConfig
 from raylm.storage.filesystem import format_path
-from raylm.training.job import WorkerJob
-from raylm.utils.formatting import format_count, format_labeled
+from raylm.training.job import Launcher, WorkerJob
+from raylm.utils.formatting import format_count, format_labeled, join_names
 
 logger = logging.getLogger(__name__)
 
 
-def log_overview(job: WorkerJob, device: torch.device, precision: str, *, rank: int, world_size: int) -> None:
-    """Logs the method, the workers and the run directory on rank 0. All ranks must call it."""
-    device_names = [_name_device(device)] * world_size
+@dataclass(frozen=True, slots=True)
+class _Place:
+    device: str
+    node_id: str | None
+    hostname: str
+
+
+def log_overview(
+    job: WorkerJob, device: torch.device, precision: str, launcher: Launcher, *, rank: int, world_size: int
+) -> None:
+    """Logs the method, the workers, where they run and the run directory on rank 0. All ranks must call it."""
+    places = [_Place(_name_device(device), launcher.node_id, socket.gethostname())] * world_size
     if world_size > 1:
-        dist.all_gather_object(device_names, device_names[0])
+        dist.all_gather_object(places, places[0])
     if rank:
         return
     config = job.config
-    workers = ", ".join(f"{count} on {name}" for name, count in Counter(device_names).items())
+    workers = ", ".join(f"{count} on {name}" for name, count in Counter(place.device for place in places).items())
     rows = [
         ("method", f"{_describe_method(config)}, objective {config.objective.name}"),
         ("workers", f"{workers}, {precision}, strategy {_describe_strategy(config)}"),
+        ("runs in", _describe_launch(launcher, places)),
         ("output", format_path(str(job.run.store))),
     ]
     for row in rows:
@@ -34,6 +46,14 @@ def log_overview(job: WorkerJob, device: torch.device, precision: str, *, rank: 
 
 def _name_device(device: torch.device) -> str:
     return torch.cuda.get_device_name(device) if device.type == "cuda" else "CPU"
+
+
+def _describe_launch(launcher: Launcher, places: list[_Place]) -> str:
+    if launcher.node_id is None:
+        return launcher.name
+    hostnames = sorted({place.node_id: place.hostname for place in places}.values())  # nodes can share a name
+    workers = format_count(len(places), "worker")
+    return f"{launcher.name}, {workers} on {format_count(len(hostnames), 'node')} ({join_names(hostnames)})"
 
 
 def _describe_method(config: TrainConfig) -> str:

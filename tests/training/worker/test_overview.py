@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from raylm.runs.run_dir import RunDir
+from raylm.training.job import THIS_PROCESS
 from raylm.training.worker.overview import log_overview
 from tests.training.support import make_config
 
@@ -17,9 +18,10 @@ def test_the_block_names_lisa_and_the_stage_of_zero(caplog: pytest.LogCaptureFix
     caplog.set_level(logging.INFO, "raylm")
     config = make_config(Path("org/model"), Path("r"), "training.method=lisa", "training.strategy=deepspeed")
     job: Any = SimpleNamespace(config=config, run=RunDir(Path("/r"), uri="s3://bucket/r?region=a"))
-    log_overview(job, torch.device("cpu"), "bf16", rank=0, world_size=1)
+    log_overview(job, torch.device("cpu"), "bf16", THIS_PROCESS, rank=0, world_size=1)
     assert caplog.messages == [
         "method          lisa (2 active layers for 20 steps each), objective sft",
         "workers         1 on CPU, bf16, strategy deepspeed (ZeRO-3)",
+        "runs in         this process",
         "output          s3://bucket/r",
     ]
