@@ -10,7 +10,7 @@ from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import make_cpu_environment
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
-from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server, warn_if_open
+from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server
 
 if TYPE_CHECKING:
     from ray.serve import Application, Deployment
@@ -40,9 +40,7 @@ def plan_for_serve(args: ServeArgs) -> ServePlan:
     The cluster may have no node for the replicas yet: `serve run` connects after this call, KubeRay deploys as soon as
     the head node runs, and an autoscaler starts nodes for the replicas.
     """
-    plan = plan_server(ServeConfig.model_validate(args.model_dump(exclude_unset=True)), may_grow=True)
-    warn_if_open(plan.admission, "http_options.host")  # which is not known here
-    return plan
+    return plan_server(ServeConfig.model_validate(args.model_dump(exclude_unset=True)), may_grow=True)
 
 
 def build_application(

@@ -4,7 +4,6 @@ HAProxy is enabled by environment variables of the Serve controller. `controller
 which is documented, sets them; proxies and replicas inherit them. The environment of this process does not change.
 """
 
-import asyncio
 import importlib.util
 import itertools
 import logging
@@ -24,7 +23,7 @@ from raylm.errors import ServingError
 from raylm.serving.checks import check_port
 from raylm.serving.locks import hold_serve_lock
 from raylm.serving.status import list_applications
-from raylm.storage.urls import ALL_INTERFACES, LOOPBACK, make_local_url
+from raylm.storage.urls import LOOPBACK, make_local_url
 
 logger = logging.getLogger(__name__)
 
@@ -164,14 +163,6 @@ def find_proxy() -> HttpProxy | None:
     if options is None:
         return None
     return HttpProxy(options.host or LOOPBACK[0], options.port, "running", bool(options.ssl_certfile))
-
-
-async def listens_on_all_interfaces() -> bool:
-    """Returns whether the running Serve listens on every network interface, whoever started it."""
-    import ray
-
-    proxy = await asyncio.to_thread(find_proxy) if ray.is_initialized() else None
-    return proxy is not None and proxy.host in ALL_INTERFACES
 
 
 def shut_down_if_empty() -> bool:

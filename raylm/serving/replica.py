@@ -43,17 +43,16 @@ from raylm.models.files.folder import read_config_json
 from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.engine_check import EngineCheck
+from raylm.serving.ingress import add_admission
 from raylm.serving.lora.generation import add_adapter_end_tokens
 from raylm.serving.lora.routes import check_base_models, serve_adapters
-from raylm.serving.middleware.access_log import open_replica_access_log
-from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.admission import AdmissionSettings
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
 from raylm.serving.middleware.asgi import App
-from raylm.serving.middleware.metrics import make_request_counter
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from raylm.serving.plan import ServePlan
 from raylm.serving.processes import kill_group_at_exit
-from raylm.serving.proxy import listens_on_all_interfaces, make_private
+from raylm.serving.proxy import make_private
 from raylm.serving.request_validation import add_request_validation
 from raylm.serving.status import announce_context_length
 from raylm.utils.cores import count_cores
@@ -168,11 +167,7 @@ class Replica:
         if self._admission is None:  # no report reaches the gateway after a disconnect, so each chunk carries its count
             return UsageMiddleware(app, self._engine, name)
         app = UsageMiddleware(app, self._engine, name, report_interval_s=1.0)
-        if self._admission.access_log:
-            open_replica_access_log()
-        return AdmissionMiddleware(
-            app, self._admission, observe=make_request_counter(), on_all_interfaces=await listens_on_all_interfaces()
-        )
+        return await add_admission(app, self._admission)
 
     async def _generate_one_token(self) -> None:
         """Generates one token, so that a model that fails in the forward pass fails before clients send requests."""

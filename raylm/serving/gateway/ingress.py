@@ -24,8 +24,8 @@ from starlette.routing import Route
 
 from raylm.cluster.ray_internals import stream_over_grpc
 from raylm.serving.gateway.forward import ForwardedRequest, forward_response, make_forwarded_request
-from raylm.serving.middleware.access_log import open_replica_access_log
-from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.ingress import add_admission
+from raylm.serving.middleware.admission import AdmissionSettings
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
 from raylm.serving.middleware.asgi import (
     App,
@@ -39,9 +39,7 @@ from raylm.serving.middleware.asgi import (
     run_while_connected,
     send_json,
 )
-from raylm.serving.middleware.metrics import make_request_counter
 from raylm.serving.plan import ServePlan
-from raylm.serving.proxy import listens_on_all_interfaces
 from raylm.utils.formatting import join_names
 from raylm.utils.ttl_cache import TtlCache
 
@@ -108,14 +106,7 @@ class Gateway:
 
     async def __serve_build_asgi_app__(self) -> App:
         """Returns the gateway's app behind admission control."""
-        if self._admission.access_log:
-            open_replica_access_log()
-        return AdmissionMiddleware(
-            self._app,
-            self._admission,
-            observe=make_request_counter(),
-            on_all_interfaces=await listens_on_all_interfaces(),
-        )
+        return await add_admission(self._app, self._admission)
 
 
 async def are_engines_up(routes: Sequence[EngineRoute]) -> bool:

@@ -1,0 +1,27 @@
+"""Sets up admission control in the deployment that clients reach: the gateway, or else the model's replicas."""
+
+import asyncio
+
+from raylm.serving.middleware.access_log import open_replica_access_log
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.asgi import App
+from raylm.serving.middleware.metrics import make_request_counter
+from raylm.serving.plan import warn_if_open
+from raylm.serving.proxy import find_proxy
+from raylm.storage.urls import ALL_INTERFACES
+
+
+async def add_admission(app: App, admission: AdmissionSettings) -> App:
+    """Returns an app behind admission control, and warns if other machines can use it without an API key.
+
+    With `serve run` and `serve deploy`, this is the first place that knows both Serve's host and the node's key.
+    """
+    import ray
+
+    if admission.access_log:
+        open_replica_access_log()
+    proxy = await asyncio.to_thread(find_proxy) if ray.is_initialized() else None
+    if proxy:
+        warn_if_open(admission, proxy.host)
+    on_all_interfaces = proxy is not None and proxy.host in ALL_INTERFACES
+    return AdmissionMiddleware(app, admission, observe=make_request_counter(), on_all_interfaces=on_all_interfaces)
