@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import DataError
 from raylm.storage.filesystem import as_os_error, format_path, get_scheme
@@ -50,7 +51,9 @@ class Cache:
             with as_os_error():
                 folder = self._open()
                 make_folder(folder)
-                if not folder.is_dir():  # in object storage, only a write shows that the bucket is usable
+                if isinstance(folder, Path):
+                    exclude_from_uploads(folder)
+                elif not folder.is_dir():  # in object storage, only a write shows that the bucket is usable
                     write_file(folder / ".raylm-cache", b"")
         except OSError as error:
             remedy = "Set data.cache to another folder, or to false."

@@ -8,7 +8,7 @@ from raylm.serving.middleware.asgi import App
 from raylm.serving.middleware.metrics import make_request_counter
 from raylm.serving.plan import warn_if_open
 from raylm.serving.proxy import find_proxy
-from raylm.storage.urls import ALL_INTERFACES
+from raylm.storage.urls import ALL_INTERFACES, LOOPBACK
 
 
 async def add_admission(app: App, admission: AdmissionSettings) -> App:
@@ -16,12 +16,16 @@ async def add_admission(app: App, admission: AdmissionSettings) -> App:
 
     With `serve run` and `serve deploy`, this is the first place that knows both Serve's host and the node's key.
     """
-    import ray
-
     if admission.access_log:
         open_replica_access_log()
-    proxy = await asyncio.to_thread(find_proxy) if ray.is_initialized() else None
-    if proxy:
-        warn_if_open(admission, proxy.host)
-    on_all_interfaces = proxy is not None and proxy.host in ALL_INTERFACES
-    return AdmissionMiddleware(app, admission, observe=make_request_counter(), on_all_interfaces=on_all_interfaces)
+    host = await asyncio.to_thread(_find_host)
+    warn_if_open(admission, host)
+    return AdmissionMiddleware(app, admission, observe=make_request_counter(), on_all_interfaces=host in ALL_INTERFACES)
+
+
+def _find_host() -> str:
+    """Returns the address that Serve listens on, whoever started it."""
+    import ray
+
+    proxy = find_proxy() if ray.is_initialized() else None
+    return proxy.host if proxy else LOOPBACK[0]

@@ -1,6 +1,7 @@
 """Paths in the temporary folder of a job. tests/e2e/test_jobs.py submits real jobs."""
 
 import os
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -8,14 +9,20 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.cluster.ray_jobs import (
+    IGNORE_FILE,
     check_outlasts_job,
     check_shared_folder,
+    exclude_from_uploads,
     make_job_paths_relative,
     warn_about_job_files,
 )
+from raylm.data.cache import Cache
 from raylm.data.sources.files import fingerprint_file
 from raylm.errors import RunDirError
+from raylm.models.export.save import check_output_folder
 from raylm.runs.attempts import Attempt
+from raylm.runs.run_dir import open_run_dir
+from raylm.storage.locks import work_folder
 from tests.training.support import make_attempt, make_config
 
 PACKAGES = "ray/session_1/runtime_resources/working_dir_files"
@@ -100,3 +107,51 @@ def test_a_job_refuses_an_output_in_its_folder(
 ) -> None:
     assert main(command.split()) == 2
     assert "is in a Ray job's temporary folder" in capsys.readouterr().err
+
+
+def test_ray_uploads_a_project_without_its_outputs(tiny_model_dir: Path, tmp_path: Path) -> None:
+    from ray._private.runtime_env.packaging import create_package
+
+    project = tmp_path / "project"
+    with open_run_dir(make_config(tiny_model_dir, project / "runs/a")) as run:
+        run.saved_step.write_text("1")
+    raylm.extend_vocabulary(tiny_model_dir, special=["<|act|>"], output=project / "extended")
+    raylm.quantize(tiny_model_dir, project / "int8", "int8")
+    Cache(str(project), "tokens").create()
+    (project / "tokens/piece").touch()
+    own_files = {"rows.jsonl", "runs/notes.md"}
+    for name in own_files:
+        (project / name).touch()
+    with work_folder(project / "unfinished"):
+        create_package(str(project), tmp_path / "package.zip", include_gitignore=True)
+    with zipfile.ZipFile(tmp_path / "package.zip") as package:
+        assert set(package.namelist()) == own_files
+
+
+def test_an_edited_ignore_file_is_kept_and_its_folder_counts_as_empty(tmp_path: Path) -> None:
+    (tmp_path / IGNORE_FILE).write_text("checkpoints")
+    exclude_from_uploads(tmp_path)
+    assert (tmp_path / IGNORE_FILE).read_text() == "checkpoints"
+    check_output_folder(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("command", "has_hint"),
+    [
+        ("plan missing.yaml", True),
+        ("plan runs/a data=rows.jsonl", True),
+        ("plan ./merged data=rows.jsonl", True),
+        ("plan merged data=rows.jsonl", True),
+        ("plan MODEL data=data/rows.jsonl", True),
+        ("plan MODEL data=rows.jsonl lora.adapter=runs/a/adapter", True),
+        ("plan MODEL data=/missing/rows.jsonl", False),
+    ],
+)
+@pytest.mark.usefixtures("in_job_folder")
+def test_a_file_missing_from_a_job_may_have_been_ignored(
+    command: str, has_hint: bool, tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("rows.jsonl").write_text('{"text": "hello"}')
+    words = [str(tiny_model_dir) if word == "MODEL" else word for word in command.split()]
+    assert main([*words, f"output={tmp_path}/run"]) == 2
+    assert (".gitignore" in capsys.readouterr().err) == has_hint

@@ -288,3 +288,9 @@ def test_generation_needs_prompts() -> None:
 @pytest.mark.parametrize("path", sorted((Path(__file__).parents[2] / "examples").glob("*.yaml")), ids=lambda p: p.name)
 def test_every_example_loads(path: Path) -> None:
     load_config(TaskFile if "tasks" in yaml.safe_load(path.read_text()) else TrainConfig, path)
+
+
+def test_node_selection_without_a_section_applies_to_the_cluster() -> None:
+    settings = {"model": "m", "data": "rows.jsonl", "accelerator_type": "H100", "label_selector": {"team": "a"}}
+    cluster = load_config(TrainConfig, settings).cluster
+    assert (cluster.accelerator_type, cluster.label_selector) == ("H100", {"team": "a"})

@@ -37,7 +37,7 @@ def test_micro_batches_have_the_images_of_their_rows(vision_model_dir: Path, tmp
     source = TokenizerSource(str(vision_model_dir), "m")
     table, report = tokenize_files(section.train, section, source)
     assert report.used == 12
-    assert not any((tmp_path / "cache/tokens").iterdir())
+    assert not any((tmp_path / "cache/tokens").glob("[!.]*"))
     plan = BatchOrder(global_batch_size=2, num_steps=6, steps_per_epoch=(6,))
     batches = list(StepReader(table, plan).iter_steps())
     asked = [json.loads(line)["images"] for line in data.read_text().splitlines()]

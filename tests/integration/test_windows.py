@@ -149,7 +149,7 @@ def test_steps_do_not_depend_on_resuming_the_feeder_or_the_cache(settings: dict[
         assert read_steps(tmp_path / "killed") == expected
 
         for folder in ("tokens", "rows", "pieces"):
-            deleted, damaged, *_ = sorted((tmp_path / "cache" / folder).iterdir())
+            deleted, damaged, *_ = sorted((tmp_path / "cache" / folder).glob("[!.]*"))
             deleted.unlink()
             damaged.write_bytes(damaged.read_bytes()[:-40] + bytes(40))
         shutil.rmtree(tmp_path / f"run/checkpoints/step-{NUM_STEPS:08d}")

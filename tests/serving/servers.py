@@ -140,7 +140,7 @@ import uvicorn
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
-from raylm.serving import replica
+from raylm.serving import ingress, replica
 from raylm.serving.middleware.access_log import open_access_log
 from raylm.serving.plan import plan_server
 
@@ -148,7 +148,7 @@ from raylm.serving.plan import plan_server
 async def main():
     config = load_config(ServeConfig, {}, sys.argv[2:])
     plan = plan_server(config)
-    replica.open_replica_access_log = lambda: open_access_log(Path(sys.argv[1]))  # Serve has the folder
+    ingress.open_replica_access_log = lambda: open_access_log(Path(sys.argv[1]))  # Serve has the folder
     own = replica.Replica.__new__(replica.Replica)
     await own.__init__(plan.models[0].args, plan.admission, plan.models[0].adapters)
     app = await own.__serve_build_asgi_app__()

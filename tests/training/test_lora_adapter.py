@@ -49,6 +49,7 @@ def _config(model: Path, folder: Path, *overrides: str) -> TrainConfig:
 
 def test_the_first_step_is_that_of_the_merged_model(tiny_model_dir: Path, adapter: Path, tmp_path: Path) -> None:
     raylm.merge_adapter(adapter, tmp_path / "merged")
+    assert (tmp_path / "merged/.rayignore").is_file()
     options = ("export.enabled=true", "export.dtype=fp32", "lora.dropout=0")
     continued = _config(tiny_model_dir, tmp_path / "a", f"lora.adapter={adapter}", *options)
     fresh = _config(tmp_path / "merged", tmp_path / "b")

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, BinaryIO
 
+from raylm.cluster.ray_jobs import suggest_upload
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.files.download import open_model_uri
@@ -110,6 +111,8 @@ def read_adapter(folder: AnyPath, where: str) -> tuple[dict[str, Any], dict[str,
     weights = folder / WEIGHTS_FILE
     if not config.is_file():
         remedy = "Use a PEFT adapter folder, such as RUN/adapter."
+        if not folder.is_dir():
+            remedy = suggest_upload(str(folder)) or remedy
         raise ModelError(where, f"has no {CONFIG_FILE}, so it is not an adapter folder.", remedy)
     if not weights.is_file():
         check_not_pickled(folder, where)

@@ -8,6 +8,7 @@ from typing import BinaryIO
 
 from pydantic import BaseModel
 
+from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.errors import DataError, RunDirError
 from raylm.storage.files import write_atomically
 from raylm.ui.fine_tuning.state_folder import STATE_FOLDER, create_id, has_no_link, is_id
@@ -58,6 +59,7 @@ class UploadStore:
         path = self.locate(upload)
         try:
             path.parent.mkdir(mode=0o700, parents=True)
+            exclude_from_uploads(self._root)
             path.touch(mode=0o600)
             with path.open("wb") as file:
                 shutil.copyfileobj(content, file)

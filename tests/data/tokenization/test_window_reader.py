@@ -144,7 +144,7 @@ def test_equal_pieces_keep_their_own_lines(tiny_model_dir: Path, tmp_path: Path)
 def test_lost_tokens_are_made_again(tiny_model_dir: Path, tmp_path: Path, is_deleted: bool) -> None:
     dataset = open_windows(tiny_model_dir, tmp_path, write_rows(tmp_path / "a.jsonl", ROWS), piece_bytes=512)
     fill_cache(dataset)
-    file = min(tmp_path.glob("cache/tokens/*"))
+    file = min(tmp_path.glob("cache/tokens/[!.]*"))
     if is_deleted:
         file.unlink()
     else:

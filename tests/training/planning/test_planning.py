@@ -266,7 +266,7 @@ def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_pat
     assert plan.flops == pytest.approx(sum(line["train/flops"] for line in lines), rel=0.01)
     cached = make_plan(*options, f"data.cache={tmp_path / 'cache'}")
     assert (cached.data_source, cached.steps, cached.tokens) == ("cache", plan.steps, plan.tokens)
-    for shard in (tmp_path / "cache").glob("tokens/*"):
+    for shard in (tmp_path / "cache").glob("tokens/[!.]*"):
         shard.write_bytes(b"")
     assert make_plan(*options, f"data.cache={tmp_path / 'cache'}").data_source == "tokenized"
 
