@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.overrides import TorchFunctionMode
 
+from raylm.cluster.ray_jobs import suggest_upload
 from raylm.config.shared import ModelConfig
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
@@ -438,6 +439,8 @@ def _make_load_error(path: str, error: Exception, setting: str = "model.path") -
     remedy = f"Check {setting}."
     if "/" not in path:
         remedy = f"Names on the Hub have the form ORGANIZATION/NAME: check {setting}."
+    if not os.path.exists(path) and (advice := suggest_upload(path)):
+        remedy += f" If it's a folder: {advice}"
     return ModelError(path, f"cannot be loaded: {first_line(error)}", remedy)
 
 
