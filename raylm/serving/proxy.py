@@ -4,7 +4,6 @@ HAProxy is enabled by environment variables of the Serve controller. `controller
 which is documented, sets them; proxies and replicas inherit them. The environment of this process does not change.
 """
 
-import asyncio
 import importlib.util
 import itertools
 import logging
@@ -24,7 +23,7 @@ from raylm.errors import ServingError
 from raylm.serving.checks import check_port
 from raylm.serving.locks import hold_serve_lock
 from raylm.serving.status import list_applications
-from raylm.storage.urls import ALL_INTERFACES, LOOPBACK, make_local_url
+from raylm.storage.urls import LOOPBACK, make_local_url
 
 logger = logging.getLogger(__name__)
 
@@ -166,14 +165,6 @@ def find_proxy() -> HttpProxy | None:
     return HttpProxy(options.host or LOOPBACK[0], options.port, "running", bool(options.ssl_certfile))
 
 
-async def listens_on_all_interfaces() -> bool:
-    """Returns whether the running Serve listens on every network interface, whoever started it."""
-    import ray
-
-    proxy = await asyncio.to_thread(find_proxy) if ray.is_initialized() else None
-    return proxy is not None and proxy.host in ALL_INTERFACES
-
-
 def shut_down_if_empty() -> bool:
     """Shuts Serve down and returns True, unless an application runs on it."""
     from ray import serve
@@ -223,6 +214,8 @@ def make_controller_environment(
     }
     if proxy == "python":
         return environment
+    if chat_affinity:  # makes room for the headers, and the part of the body that identifies a chat
+        environment["RAY_SERVE_HAPROXY_TUNE_BUFSIZE"] = "65536"
     # Ray's default ports would be shared with any other Serve on the machine. The fallback is the Python proxy to which
     # HAProxy forwards requests while no replica runs. With a shared port, the proxy of another server would respond.
     names = ("HAPROXY_METRICS", "HAPROXY_STATS", "FALLBACK_PROXY_HTTP", "FALLBACK_PROXY_GRPC")
@@ -235,7 +228,6 @@ def make_controller_environment(
         "RAY_SERVE_HAPROXY_MAXCONN": os.environ.get("RAY_SERVE_HAPROXY_MAXCONN", "4096"),
         "RAY_SERVE_HAPROXY_METRICS_ENABLED": "0",
         **make_haproxy_additions(_HEALTH_RULES + (_AFFINITY_RULES if chat_affinity else "")),
-        "RAY_SERVE_HAPROXY_TUNE_BUFSIZE": "65536",  # for the headers, and the part of the body that identifies a chat
         "RAY_SERVE_HAPROXY_CONFIG_FILE_LOC": f"{private_folder}/haproxy.cfg",
         "RAY_SERVE_HAPROXY_SOCKET_PATH": f"{private_folder}/admin.sock",
         "RAY_SERVE_HAPROXY_EXPORTER_SOCKET_PATH": f"{private_folder}/stats.sock",
