@@ -22,7 +22,7 @@ def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[...,
     share_inputs(three, tiny_model_dir)
     rows = [json.dumps({"text": f"question {number} " + "why " * 9}) for number in range(400)]
     (three.shared / "rows.jsonl").write_text("\n".join(rows))
-    streaming = {"piece_bytes": 4096, "window_bytes": 16384, "cache": False}
+    streaming = {"piece_bytes": 4096, "window_bytes": 16384, "cache": False, "shuffle": False}
     base = {
         **PLAIN_FULL,
         "model.path": "/mnt/model",

@@ -44,7 +44,7 @@ def write_training(folder: Path) -> Path:
     config = {
         **PLAIN_FULL,
         "model": {"path": str(build_tiny_model(folder / "model", hidden_size=128, max_position_embeddings=384))},
-        "data": {"train": str(data), "system": SYSTEM, "max_seq_len": 384, "piece_bytes": 4096, "window_bytes": 24_000},
+        "data": {"train": str(data), "system": SYSTEM, "max_seq_len": 384, "piece_bytes": 4096, "window_bytes": 27_000},
         "run": {"output": str(folder / "run")},
         "training": {"strategy": "deepspeed", "max_steps": 40, "global_batch_size": 20, "precision": "fp32"},
         "deepspeed": {"stage": 3},

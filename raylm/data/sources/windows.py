@@ -28,6 +28,7 @@ READ_FACTOR = 4
 _FIRST_WINDOW_DIVISOR = 2
 """With a smaller first window, a fast GPU would finish it before the second one's pieces are tokenized."""
 _SAMPLE_PIECES = 8
+_SMALL_WINDOW_SHARE = 1 / 16
 _GOLDEN_STEP = np.uint64(0x9E3779B97F4A7C15)
 """2**64 divided by the golden ratio. Sort numbers by their product with it, and any slice is evenly spread."""
 
@@ -113,6 +114,15 @@ def sample_datasets(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) ->
     datasets = _group_by_dataset(pieces, files)
     sampled = [piece for dataset in datasets for piece in dataset[:: math.ceil(len(dataset) / _SAMPLE_PIECES)]]
     return [PiecePart(piece, 0, piece.num_rows) for piece in sampled]
+
+
+def select_small_datasets(
+    pieces: Sequence[DataPiece], files: Sequence[SourceFile], window_bytes: int
+) -> list[PiecePart]:
+    """Returns all pieces of the datasets that are much smaller than a window, and so are quick to check in full."""
+    datasets = _group_by_dataset(pieces, files)
+    small = [dataset for dataset in datasets if _count_bytes(dataset) <= _SMALL_WINDOW_SHARE * window_bytes]
+    return [PiecePart(piece, 0, piece.num_rows) for dataset in small for piece in dataset]
 
 
 def count_decoded_bytes(parts: Sequence[PiecePart], pieces: Sequence[DataPiece]) -> int:

@@ -32,11 +32,14 @@ class TokenizingProgress:
         self._rows_left[piece] -= num_rows
         if not is_cached:
             self._tokenized_bytes += _count_bytes(piece, num_rows)
-        now = time.monotonic()
         is_last_update = self._shown > self._started and not any(self._rows_left.values())
-        if num_rows and (now - self._shown >= INTERVAL_S or is_last_update):
-            self._shown = now
-            self._show(self._describe(now - self._started))
+        if num_rows and (time.monotonic() - self._shown >= INTERVAL_S or is_last_update):
+            self.show()
+
+    def show(self) -> None:
+        """Shows the progress now."""
+        self._shown = time.monotonic()
+        self._show(self._describe(self._shown - self._started))
 
     def _describe(self, elapsed_s: float) -> str:
         rows = f"{self._num_rows - self._rows_left.total():,} of {self._num_rows:,} rows"

@@ -5,6 +5,7 @@ Training, `raylm plan` and `raylm data stats` all use `make_table`, so they reje
 
 import json
 import logging
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -203,14 +204,21 @@ class DataReport:
             elif not source.used and not is_partial:
                 logger.warning("%s: no rows from %s are used", where, source.path)
 
-    def check_bad_ratio(self, where: str, max_bad_ratio: float, *, is_partial: bool, remedy: str = "") -> None:
-        """Raises DataError if a dataset has too many rejected rows. Blank rows don't count."""
+    def check_bad_ratio(
+        self, where: str, max_bad_ratio: float, *, is_partial: bool, remedy: str = "", tolerance: float = 0
+    ) -> None:
+        """Raises DataError if a dataset has too many rejected rows. Blank rows don't count.
+
+        Args:
+            tolerance: By how many standard deviations a sample may exceed the limit.
+        """
         min_rows = _MIN_JUDGED_ROWS if is_partial else 0
         for number, source in enumerate(self.sources):
             counts = {reason: count for reason, count in source.rejected.items() if reason != BLANK}
             num_bad = sum(counts.values())
             num_rows = source.used + num_bad
-            if num_bad <= max_bad_ratio * max(num_rows, min_rows):
+            limit = max_bad_ratio * max(num_rows, min_rows)
+            if num_bad <= limit + tolerance * math.sqrt(limit):
                 continue
             reasons = ", ".join(f"{reason} {count}" for reason, count in counts.items())
             advice = _describe_first_bad_row([row for row in self.rejected if row.source == number])

@@ -37,6 +37,7 @@ from raylm.data.sources.windows import (
     count_rows_before,
     estimate_examples,
     sample_datasets,
+    select_small_datasets,
 )
 from raylm.data.tokenization.piece_tokenizer import (
     PieceTokenizer,
@@ -238,9 +239,13 @@ class WindowReader:
 
     def read_sample(self) -> TokenTable:
         """Returns the usable sequences of `sample_datasets`."""
-        parts = sample_datasets(self._dataset.pieces, self._dataset.settings.files)
-        sample = replace(self._dataset, windows=[parts])
-        return WindowReader(sample, "raylm-sample", show_progress=self._show_progress).read(0)[0]
+        return self._read_extra(sample_datasets(self._dataset.pieces, self._dataset.settings.files))[0]
+
+    def count_small_datasets(self) -> DataReport:
+        """Returns the counts of all rows of `select_small_datasets`."""
+        settings = self._dataset.settings
+        parts = select_small_datasets(self._dataset.pieces, settings.files, settings.config.window_bytes)
+        return self._read_extra(parts)[1]
 
     def is_quick(self, number: int) -> bool:
         """Returns whether `read` takes at most seconds and needs no Ray, because the window is small or cached."""
@@ -252,12 +257,20 @@ class WindowReader:
         dataset = self._dataset
         parts = self._read_parts(number, progress)
         blocks = [tokens.rows for tokens in parts]
-        whole_blocks = [tokens.content for tokens in parts]
+        sampled = self._list_sampled_parts(number)  # judged by their own rows, so the cache can't change the verdict
+        whole_blocks = [
+            tokens.rows.select(CONTENT_COLUMNS) if part in sampled else tokens.content
+            for part, tokens in zip(dataset.windows[number], parts, strict=True)
+        ]
         if number:
             blocks = [_reject_kinds(block, self._wrong_kinds) for block in blocks]
         use = dataset.settings.prompts.use if dataset.settings.prompts else None
         table, report = make_table(blocks, dataset.settings.files, dataset.sources, use, whole_blocks=whole_blocks)
         return replace(table, weights=replace(table.weights, rows_before=self._rows_before[number])), report
+
+    def _read_extra(self, parts: list[PiecePart]) -> tuple[TokenTable, DataReport]:
+        sample = replace(self._dataset, windows=[parts])
+        return WindowReader(sample, "raylm-sample", show_progress=self._show_progress).read(0)
 
     def _read_parts(self, number: int, progress: TokenizingProgress) -> list[_PartTokens]:
         dataset = self._dataset
@@ -268,6 +281,8 @@ class WindowReader:
         missing = [part for part in parts if part not in found]
         if parts and not missing and number == 0 and dataset.cache:
             logger.debug("%s: reading tokenized rows from the cache %s", self._name, dataset.cache.where)
+        if not self._is_small(missing):
+            progress.show()
         for tokens in self._tokenize(missing, number):
             self._store(tokens)
             found[tokens.part] = _select_part(tokens.encoded, tokens.part)
@@ -295,7 +310,7 @@ class WindowReader:
         """Yields the tokens for some parts of a window, in any order."""
         source = self._dataset.piece_source
         self.num_tokenized += len(parts)
-        only_parts = self._list_sampled_parts() if number == 0 else set()
+        only_parts = self._list_sampled_parts(number)
         if self._is_small(parts):
             reads = source.read_pieces([part.piece for part in parts])
             return (
@@ -307,8 +322,11 @@ class WindowReader:
             parts, source, self._settings, name=name, is_background=self._is_background, only_parts=only_parts
         )
 
-    def _list_sampled_parts(self) -> set[PiecePart]:
-        """Returns the first window's parts whose datasets have enough rows in it to be checked for unused content."""
+    def _list_sampled_parts(self, number: int) -> set[PiecePart]:
+        """Returns the parts that are tokenized without the rest of their piece: those of the first window, if it has
+        enough rows of their dataset to check for unused content."""
+        if number:
+            return set()
         files = self._dataset.settings.files
         parts = self._dataset.windows[0]
         num_rows = Counter[int]()
@@ -364,8 +382,6 @@ def _select_part(encoded: bytes, part: PiecePart) -> _PartTokens:
     table = set_file(decode_table(encoded), part.piece.file)
     content = table.select(CONTENT_COLUMNS)
     indices, row_of_sequence = np.unique(table["index"], return_inverse=True)
-    if len(indices) < min(_MIN_CONTENT_ROWS, part.piece.num_rows):
-        content = content.slice(0, 0)
     if len(indices) > part.num_rows:
         table = table.filter(np.isin(row_of_sequence, part.list_rows()))
     return _PartTokens(table, content, len(indices))

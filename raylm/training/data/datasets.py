@@ -177,6 +177,9 @@ def prepare_data(
     _check_prompts(config, window)
     if len(dataset.windows) > 1 and data_config.shuffle:  # then the first window is a fair sample of the rest
         report.check_bad_ratio("data.train", data_config.max_bad_ratio, is_partial=True)
+        small_report = reader.count_small_datasets()  # a window has too few of their rows
+        small_report.check_malformed(data_config.on_bad_row)
+        small_report.check_bad_ratio("data.train", data_config.max_bad_ratio, is_partial=False)
     held_out = None
     if data_config.eval_ratio:
         later_windows = (table for table, _ in reader.read_all(first=1))

@@ -44,6 +44,8 @@ _NUM_KEPT = 3
 _MAX_CALLS = 256
 """Number of workers that can wait for a window at once. Others wait in the queue of the actor."""
 _MAX_RETRIES = 3
+_SAMPLING_TOLERANCE = 3
+"""In standard deviations, so that a dataset just within `data.max_bad_ratio` isn't stopped midway by chance."""
 _SKIP_ROW = "Set data.on_bad_row=quarantine to skip it. A changed file needs a new run."
 
 
@@ -151,7 +153,10 @@ class WindowChecker:
         job = self._job
         remedy = f"See {job.run.path / REJECTED_FILE}. To skip these rows, raise data.max_bad_ratio."
         is_partial = number + 1 < len(job.dataset.windows)
-        total.check_bad_ratio("data.train", job.config.data.max_bad_ratio, is_partial=is_partial, remedy=remedy)
+        tolerance = _SAMPLING_TOLERANCE if is_partial and job.config.data.shuffle else 0
+        total.check_bad_ratio(
+            "data.train", job.config.data.max_bad_ratio, is_partial=is_partial, remedy=remedy, tolerance=tolerance
+        )
         for source in total.sources:
             if source.drops_many_tokens and source.path not in self._reported_drops:
                 self._reported_drops.add(source.path)

@@ -160,3 +160,14 @@ def test_nothing_is_tokenized_again_after_data_stats(
     assert main(["data", "stats", *settings]) == 0
     data = prepare(load_config(TrainConfig, {}, settings), tmp_path)
     assert sum(report.used for _, report in WindowReader(data.dataset, "test").read_all()) == 1500
+
+
+@pytest.mark.parametrize(("bad_row", "count"), [({"messages": []}, 1), ({"prompt": "q", "completion": "a" * 70}, 2)])
+def test_a_small_dataset_in_a_large_mix_is_checked_in_full_before_training(
+    tiny_model_dir: Path, tmp_path: Path, bad_row: dict[str, Any], count: int
+) -> None:
+    large = write_rows(tmp_path / "large.jsonl", make_texts(range(1500)))
+    own = write_rows(tmp_path / "own.jsonl", [*make_texts(range(4)), *[bad_row] * count])
+    with pytest.raises(DataError) as caught:
+        prepare(make_config(tiny_model_dir, tmp_path, f"data.train=[{large}, {own}]", "window_bytes=9000"), tmp_path)
+    assert "own.jsonl" in caught.value.where

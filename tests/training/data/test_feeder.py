@@ -15,6 +15,7 @@ from raylm.runs.run_dir import REJECTED_FILE, RunDir
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.feeder import Feeder, FeederJob, WindowChecker, collect_reports
 from raylm.training.resolve import resolve
+from tests.data.support import write_rows
 from tests.training.support import make_config
 
 NUM_ROWS = 200
@@ -196,3 +197,19 @@ def test_a_window_must_have_the_tokens_that_were_counted(start: Start, tmp_path:
     checker = WindowChecker(FeederJob(data.config, RunDir(tmp_path), data.dataset, None, None, ("other",) * 5))
     with pytest.raises(DataError, match=r"window 2: produced different tokens.*counts\.json"):
         checker.prepare(1)
+
+
+def test_data_at_the_limit_of_bad_rows_is_not_stopped_by_an_unlucky_window(
+    tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    is_bad = np.random.default_rng(0).permutation(1000) < 200
+    file = write_rows(tmp_path / "rows.jsonl", [TOO_LONG if bad else {"text": "fine"} for bad in is_bad])
+    config = make_config(tiny_model_dir, tmp_path, f"data={file}", "window_bytes=2000", "max_seq_len=32")
+    data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
+    checker = WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, None, data.report))
+    ratios = []
+    for number in range(1, len(data.dataset.windows)):
+        checker.prepare(number)
+        total = collect_reports(RunDir(tmp_path), data.report)
+        ratios.append(total.rejected_by_reason["too_long"] / total.rows)
+    assert max(ratios) > ratios[-1] == config.data.max_bad_ratio
