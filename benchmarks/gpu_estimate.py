@@ -13,7 +13,7 @@ outputs once. The last line of stdout is one JSON object.
 
 import json
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -33,9 +33,10 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.models.precision import select_autocast_matrices
 from raylm.models.structure import get_decoder_blocks, unwrap_model
-from raylm.training.planning.estimate import build_meta_module
+from raylm.training.planning.footprint import build_meta_module
 from raylm.utils.device import autocast
 
+LLAMA_8B = {"hidden_size": 4096, "intermediate_size": 14336, "num_attention_heads": 32, "num_key_value_heads": 8}
 NUM_BLOCKS = 32
 NUM_TOKENS = 2048
 LORA_RANK = 16
@@ -93,10 +94,12 @@ class Kernel(torch.autograd.Function):
         return None, None, *map(torch.empty_like, ctx.saved_tensors)
 
 
-def count_raylm(num_blocks: int, *, method: str, fsdp: bool = False, fast_layers: bool = True) -> Cost:
+def count_raylm(
+    num_blocks: int, *, method: str, fsdp: bool = False, fast_layers: bool = True, sizes: Mapping[str, int] = LLAMA_8B
+) -> Cost:
     """Returns the cost of raylm's pass. fsdp: the blocks' matrices arrive in bf16, as FSDP gathers them."""
     with tempfile.TemporaryDirectory() as folder:
-        describe_llama(num_blocks).save_pretrained(folder)
+        describe_llama(num_blocks, sizes).save_pretrained(folder)
         training = {"method": method, "gradient_checkpointing": True, "fast_layers": fast_layers}
         settings = {"model.path": folder, "data.train": "unused.json", "training": training}
         config = load_config(TrainConfig, settings, [f"lora.rank={LORA_RANK}"] if method == "lora" else [])
@@ -142,9 +145,8 @@ def count_liger(num_blocks: int, *, method: str) -> Cost:
     return cost
 
 
-def describe_llama(num_blocks: int) -> LlamaConfig:
-    """Returns the config of a model with Llama 3 8B's blocks."""
-    sizes = {"hidden_size": 4096, "intermediate_size": 14336, "num_attention_heads": 32, "num_key_value_heads": 8}
+def describe_llama(num_blocks: int, sizes: Mapping[str, int] = LLAMA_8B) -> LlamaConfig:
+    """Returns the config of a model whose blocks have these sizes."""
     return LlamaConfig(num_hidden_layers=num_blocks, dtype="bfloat16", **sizes)
 
 

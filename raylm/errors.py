@@ -4,7 +4,7 @@ Each one says where the problem is, what's wrong and what to do. Any other excep
 traceback. Arguments are passed to `Exception` unchanged so that errors can be pickled from Ray workers to the driver.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 
@@ -84,6 +84,11 @@ class RaylmError(Exception):
     def __str__(self) -> str:
         return " ".join(filter(None, (f"{self.where}: {self.problem}", self.remedy)))
 
+    def replace_remedy(self, remedy: str) -> None:
+        """Changes the advice, for a caller that knows more."""
+        self.remedy = remedy
+        self.args = (self.where, self.problem, remedy)
+
     def _render_traceback_(self) -> list[str]:
         """Returns what IPython shows for the error. As on the command line, raylm's own frames would only hide it."""
         return [f"{type(self).__name__}: {self}"]
@@ -133,12 +138,27 @@ class ClusterError(RaylmError):
     """The cluster is unreachable or doesn't have enough resources."""
 
 
+class DoesNotFitError(ClusterError):
+    """A training run's weights, gradients and optimizer state are larger than the available memory."""
+
+    overrides: Sequence[str] = ()
+    """Settings with which it fits, such as `training.method=qlora`. Empty if there are none."""
+
+
 class ClusterTokenError(ClusterError):
     """The cluster requires a token that this process doesn't have."""
 
 
 class TrainingError(RaylmError):
     """Training can't continue, for example because the loss is NaN or infinite."""
+
+
+class OutOfMemoryError(TrainingError):
+    """A training run has run out of GPU or host memory."""
+
+
+class HostMemoryError(OutOfMemoryError):
+    """A training run has run out of host memory."""
 
 
 class ServingError(RaylmError):

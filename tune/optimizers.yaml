@@ -12,7 +12,6 @@ base:
     method: full
     num_epochs: 1
     global_batch_size: 100  # fewer steps than the default, to save time
-    micro_batch_tokens: 2048
   schedule: {name: constant, warmup_steps: 10}
   checkpoint: {interval_steps: 40}
 output: runs/sweeps/optimizers

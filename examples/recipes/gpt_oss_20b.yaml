@@ -18,7 +18,6 @@ cluster:
   use_gpu: true
 training:
   method: qlora
-  gradient_checkpointing: true
 lora:
   rank: 16
   alpha: 32

@@ -16,7 +16,6 @@ cluster:
   use_gpu: true
 training:
   method: lora
-  gradient_checkpointing: true
 lora:
   rank: 16
   alpha: 32

@@ -12,11 +12,7 @@ run:
   output: /shared/runs/llama3_1_8b_zero3  # both nodes write here
 cluster:
   use_gpu: true
-  num_workers: 16
+  num_workers: 16  # by default, a run that fits on one node stays there
 training:
   method: full
-  strategy: deepspeed  # stage 3 by default
-  # ZeRO-3 gathers every weight in every pass, so short passes leave the GPUs waiting.
-  micro_batch_tokens: 16384
   global_batch_size: 512  # 32 per GPU: at least 8,192 tokens if examples average 256 or more
-  gradient_checkpointing: true  # without it, every GPU holds all the weights until the backward pass

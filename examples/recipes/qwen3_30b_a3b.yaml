@@ -20,7 +20,6 @@ cluster:
   use_gpu: true
 training:
   method: qlora
-  gradient_checkpointing: true
 lora:
   rank: 16
   alpha: 32

@@ -18,7 +18,6 @@ cluster:
   use_gpu: true
 training:
   method: lora
-  gradient_checkpointing: true
 lora:
   rank: 16
   alpha: 32

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import json
+import shlex
 import signal
 import sys
 import threading
@@ -14,9 +15,9 @@ from raylm.cli.arguments import Commands, add_command, add_group, add_settings
 from raylm.cluster.connection import WORKER_ENVIRONMENT, set_default_variables
 from raylm.config.load import dump_yaml, is_yaml_file, load_config
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, ErrorReport
+from raylm.errors import ConfigError, DoesNotFitError, ErrorReport
 from raylm.schemas import list_schemas, locate_schema
-from raylm.storage.urls import hide_secrets
+from raylm.storage.urls import hide_secrets, redact_secrets
 
 _TRAIN_CONFIG = "raylm.config.train:TrainConfig"
 
@@ -35,7 +36,7 @@ def add(commands: Commands) -> None:
         help="measured throughput across all ranks, for the time estimate",
     )
     plan.add_argument(
-        "--memory-gib", type=float, metavar="X", help="GiB of memory per rank (required for GPUs unlike this machine's)"
+        "--memory-gib", type=float, metavar="X", help="GiB of memory per rank (default: what the devices have)"
     )
     add_settings(plan, _TRAIN_CONFIG, raylm.train)
     summary = "search for the best hyperparameters with Ray Tune"
@@ -92,7 +93,13 @@ def _train(options: Namespace) -> None:
     with _exit_cleanly(), set_default_variables(WORKER_ENVIRONMENT):
         from raylm.training.run import run_training
 
-        result = run_training(loaded, owns_process=True)
+        try:
+            result = run_training(loaded, owns_process=True)
+        except DoesNotFitError as error:
+            if error.overrides:
+                words = filter(None, ["raylm", "train", options.config, *options.overrides, *error.overrides])
+                error.replace_remedy(f"{error.remedy}\nThis command fits: {redact_secrets(shlex.join(words))}")
+            raise
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
         return

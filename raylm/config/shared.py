@@ -78,15 +78,22 @@ class ModelConfig(BaseConfig):
     picked for models that need them."""
 
 
+_Count = Annotated[int, Field(ge=1)]
+NumWorkers = _Count | tuple[_Count, _Count] | Literal["auto"]
+
+
 class ClusterConfig(WorkerPlacementConfig):
     """Workers and resources of a run."""
 
     address: str | None = None
     """Address of a running Ray cluster. Default: RAY_ADDRESS or the current job's cluster, then your cluster from
     `ray start`. Without one, or with `local`, Ray is started locally (docs/cluster.md#which-cluster-raylm-uses)."""
-    num_workers: Annotated[int, Field(ge=1)] | tuple[Annotated[int, Field(ge=1)], Annotated[int, Field(ge=1)]] = 1
-    """Number of training workers (ranks), one per GPU in multi-GPU training. `[min, max]` is elastic: the run uses as
-    many workers as fit, continues with fewer if it loses one, and grows again when resources return."""
+    num_workers: NumWorkers = "auto"
+    """Number of training workers (ranks), one per GPU. `auto`: as many free GPUs as the run needs to fit, and up to one
+    node's while each has enough work; 1 on CPUs. `[min, max]` is elastic: the run uses as many workers as fit,
+    continues with fewer if it loses one, and grows again when resources return."""
+    on_shortage: Literal["error", "warn"] = "error"
+    """What to do if a run's weights, gradients and optimizer state exceed the memory, or its files the disk space."""
     resize_interval_s: float = Field(default=60.0, ge=0)
     """Minimum seconds between checks on whether an elastic run can grow."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
@@ -113,14 +120,16 @@ class ClusterConfig(WorkerPlacementConfig):
     @property
     def min_workers(self) -> int:
         """Minimum number of workers."""
-        return self.num_workers if isinstance(self.num_workers, int) else self.num_workers[0]
+        return self.num_workers[0] if isinstance(self.num_workers, tuple) else self.max_workers
 
     @property
     def max_workers(self) -> int:
-        """Maximum number of workers."""
+        """Maximum number of workers. `auto` counts as 1 until it's been chosen (training/planning/fit.py)."""
+        if self.num_workers == "auto":
+            return 1
         return self.num_workers if isinstance(self.num_workers, int) else self.num_workers[1]
 
     @property
     def is_elastic(self) -> bool:
         """Whether the number of workers may change."""
-        return not isinstance(self.num_workers, int)
+        return isinstance(self.num_workers, tuple)

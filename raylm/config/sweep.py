@@ -165,7 +165,8 @@ class ResourcesConfig(WorkerPlacementConfig):
     """Resources per trial. Placement options override their counterparts in the base's `cluster` section."""
 
     num_workers: Annotated[int, Field(ge=1)] | None = None
-    """Number of training workers. Default: `cluster.num_workers` from `base`."""
+    """Number of training workers. Default: `cluster.num_workers` from `base`, whose `auto` takes the fewest GPUs
+    that a trial fits on."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
     """CPUs per worker. Without a GPU, also sets the thread count. Default: `cluster.cpus_per_worker` from `base`, or
     1."""

@@ -10,7 +10,7 @@ from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.config.metrics import MetricsConfig
 from raylm.config.objective import LABELED, PAIRS, SUPERVISED, ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
-from raylm.config.shared import ClusterConfig, ModelConfig, RunConfig
+from raylm.config.shared import ClusterConfig, ModelConfig, NumWorkers, RunConfig
 from raylm.config.trainer import (
     METHODS,
     CheckpointConfig,
@@ -203,7 +203,7 @@ class TrainConfig(BaseConfig):
 
     def _check_worker_groups(self, setting: str, size: int) -> None:
         remedy = f"Set cluster.num_workers to a multiple of {size}"
-        if size > 1 and self.cluster.is_elastic:
+        if size > 1 and not isinstance(self.cluster.num_workers, int):
             raise ValueError(f"{setting}={size} needs a fixed number of workers. {remedy}")
         if self.cluster.max_workers % size:
             raise ValueError(
@@ -353,6 +353,18 @@ class TrainConfig(BaseConfig):
         """Returns a copy with this value of `training.gradient_checkpointing`."""
         training = self.training.model_copy(update={"gradient_checkpointing": setting})
         return self.model_copy(update={"training": training})
+
+    def replace_layout(self, num_workers: NumWorkers, strategy: str, micro_batch_tokens: int | Literal["auto"]) -> Self:
+        """Returns a copy with these values of the settings that `auto` fits to the machines."""
+        cluster = self.cluster.model_copy(update={"num_workers": num_workers})
+        training = self.training.model_copy(update={"strategy": strategy, "micro_batch_tokens": micro_batch_tokens})
+        return self.model_copy(update={"cluster": cluster, "training": training})
+
+    def copy_layout(self, other: "TrainConfig") -> Self:
+        """Returns a copy with another configuration's workers, strategy and pass size."""
+        return self.replace_layout(
+            other.cluster.num_workers, other.training.strategy, other.training.micro_batch_tokens
+        )
 
     @property
     def shards_weights(self) -> bool:

@@ -63,8 +63,9 @@ class TrainerConfig(BaseConfig):
     `qlora`: LoRA on decoder blocks quantized to 4 bits. `lisa`: a few decoder blocks at a time (see the `lisa`
     section). `trainable_tokens`: only the input and output embeddings of tokens added by `raylm vocab extend`."""
     strategy: Literal["auto", "single", "ddp", "fsdp", "deepspeed"] = "auto"
-    """How training is distributed across ranks. `auto`: `single` for one worker, `ddp` for more. `fsdp` and `deepspeed`
-    shard weights, gradients and optimizer state, and each has its own section."""
+    """How training is distributed across ranks. `fsdp` and `deepspeed` shard weights, gradients and optimizer state,
+    and each has its own section. `auto`: `single` or `ddp` if the run fits without sharding. Otherwise, ZeRO-3 for full
+    fine-tuning where it supports the settings and fits, and `fsdp` for everything else."""
     num_epochs: Annotated[float, Field(gt=0)] | Literal["auto"] | None = "auto"
     """Number of passes over the data, such as 2 or 0.5. `auto`: 1 for a large dataset or online training, and up to 5
     for a small dataset (docs/training.md). `null`: 1. With `max_steps`, both repeat the data as needed."""
@@ -77,7 +78,8 @@ class TrainerConfig(BaseConfig):
     micro_batch_tokens: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     """Maximum tokens in a forward pass, which trades memory for speed without changing the results.
     Examples are packed up to this limit, and gradients accumulate over the passes. A longer example gets a pass to
-    itself, so 1 turns packing off. `auto`: the longest sequence or pair in the first window, and at least 1,024."""
+    itself, so 1 turns packing off. `auto`: the longest sequence or pair in the first window, and at least 1,024.
+    On GPUs, it grows up to 8,192 while the planned peak stays below 70% of the memory."""
     sequence_parallel_size: int = Field(default=1, ge=1)
     """Split each forward pass across this many ranks, for long contexts (docs/long-context.md). Must divide
     `cluster.num_workers`. Requires `model.attention=segments`."""

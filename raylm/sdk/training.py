@@ -47,7 +47,7 @@ def train(
     max_seq_len: int | Auto = DEFAULT,
     system: str | None = DEFAULT,
     eval_ratio: float | None = DEFAULT,
-    num_workers: int | tuple[int, int] = DEFAULT,
+    num_workers: int | tuple[int, int] | Literal["auto"] = DEFAULT,
     resume: bool | str | Path | None = DEFAULT,
     callbacks: Sequence[Callback] = (),
     **settings: Any,
@@ -75,7 +75,7 @@ def train(
         max_seq_len: Maximum tokens per example. Default: 4,096, or less for a shorter context.
         system: System prompt for conversations that have none. The export keeps it as its default.
         eval_ratio: Fraction of the data to hold out for validation, such as 0.1.
-        num_workers: Number of workers, one per GPU. Default: 1.
+        num_workers: Number of workers, one per GPU. Default: as many as the model and the data call for.
         resume: `auto` continues the run in `output` if there is one. Or a checkpoint's path.
         callbacks: Callbacks to add to `training.callbacks` (docs/training.md). Each worker gets a copy.
         settings: Any other setting (docs/configuration.md#raylm-train).
@@ -132,7 +132,7 @@ def plan(
     data: Data = DEFAULT,
     method: Literal["lora", "qlora", "lisa", "full", "trainable_tokens"] = DEFAULT,
     max_seq_len: int | Auto = DEFAULT,
-    num_workers: int | tuple[int, int] = DEFAULT,
+    num_workers: int | tuple[int, int] | Literal["auto"] = DEFAULT,
     tokens_per_second: float | None = None,
     memory_gib: float | None = None,
     **settings: Any,
@@ -148,9 +148,9 @@ def plan(
         data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
         method: What to train. Default: `lora`.
         max_seq_len: Maximum tokens per example. Default: 4,096, or less for a shorter context.
-        num_workers: Number of workers, one per GPU. Default: 1.
+        num_workers: Number of workers, one per GPU. Default: as many as the model and the data call for.
         tokens_per_second: Measured throughput across all ranks. Without it, the duration is a range.
-        memory_gib: Memory per rank in GiB. Required for GPUs unlike this machine's.
+        memory_gib: Memory per rank in GiB. Default: what the workers' devices have.
         settings: Any other setting (docs/configuration.md#raylm-train).
 
     Returns:

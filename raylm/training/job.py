@@ -78,8 +78,6 @@ class WorkerJob:
     """Caches of reference log-probabilities."""
     attempts: tuple[Attempt, ...] = ()
     """The attempts that produced `start_from`, followed by this attempt."""
-    longest_example: int = 0
-    """The tokens in the first window's longest sequence or pair. 0 in online training."""
     replay: ReplaySpan | None = None
     is_trial: bool = False
     """Whether the run is a sweep's trial, whose checkpoints are its reports."""

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 MAX_QUIET_COST = 1.5
 """If unshared prefixes multiply a run's tokens by more than this, it gets a warning."""
-_MAX_QUIET_IDLING = 0.25
+MAX_QUIET_IDLING = 0.25
 _ADVISED_IDLING = 0.08
 _SAMPLE_STEPS = 32
 _SAMPLE_EXAMPLES = 16_384
@@ -113,12 +113,12 @@ def warn_about_idle_workers(config: TrainConfig, table: TokenTable, order: Batch
     hf_config = load_model_config(config.model)
     options = make_pass_options(config, hf_config, shares_prefixes=not find_setting_obstacle(config))
     idle_ratio = estimate_passes(table, order, options).idle_ratio
-    if idle_ratio <= _MAX_QUIET_IDLING:
+    if idle_ratio <= MAX_QUIET_IDLING:
         return
     if batch_size := advise_batch_size(table, order, options):
         remedy = f"To keep them busy, set training.global_batch_size={batch_size} in a new run."
     else:
-        while estimate_passes(table, order, options).idle_ratio > _MAX_QUIET_IDLING:
+        while estimate_passes(table, order, options).idle_ratio > MAX_QUIET_IDLING:
             options = replace(options, world_size=options.world_size // 2)
         num_workers = options.world_size * group_size
         remedy = (
@@ -138,7 +138,7 @@ def advise_batch_size(table: TokenTable, order: BatchOrder, options: PassOptions
         idle_ratio = estimate_passes(table, replace(order, global_batch_size=batch_size), options).idle_ratio
         if idle_ratio <= _ADVISED_IDLING:
             return batch_size
-        if idle_ratio <= _MAX_QUIET_IDLING:
+        if idle_ratio <= MAX_QUIET_IDLING:
             acceptable = batch_size
         per_rank = math.ceil(1.2 * per_rank)
     return acceptable

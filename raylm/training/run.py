@@ -27,6 +27,7 @@ from raylm.training.launch.export_task import export_trained_model
 from raylm.training.launch.in_process import fits_in_process, train_in_process
 from raylm.training.launch.nodes import find_resources
 from raylm.training.launch.startup import start_ray_and_import
+from raylm.training.planning.hardware import find_machines
 from raylm.training.resolve import resolve
 from raylm.training.result import TrainResult, report_finished_run, report_run
 from raylm.training.resume.copies import copy_into_run
@@ -77,7 +78,12 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
         data = prepare_data(resolved, run.start, scratch, run=run, evaluates=replay is None)
         if not replay and is_finished(resolved, run, resume_point, data, loaded.objects):
             return report_finished_run(run)
-        job = begin_attempt(resolved, run, resume_point, data, resources)
+
+        # Choose the workers, the strategy and the pass size, before any weights are downloaded.
+        from raylm.training.checks.memory import advise_when_out_of_memory, fit_run  # imports PyTorch
+
+        fit = fit_run(config, data.workload, find_machines(config, use_gpu=resources.use_gpu))
+        job = begin_attempt(resolved, run, resume_point, data, resources, fit)
         if not resume_point.checkpoint and not replay:
             note_small_dataset(config, round(sum(data.table.count_examples()) * data.scale))
         job = replace(job, start_time=start_time, replay=replay)
@@ -86,7 +92,11 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
         with send_metrics(job.config, run.path):
             # Train. Both launchers call `train_worker` in worker/main.py. A feeder streams the other windows in a
             # fixed order, which `datasets=` wouldn't keep.
-            with feed_workers(job, data) as worker_data, stop_on_signals(run.path):
+            with (
+                advise_when_out_of_memory(data, fit, run),
+                feed_workers(job, data) as worker_data,
+                stop_on_signals(run.path),
+            ):
                 if in_process:
                     from raylm.utils.device import release_freed_memory  # imports PyTorch
 

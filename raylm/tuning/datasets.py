@@ -1,6 +1,7 @@
 """Prepares a sweep's data once for all trials, and makes sure that they're all scored on the same rows and tokens."""
 
 import shutil
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,12 +23,19 @@ _MAX_DATASETS = 16
 _LENGTH_SETTINGS = {"global_batch_size", "num_epochs", "max_steps"}
 _SPEED_METRICS = ("train/tokens_per_second", "train/mfu", "train/step_s", "train/data_wait_s")
 
+FitTrial = Callable[[Settings, PreparedData], None]
+
 
 class SweepData:
     """The prepared datasets of a sweep."""
 
-    def __init__(self, samples: Samples, scratch: Path) -> None:
-        """Prepares the data of sample trials. Raises DataError, and ConfigError if their scores aren't comparable."""
+    def __init__(self, samples: Samples, scratch: Path, fit_trial: FitTrial = lambda settings, data: None) -> None:
+        """Prepares the data of sample trials, and passes each to `fit_trial`.
+
+        Raises:
+            DataError: The data can't be read or used.
+            ConfigError: The trials' scores aren't comparable.
+        """
         self._scratch = scratch
         self._datasets: dict[str, PreparedData] = {}
         self._first_settings, _ = samples[0]
@@ -46,6 +54,7 @@ class SweepData:
                 batch_size = data.resolve_auto(resolved.config).training.batch_size
                 self._batch_size = min(batch_size, self._batch_size or batch_size)
             self._check_rows(settings, replace_auto(resolved.config, global_batch_size=self._batch_size), data)
+            fit_trial(settings, replace(data, config=resolved.config))
             self._fingerprints.append((resolved.config, fingerprint_data(data.dataset, data.table)))
             if len(self._datasets) < _MAX_DATASETS:
                 self._datasets[key] = data

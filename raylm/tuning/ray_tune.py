@@ -21,6 +21,7 @@ from raylm.cluster.connection import HEAD, set_default_variables
 from raylm.cluster.ray_internals import watch_trial_errors
 from raylm.errors import RaylmError
 from raylm.training.job import Resources
+from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder, is_repeated
 from raylm.tuning.resources import trains_in_actor
@@ -41,7 +42,9 @@ _TUNE_ENVIRONMENT = {
 }
 
 
-def run_on_tune(recorder: TrialRecorder, data: SweepData, resources: Resources, concurrency: int) -> None:
+def run_on_tune(
+    recorder: TrialRecorder, data: SweepData, resources: Resources, machines: Machines, concurrency: int
+) -> None:
     """Runs trials until the search or the budget ends. Raises RaylmError, and errors of a searcher or scheduler."""
     configs = recorder.configs
     searcher = ResumingSearcher(recorder)
@@ -52,7 +55,7 @@ def run_on_tune(recorder: TrialRecorder, data: SweepData, resources: Resources, 
     experiment = configs.sweep_dir / TUNE_FOLDER / f"tune-{secrets.token_hex(4)}"
     shutil.rmtree(experiment.parent, ignore_errors=True)
     logging.getLogger("ray.tune.tune").setLevel(logging.CRITICAL)  # it would list the failed trials once more
-    trainable = tune.with_parameters(SweepTrial, configs=configs, data=data, resources=resources)
+    trainable = tune.with_parameters(SweepTrial, configs=configs, data=data, resources=resources, machines=machines)
     with set_default_variables(_TUNE_ENVIRONMENT):
         tuner = tune.Tuner(
             tune.with_resources(trainable, partial(request_resources, configs, resources)),

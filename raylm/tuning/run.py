@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import chdir, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -229,6 +230,7 @@ def _name_file_in_errors(source: str) -> Iterator[None]:
 
 def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: bool) -> SweepResult:
     from raylm.tuning.datasets import SweepData
+    from raylm.tuning.fit import find_trial_machines, fit_sample
     from raylm.tuning.ray_tune import run_on_tune
     from raylm.tuning.recorder import TrialRecorder
 
@@ -241,8 +243,13 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
         with _name_file_in_errors(source):
             resources, concurrency = plan_resources(runs, config.resources, config.max_concurrent_trials, list_nodes())
             check_trial_nodes(runs, resources, scratch)
-            logger.info("tokenizing")
-            data = SweepData(samples, scratch)
+            machines = find_trial_machines(runs[0], resources)
+            data = SweepData(samples, scratch, partial(fit_sample, configs, machines))
+            fitted = [configs.build(0, settings) for settings, _ in samples]
+            if max(run.cluster.max_workers for run in fitted) != resources.num_workers:
+                resources, concurrency = plan_resources(
+                    fitted, config.resources, config.max_concurrent_trials, list_nodes()
+                )
             recorder = TrialRecorder(configs, cluster, data.compute_fingerprint(), retry_failed=retry_failed)
         tree = config.model_dump(mode="json", exclude_unset=True) | {"metric": configs.metric, "mode": config.mode}
         write_atomically(configs.sweep_dir / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
@@ -250,7 +257,7 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
         warn_if_stop_is_short()
         try:
             with closing(recorder), on_first_signal(recorder.interrupt), show_progress(recorder.format_progress):
-                run_on_tune(recorder, data, resources, concurrency)
+                run_on_tune(recorder, data, resources, machines, concurrency)
         except Exception:  # a user's searcher or scheduler can raise anything; save the results so far first
             finish_sweep(configs, recorder.trials.values(), interrupted=True)
             raise

@@ -31,6 +31,7 @@ from raylm.training.launch import ray_train
 from raylm.training.launch.failures import describe_failure, find_lasting_error, record_failure
 from raylm.training.launch.in_process import train_in_process
 from raylm.training.launch.startup import import_model_code
+from raylm.training.planning.hardware import Machines
 from raylm.training.result import write_end_event
 from raylm.training.resume.start import begin_attempt, check_resume
 from raylm.tuning.datasets import SweepData
@@ -61,7 +62,9 @@ class TrialFailedError(Exception):
 class SweepTrial(Trainable):
     """Runs one trial after another. A trial's name is its number."""
 
-    def setup(self, config: Settings, configs: TrialConfigs, data: SweepData, resources: Resources) -> None:
+    def setup(
+        self, config: Settings, configs: TrialConfigs, data: SweepData, resources: Resources, machines: Machines
+    ) -> None:
         """Prepares the actor's process."""
         os.environ.update(WORKER_ENVIRONMENT)
         quiet_ray()
@@ -71,6 +74,7 @@ class SweepTrial(Trainable):
         self._configs = configs
         self._data = data
         self._resources = resources
+        self._machines = machines
         self._trial: Trial | None = None
         self._running: RunningTrial | None = None
 
@@ -95,7 +99,9 @@ class SweepTrial(Trainable):
     def _train_to_report(self, trial: Trial, run_dir: Path) -> None:
         try:
             with record_failure(RunDir(run_dir)):
-                self._running = self._running or RunningTrial(trial, self._configs, self._data, self._resources)
+                self._running = self._running or RunningTrial(
+                    trial, self._configs, self._data, self._resources, self._machines
+                )
                 self._running.advance()
         except Exception as error:  # either way, Tune replaces the actor, whose GPU may be in a bad state
             if find_lasting_error([error]):
@@ -129,7 +135,9 @@ class SweepTrial(Trainable):
 class RunningTrial:
     """A trial's training run, which starts when the object is created."""
 
-    def __init__(self, trial: Trial, configs: TrialConfigs, data: SweepData, resources: Resources) -> None:
+    def __init__(
+        self, trial: Trial, configs: TrialConfigs, data: SweepData, resources: Resources, machines: Machines
+    ) -> None:
         self._trial = trial
         self._step = trial.last.step
         self._percent = 0.0
@@ -138,13 +146,15 @@ class RunningTrial:
         import_model_code(config, owns_process=True)
         resolved = configs.check_trial(config, trial.settings)
         check_device(config, on_gpu=resources.use_gpu)
-        resources = replace(resources, num_workers=config.cluster.max_workers)
+        from raylm.training.checks.memory import fit_run  # imports PyTorch
+
         with ExitStack() as stack:
             run = stack.enter_context(open_run_dir(resolved.config, wait_s=_LOCK_TIMEOUT_S))
             EventsWriter(run.start).write_start(time.time())
             resume_point = check_resume(resolved, run)
             self._data = data.load(trial.settings, resolved, run.start, stack.enter_context(work_folder(run.scratch)))
-            job = begin_attempt(resolved, run, resume_point, self._data, resources)
+            fit = fit_run(self._data.config, self._data.workload, machines)
+            job = begin_attempt(resolved, run, resume_point, self._data, resources, fit)
             self._job = replace(job, is_trial=True)
             pause_at_step(run.path, self._step + 1)
             self._training = _TRAINING_THREAD.submit(self._train, stack.pop_all())

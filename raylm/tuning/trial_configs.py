@@ -78,6 +78,7 @@ class TrialConfigs:
         self.working_dir: str = make_job_paths_relative(os.getcwd())
         self._checked: dict[str, ResolvedRun] = {}
         self._commits: dict[str, str] = {}
+        self._auto_workers: dict[str, int] = {}
         for number in read_trials(sweep_dir):
             for attempt in read_attempts(self.trial_dir(number)):
                 self._commits |= attempt.commits
@@ -148,6 +149,8 @@ class TrialConfigs:
                 "cluster.num_workers", "is elastic, but a trial has a fixed number of workers.", "Set a single number."
             )
         workers = resources.num_workers or merged.cluster.max_workers
+        if self._auto_workers and self.has_auto_workers(settings):
+            workers = self._auto_workers.get(_name_size(merged)) or max(self._auto_workers.values())
         if resources.gpus_per_worker and resources.gpus_per_worker < 1 and workers > 1:
             raise ConfigError(
                 "resources.gpus_per_worker",
@@ -182,6 +185,19 @@ class TrialConfigs:
             raise ConfigError(
                 f"trial with {format_settings(settings)}, resources", error.problem, error.remedy
             ) from None
+
+    def has_auto_workers(self, settings: Mapping[str, Any]) -> bool:
+        """Returns whether a trial's number of workers is left to `auto`. A fraction of a GPU means a single worker."""
+        resources = self.config.resources
+        merged = self.merge(attach_objects(dict(settings), self.config))
+        is_open = resources.num_workers is None and (resources.gpus_per_worker or 1) == 1
+        return is_open and merged.cluster.num_workers == "auto" and merged.training.strategy != "single"
+
+    def require_workers(self, settings: Mapping[str, Any], count: int) -> None:
+        """Gives at least `count` workers to the trials with the same model and method as this one. Other combinations
+        get the most that any sample needs."""
+        size = _name_size(self.merge(attach_objects(dict(settings), self.config)))
+        self._auto_workers[size] = max(count, self._auto_workers.get(size, 1))
 
     def trial_dir(self, number: int) -> Path:
         """Returns the run directory of a trial."""
@@ -241,7 +257,7 @@ class TrialConfigs:
         pairs = list(zip(configs, points, strict=True))
         samples = [pairs[index] for index in _cover_values(points)]
         for config, settings in samples:  # the fast checks first
-            with _name_trial_in_errors(settings):
+            with name_trial_in_errors(settings):
                 check_trackers(config.metrics)
                 self._commits |= resolve(config, commits=self._commits).commits
         for config, settings in pairs:
@@ -257,7 +273,7 @@ class TrialConfigs:
         """
         _check_optimizer(config, settings)
         relevant_settings = json.dumps(config.model_dump(mode="json", exclude=_IGNORED_SETTINGS), sort_keys=True)
-        with _name_trial_in_errors(settings):
+        with name_trial_in_errors(settings):
             resolved = resolve(config, commits=self._commits)
             if relevant_settings not in self._checked:
                 self._checked[relevant_settings] = check_before_start(resolved)
@@ -296,19 +312,23 @@ def _check_metric(metric: str, config: TrainConfig) -> None:
 def _check_optimizer(config: TrainConfig, settings: Mapping[str, Any]) -> None:
     from raylm.optim.build import check_optimizer
 
-    with _name_trial_in_errors(settings):
+    with name_trial_in_errors(settings):
         check_optimizer_use(config)
         check_optimizer(config.optimizer)
 
 
 @contextmanager
-def _name_trial_in_errors(settings: Mapping[str, Any]) -> Iterator[None]:
+def name_trial_in_errors(settings: Mapping[str, Any]) -> Iterator[None]:
     """Adds the settings of a trial to the errors raised in the block."""
     try:
         yield
     except RaylmError as error:
         where = f"trial with {format_settings(settings)}"
         raise type(error)(where, f"{error.where}: {error.problem}", error.remedy) from None
+
+
+def _name_size(config: TrainConfig) -> str:
+    return f"{config.model.path} {config.training.method}"
 
 
 def _cover_values(points: Sequence[Settings]) -> Iterator[int]:

@@ -18,7 +18,7 @@ from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
-from raylm.training.planning.estimate import build_meta_module
+from raylm.training.planning.footprint import build_meta_module
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
 from raylm.training.worker.memory import RankMemory, choose_experts_folder
 from tests.support.gradient_faults import AGREE, record_messages, scale_gradient
@@ -157,7 +157,7 @@ def test_with_fsdp_a_rank_needs_memory_for_its_share_of_the_experts(model: Path,
 
 def plan(config: TrainConfig, precision: str, tokens: int) -> Memory:
     module, _ = build_meta_module(config, precision)
-    sizes = {"tokens": tokens, "loss_tokens": tokens, "sequences": 1, "limit_bytes": 0, "accumulated": False}
+    sizes = {"tokens": tokens, "loss_tokens": tokens, "seq_len": tokens, "limit_bytes": 0, "accumulated": False}
     [memory] = estimate_memory_by_strategy(module, config, precision=precision, on_gpu=True, alternatives=(), **sizes)
     return memory
 

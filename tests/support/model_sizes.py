@@ -5,15 +5,18 @@ import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import torch
+
 from raylm.config.train import TrainConfig
-from raylm.training.planning.estimate import build_meta_module
+from raylm.models.gradient_checkpointing import resolve_checkpointing
+from raylm.training.planning.footprint import build_meta_module
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
 
 Settings = dict[str, Any]
 GIB = 2**30
 
 
-def _describe_text(vocab: int, hidden: int, mlp: int, layers: int, heads: int, kv_heads: int, head: int) -> Settings:
+def describe_text(vocab: int, hidden: int, mlp: int, layers: int, heads: int, kv_heads: int, head: int) -> Settings:
     return {
         "vocab_size": vocab,
         "hidden_size": hidden,
@@ -46,25 +49,25 @@ def _describe_gemma_4(text: Settings, *, audio_config: Settings | None = None, *
 
 
 CONFIGS = {
-    "meta-llama/Llama-3.1-8B-Instruct": {"model_type": "llama", **_describe_text(128256, 4096, 14336, 32, 32, 8, 128)},
+    "meta-llama/Llama-3.1-8B-Instruct": {"model_type": "llama", **describe_text(128256, 4096, 14336, 32, 32, 8, 128)},
     "Qwen/Qwen3-30B-A3B": {
         "model_type": "qwen3_moe",
-        **_describe_text(151936, 2048, 6144, 48, 32, 4, 128),
+        **describe_text(151936, 2048, 6144, 48, 32, 4, 128),
         "num_experts": 128,
         "num_experts_per_tok": 8,
         "moe_intermediate_size": 768,
     },
     "openai/gpt-oss-20b": {
         "model_type": "gpt_oss",
-        **_describe_text(201088, 2880, 2880, 24, 64, 8, 64),
+        **describe_text(201088, 2880, 2880, 24, 64, 8, 64),
         "num_local_experts": 32,
         "quantization_config": {"quant_method": "mxfp4"},
     },
     "google/gemma-4-E4B-it": _describe_gemma_4(
-        _describe_text(262144, 2560, 10240, 42, 8, 2, 256), num_kv_shared_layers=18, audio_config={}
+        describe_text(262144, 2560, 10240, 42, 8, 2, 256), num_kv_shared_layers=18, audio_config={}
     ),
     "google/gemma-4-26B-A4B-it": _describe_gemma_4(
-        _describe_text(262144, 2816, 2112, 30, 16, 8, 256),
+        describe_text(262144, 2816, 2112, 30, 16, 8, 256),
         enable_moe_block=True,
         num_experts=128,
         top_k_experts=8,
@@ -74,13 +77,13 @@ CONFIGS = {
         hidden_size_per_layer_input=0,
     ),
     "Qwen/Qwen3.5-4B": _describe_qwen_3_5(
-        _describe_text(248320, 2560, 9216, 32, 16, 4, 256),
+        describe_text(248320, 2560, 9216, 32, 16, 4, 256),
         {"depth": 24, "hidden_size": 1024, "intermediate_size": 4096},
         value_heads=32,
         is_tied=True,
     ),
     "Qwen/Qwen3.5-27B": _describe_qwen_3_5(
-        _describe_text(248320, 5120, 17408, 64, 24, 4, 256),
+        describe_text(248320, 5120, 17408, 64, 24, 4, 256),
         {"depth": 27, "hidden_size": 1152, "intermediate_size": 4304},
         value_heads=48,
         is_tied=False,
@@ -96,6 +99,7 @@ def write_config(name: str, folder: Path) -> Path:
 
 def plan_memory(config: TrainConfig) -> Memory:
     """Returns the memory of a GPU for the largest possible pass in bf16, in which every token has a label."""
+    config = resolve_checkpointing(config, torch.device("cuda"))
     module, _ = build_meta_module(config, "bf16")
     training = config.training
     group_size = training.sequence_parallel_size
@@ -106,7 +110,7 @@ def plan_memory(config: TrainConfig) -> Memory:
         config,
         tokens=tokens,
         loss_tokens=tokens,
-        sequences=1,
+        seq_len=tokens,
         accumulated=training.global_batch_size == "auto" or training.global_batch_size > num_groups,
         precision="bf16",
         on_gpu=True,

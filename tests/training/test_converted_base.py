@@ -10,7 +10,7 @@ from raylm.config.train import TrainConfig
 from raylm.models.files.folder import read_json
 from raylm.models.files.weight_files import resolve_weights_folder
 from raylm.training.checks.run import check_before_start
-from raylm.training.planning.estimate import build_meta_module
+from raylm.training.planning.footprint import build_meta_module
 from raylm.training.resolve import resolve
 from raylm.training.worker.conversion import convert_models
 from raylm.weights.merge import run_merge

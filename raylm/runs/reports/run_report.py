@@ -20,6 +20,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.errors import CheckpointError, ConfigError, RunDirError
 from raylm.pages.render import render, write_report
+from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
 from raylm.runs.metrics import JsonlTail, Phase, read_events, read_metrics
@@ -95,6 +96,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         linked_name=linked_name,
         run=run,
         config=config,
+        chosen=_load_chosen_settings(run_dir) or config,
         settings=(run_dir / CONFIG_FILE).read_text(encoding="utf-8"),
         changed=_list_changed_settings(config) if config else {},
         started=times[0] if times else None,
@@ -129,6 +131,14 @@ def sum_phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[s
 
 def _list_changed_settings(config: TrainConfig) -> dict[str, JsonValue]:
     return {key: "null" if value is None else value for key, value in flatten_settings(config, changed=True).items()}
+
+
+def _load_chosen_settings(run_dir: Path) -> TrainConfig | None:
+    """Returns the latest attempt's settings, which have the workers and the strategy that `auto` chose."""
+    attempts = read_attempts(run_dir)
+    with suppress(ConfigError):
+        return attempts[-1].load_config() if attempts else None
+    return None
 
 
 def _load_settings(run_dir: Path) -> TrainConfig | None:

@@ -33,7 +33,7 @@ _SETTINGS = ("global_batch_size", "num_epochs", "micro_batch_tokens")
 def choose_steps(config: TrainConfig, table: "TokenTable", *, scale: float = 1) -> TrainConfig:
     """Returns the configuration with `auto` resolved for `scale` times as much data as `table`, the first window."""
     if config.objective.is_online:
-        return choose_online_steps(config)
+        return choose_pass_tokens(choose_online_steps(config), table)
     num_examples = max(1, scale * table.sum_weighted(table.unit_lengths > 0))
     mean_tokens = max(1, scale * table.sum_weighted(table.unit_lengths) / num_examples)
     batch_size = min(
@@ -42,17 +42,18 @@ def choose_steps(config: TrainConfig, table: "TokenTable", *, scale: float = 1) 
     config = replace_auto(config, global_batch_size=max(1, round(batch_size)))
     needed_epochs = math.ceil(10 * MIN_STEPS * config.training.batch_size / num_examples) / 10
     max_epochs = _MAX_EPOCHS if config.objective.spec.row_kind == SUPERVISED else _MAX_PREFERENCE_EPOCHS
-    return replace_auto(
-        config,
-        num_epochs=float(min(max(1, needed_epochs), max_epochs)),
-        micro_batch_tokens=int(table.lengths.max(initial=MIN_AUTO_PASS_TOKENS)),
-    )
+    return choose_pass_tokens(replace_auto(config, num_epochs=float(min(max(1, needed_epochs), max_epochs))), table)
+
+
+def choose_pass_tokens(config: TrainConfig, table: "TokenTable") -> TrainConfig:
+    """Returns the configuration with the smallest automatic pass size. On GPUs, planning/fit.py may raise it."""
+    longest = config.max_seq_len if config.objective.is_online else int(table.lengths.max(initial=0))
+    return replace_auto(config, micro_batch_tokens=max(MIN_AUTO_PASS_TOKENS, longest))
 
 
 def choose_online_steps(config: TrainConfig) -> TrainConfig:
     """Like `choose_steps`, for online training, whose steps don't depend on the data."""
-    pass_tokens = max(MIN_AUTO_PASS_TOKENS, config.max_seq_len)
-    return replace_auto(config, global_batch_size=_ONLINE_PROMPTS, num_epochs=1.0, micro_batch_tokens=pass_tokens)
+    return replace_auto(config, global_batch_size=_ONLINE_PROMPTS, num_epochs=1.0)
 
 
 def describe_choice(
@@ -62,6 +63,10 @@ def describe_choice(
     values = {name: getattr(chosen.training, name) for name in _SETTINGS if getattr(requested.training, name) == "auto"}
     training, optimizer = ("", "") if short_names else ("training.", "optimizer.")
     overrides = [f"{training}{name}={value:.10g}" for name, value in values.items() if value is not None]
+    if chosen.cluster.num_workers != requested.cluster.num_workers:
+        overrides.append(f"{'' if short_names else 'cluster.'}num_workers={chosen.cluster.num_workers}")
+    if chosen.strategy != requested.strategy:
+        overrides.append(f"{training}strategy={chosen.strategy}")
     if has_auto_rate:
         overrides.append(f"{optimizer}learning_rate={chosen.optimizer.peak_rate:g}")
     return " ".join(overrides)

@@ -44,6 +44,7 @@ from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import format_path
 from raylm.training.data.auto_steps import choose_steps
 from raylm.training.data.run_length import build_order, estimate_order, plan_order
+from raylm.training.planning.workload import Workload
 from raylm.training.resolve import ResolvedRun
 from raylm.utils.formatting import format_count, format_labeled
 
@@ -104,6 +105,11 @@ class PreparedData:
         order = plan_order(config, self.table) if self.is_fully_read else self._estimate_order()
         assert order is not None, "the windows have not been counted"
         return order
+
+    @property
+    def workload(self) -> Workload:
+        """What the run's memory is planned for."""
+        return Workload(self.table, self.order, is_complete=len(self.dataset.windows) == 1)
 
     @property
     def tokens_per_step(self) -> float:

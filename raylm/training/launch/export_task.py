@@ -117,7 +117,7 @@ def _export_on_cluster(config: TrainConfig, run: RunDir, checkpoint: AnyPath, no
                 warning=f"The export was lost and is restarting: {describe_loss(error)}"
             )
         except exceptions.OutOfMemoryError as error:
-            raise explain_in_phase(error, config, phase=Phase.EXPORTING, where="the export") from None
+            raise explain_in_phase(error, phase=Phase.EXPORTING, where="the export") from None
         except (KeyboardInterrupt, SystemExit):
             # It must not keep writing into an unlocked run directory. Not in `finally`: Ray can abort this process
             # if a task is canceled just as it completes.
@@ -155,9 +155,7 @@ def _export_here(config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, is_dr
         with log_to_events(run.path, rank=0, is_driver=is_driver), torch.random.fork_rng(devices=[]):
             return export_checkpoint(config, run, checkpoint)
     except Exception as error:
-        explained = explain_in_phase(
-            error, config, phase=Phase.EXPORTING, where=f"the export on {socket.gethostname()}"
-        )
+        explained = explain_in_phase(error, phase=Phase.EXPORTING, where=f"the export on {socket.gethostname()}")
         if explained is error:
             raise
         raise explained from None

@@ -11,8 +11,7 @@ import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
-from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, RaylmError, RunDirError, first_line
+from raylm.errors import ClusterError, OutOfMemoryError, RaylmError, RunDirError, first_line
 from raylm.runs.metrics import Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
@@ -52,18 +51,14 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
     events = read_events(job.run.path)
     phases = [Phase(event["phase"]) for event in events if event["phase"] in list(Phase)]  # callbacks can add their own
     phase = phases[-1] if phases else Phase.STARTING
-    config = job.config
-    choices = [event["checkpointing"] for event in events if "checkpointing" in event]
-    if choices and config.training.gradient_checkpointing == "auto":
-        config = config.replace_checkpointing(choices[-1])
-    return explain_in_phase(error, config, phase=phase, where=where, longest=job.longest_example)
+    return explain_in_phase(error, phase=phase, where=where)
 
 
-def explain_in_phase(error: Exception, config: TrainConfig, *, phase: Phase, where: str, longest: int = 0) -> Exception:
+def explain_in_phase(error: Exception, *, phase: Phase, where: str) -> Exception:
     """Like `explain_error`, for a known phase."""
     if isinstance(error, RaylmError):
         return error
-    memory_error = explain_memory(error, config, phase=phase, where=where, longest=longest)
+    memory_error = explain_memory(error, phase=phase, where=where)
     if memory_error is not None:
         return memory_error
     if any(sign in str(error) for sign in _FULL_DISK):
@@ -72,6 +67,15 @@ def explain_in_phase(error: Exception, config: TrainConfig, *, phase: Phase, whe
     if missing or isinstance(error, ImportError):
         return ClusterError(where, f"{missing[0] if missing else error}.", "Install the same packages on all nodes.")
     return error
+
+
+def explain_nccl_error(error: Exception, job: WorkerJob) -> Exception:
+    """Returns the error that has ended a run, with a way to avoid NCCL if that's what failed."""
+    reason = re.search(r".*\bnccl.*", str(error), re.I)
+    if not reason or job.config.cluster.max_workers == 1 or isinstance(error, OutOfMemoryError):
+        return error
+    remedy = "NCCL_DEBUG=INFO shows why. To train on one GPU, continue with cluster.num_workers=1 training.resume=auto."
+    return ClusterError("cluster.num_workers", f"the GPUs can't communicate: {reason[0].strip(' .')}.", remedy)
 
 
 @contextmanager

@@ -36,6 +36,7 @@ from raylm.training.job import Launcher, Resources, WorkerJob, WorkerResult
 from raylm.training.launch.failures import (
     describe_loss,
     explain_error,
+    explain_nccl_error,
     explain_worker_errors,
     find_lasting_error,
     record_failure,
@@ -159,7 +160,7 @@ def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
         try:
             yield
         except (TrainingFailedError, RayError) as error:
-            raise _find_cause(error, job) from None
+            raise explain_nccl_error(_find_cause(error, job), job) from None
 
 
 def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:

@@ -3,24 +3,16 @@
 It doesn't start Ray or read the weights, and checks the settings, model and files just as a real run would.
 """
 
-import math
+from dataclasses import replace
 from functools import partial
 
 import torch
 
-from raylm.config.train import TrainConfig
-from raylm.data.estimate import DatasetEstimate, estimate_dataset
+from raylm.data.estimate import estimate_dataset
 from raylm.errors import ConfigError
-from raylm.models.attention.packed import resolve_attention
-from raylm.models.attention.sparse import has_sparse_attention
-from raylm.models.experts.quantized import replace_with_nf4_experts
 from raylm.models.gradient_checkpointing import resolve_checkpointing
-from raylm.models.load import build_meta_model, read_stored_dtype
-from raylm.models.nf4 import count_original_elements, quantize_weights
-from raylm.models.precision import convert_weights
-from raylm.models.prepare import prepare_model
-from raylm.models.structure import get_decoder_blocks, unwrap_model
-from raylm.objectives.module import LossModule
+from raylm.models.nf4 import count_original_elements
+from raylm.models.structure import unwrap_model
 from raylm.training.checks.cluster import check_device
 from raylm.training.data.auto_steps import choose_steps, describe_choice
 from raylm.training.data.datasets import check_validation_sets
@@ -33,14 +25,16 @@ from raylm.training.passes import (
     warn_about_small_passes,
     warn_about_split_turns,
 )
+from raylm.training.planning.advice import advise_settings, list_overrides
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
+from raylm.training.planning.fit import choose_fit
+from raylm.training.planning.footprint import build_meta_module
 from raylm.training.planning.gradient_checkpointing import Setting, advise_checkpointing
-from raylm.training.planning.hardware import PROCESS_BYTES, find_hardware
-from raylm.training.planning.lisa import convert_parked_matrices, freeze_inactive_blocks
+from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.plan import Plan
+from raylm.training.planning.workload import Workload
 from raylm.training.resolve import ResolvedRun
-from raylm.utils.device import resolve_precision
 
 
 def plan_training(
@@ -67,16 +61,10 @@ def plan_training(
             f"{config.objective.name} cannot be planned, because completion lengths aren't known in advance.",
             "Measure a few steps instead: raylm train FILE training.max_steps=3.",
         )
-    hardware = find_hardware(config.cluster, memory_gib)
-    device = hardware.device
-    limit = hardware.limit_bytes
-    on_gpu = device.type == "cuda"
-    is_gpu_assumed = on_gpu and not torch.cuda.is_available()
+    machines = find_planned_machines(config, memory_gib)
+    on_gpu = machines.use_gpu
+    device = torch.device("cuda", 0) if on_gpu else torch.device("cpu")
     check_device(config, on_gpu=on_gpu)
-    if is_gpu_assumed and config.training.precision == "auto":
-        precision = "bf16"
-    else:
-        precision = resolve_precision(config.training.precision, device)
     data = estimate_dataset(config.data.train, config.data, source, where="data.train")
     data.report.check_kind("data.train", config.objective)
     requested = config
@@ -85,12 +73,16 @@ def plan_training(
         evaluated = estimate_dataset(config.data.eval, config.data, source, where="data.eval")
         if evaluated.exact:
             check_validation_sets(config, evaluated.table)
+    order = plan_order(config, data.table, scale=data.scale)
+    workload = Workload(data.tokenized, order, is_complete=data.exact)
+    fit = choose_fit(requested, workload, machines)
+    config = resolve_checkpointing(config.copy_layout(fit.config), device)
     workers = config.cluster.max_workers
-    config = resolve_checkpointing(config, device)
-    module, trainable = build_meta_module(config, precision)
+    limit = machines.compute_limit(workers)
+    precision = fit.footprint.precision
+    module = fit.footprint.module
     obstacle = find_obstacle(config, unwrap_model(module.model))
     warn_about_split_turns(config, data.tokenized, obstacle)
-    order = plan_order(config, data.table, scale=data.scale)
     options = make_pass_options(config, module.model.config, shares_prefixes=not obstacle)
     passes = estimate_passes(data.tokenized, order, options)
     warn_about_small_passes(data.tokenized, order, options)
@@ -107,18 +99,13 @@ def plan_training(
         duration = estimate_duration(paid_flops, device, precision=precision, workers=workers)
     else:
         duration = Duration.from_throughput(tokens, tokens_per_second)
-    longest = _estimate_longest(config, data)
-    pass_tokens = max(options.max_tokens, longest)
-    micro_batch_tokens = math.ceil(pass_tokens / config.training.sequence_parallel_size)
-    examples_per_rank = math.ceil(order.global_batch_size / options.world_size)
-    fits_one_round = examples_per_rank == 1 or examples_per_rank * longest <= options.max_tokens
-    mean_length = round(data.table.lengths.sum() / max(1, len(data.table.lengths)))
+    shape = workload.describe_pass(config)
     estimate_memory = partial(
         estimate_memory_by_strategy,
-        tokens=micro_batch_tokens,
-        loss_tokens=max(1, round(micro_batch_tokens * data.loss_token_ratio), passes.max_tree_labels),
-        sequences=max(1, micro_batch_tokens // max(1, mean_length)),
-        accumulated=data.num_examples < data.num_sequences or not fits_one_round,
+        tokens=shape.tokens,
+        loss_tokens=max(shape.loss_tokens, passes.max_tree_labels),
+        seq_len=shape.seq_len,
+        accumulated=workload.accumulates(config),
         precision=precision,
         limit_bytes=limit,
         on_gpu=on_gpu,
@@ -134,9 +121,8 @@ def plan_training(
     advice = advise_checkpointing(
         config, unwrap_model(module.model), chosen, estimate_with_checkpointing, on_gpu=on_gpu, limit_bytes=limit
     )
-    rank_bytes = PROCESS_BYTES + chosen.host
-    if not on_gpu:
-        rank_bytes += chosen.peak
+    fit = replace(fit, memory=chosen)
+    fitting_settings = {} if fit.has_room() else advise_settings(requested, workload, machines)
     return Plan(
         model=config.model.path,
         method=config.training.method,
@@ -145,7 +131,7 @@ def plan_training(
         device=device.type,
         precision=precision,
         parameters=sum(count_original_elements(module).values()),
-        trainable_parameters=trainable,
+        trainable_parameters=fit.footprint.num_trainable,
         data_source=data.source,
         rejected=dict(data.report.rejected_by_reason),
         sequences=data.num_sequences,
@@ -156,7 +142,7 @@ def plan_training(
         computed_tokens=round(tokens * passes.computed_ratio),
         sharing_obstacle=obstacle,
         global_batch_size=order.global_batch_size,
-        pass_tokens=pass_tokens,
+        pass_tokens=workload.count_pass_tokens(config),
         idle_ratio=passes.idle_ratio,
         auto_settings=describe_choice(requested, config, has_auto_rate=resolved.has_auto_rate),
         tokens_per_step=round(tokens_per_step),
@@ -167,44 +153,20 @@ def plan_training(
         gradient_checkpointing=config.training.gradient_checkpointing,
         checkpointing_advice=advice,
         limit_bytes=limit,
-        limit_source=hardware.limit_source,
+        limit_source=_describe_limit(machines, workers, is_given=memory_gib is not None),
         memory=memory,
-        node_workers=hardware.node_workers,
-        node_bytes=max(hardware.node_workers * rank_bytes, chosen.exporting),
-        node_limit_bytes=hardware.node_limit_bytes,
+        node_workers=machines.count_node_workers(workers),
+        node_bytes=max(fit.node_bytes, chosen.exporting),
+        node_limit_bytes=0 if memory_gib else machines.host_bytes,
+        fitting_settings=" ".join(list_overrides(fitting_settings)),
     )
 
 
-def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
-    """Returns the module of a training step on the meta device, and the number of parameters that the run
-    trains. With QLoRA, the experts are quantized, but not the linear modules: memory.py computes their size."""
-    model = build_meta_model(config.model, scores=config.objective.spec.scores)
-    model.to(read_stored_dtype(config.model, download=False))
-    attention = "sdpa" if has_sparse_attention(model.config) else "segments"
-    model.set_attn_implementation(resolve_attention(attention, torch.device("cpu")))
-    model.config.use_cache = False
-    # After a trace of a compiled block, PyTorch would never compile its code again in this process.
-    training = config.training.model_copy(update={"compile": False})
-    with torch.device("meta"):
-        model = prepare_model(model, config.model_copy(update={"training": training}))
-        if config.method.quantized:
-            replace_with_nf4_experts(get_decoder_blocks(model))
-        module = LossModule(model)
-    quantize_weights(model, torch.device("meta"))
-    convert_weights(module.model, precision)
-    trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
-    if config.training.method == "lisa":
-        freeze_inactive_blocks(module, config.lisa.num_active_layers)
-        convert_parked_matrices(module, config, precision)
-    return module, trainable
-
-
-def _estimate_longest(config: TrainConfig, data: DatasetEstimate) -> int:
-    """Returns the tokens in the longest example. Rows that weren't read are assumed to be up to 4 times as long."""
-    longest = int(data.table.lengths.max(initial=1))
-    if data.exact or longest == config.data.chunk_len:
-        return longest
-    return min(4 * longest, config.sequences_per_example * config.max_seq_len)
+def _describe_limit(machines: Machines, workers: int, *, is_given: bool) -> str:
+    if machines.gpu:
+        return "given" if is_given else machines.gpu.name
+    source = "given" if is_given else f"a node's memory divided by {machines.count_node_workers(workers)}"
+    return f"{source}, minus {PROCESS_BYTES / 2**30:.2f} for Python and its libraries"
 
 
 def _check_options(tokens_per_second: float | None, memory_gib: float | None) -> None:

@@ -1,97 +1,111 @@
-"""Chooses the device and memory that a plan is for: those of the cluster's workers, or of this machine."""
+"""Describes the machines that a run's workers can use."""
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
 
-import psutil
-import torch
-
-from raylm.cluster.connection import uses_cluster
+from raylm.cluster.connection import connect_to_ray, is_connected, is_local
+from raylm.cluster.discovery import LOCAL
+from raylm.cluster.hardware import Gpu, Hardware, find_hardware
 from raylm.cluster.nodes import find_nodes
-from raylm.cluster.placement import ACCELERATOR_LABEL, Node
-from raylm.cluster.ray_internals import detect_gpu_type
-from raylm.config.shared import ClusterConfig
+from raylm.cluster.placement import Node, sum_resource
+from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.training.launch.nodes import resolve_use_gpu
+from raylm.training.job import Resources
+from raylm.training.launch.nodes import list_rollout_demands, resolve_use_gpu
 
 PROCESS_BYTES = 600 * 2**20
 """Host memory of a worker before it loads the model: Python, PyTorch, Transformers and Ray."""
 
 
 @dataclass(frozen=True, slots=True)
-class Hardware:
-    """What a run's workers would get.
+class Machines(Hardware):
+    """The hardware that's left for a run's workers once its engines and reward models have their GPUs.
 
     Attributes:
-        limit_bytes: Memory for one rank's tensors.
-        limit_source: Where that number comes from.
-        node_workers: Number of workers that share a node.
-        node_limit_bytes: That node's host memory, or 0 if the user gave the memory.
+        num_nodes: The number of nodes that CPU workers are spread over.
     """
 
-    device: torch.device
-    limit_bytes: int
-    limit_source: str
-    node_workers: int
-    node_limit_bytes: int
+    use_gpu: bool = True
+    num_nodes: int = 1
+
+    def count_node_workers(self, num_workers: int) -> int:
+        """Returns how many of a run's workers share a node."""
+        if self.use_gpu:
+            return min(num_workers, max(self.total_gpus, default=num_workers))
+        return math.ceil(num_workers / self.num_nodes)
+
+    def compute_limit(self, num_workers: int) -> int:
+        """Returns the bytes that each worker's tensors can take on its device."""
+        if self.gpu:
+            return self.gpu.memory_bytes
+        return self.host_bytes // self.count_node_workers(num_workers) - PROCESS_BYTES
+
+    @property
+    def has_known_size(self) -> bool:
+        """Whether the memory of the workers' devices is known."""
+        return bool(self.gpu if self.use_gpu else self.host_bytes)
 
 
-def find_hardware(cluster: ClusterConfig, memory_gib: float | None) -> Hardware:
-    """Returns the hardware of a run's workers, with the kind of device that training would choose.
+def find_machines(config: TrainConfig, *, use_gpu: bool) -> Machines:
+    """Asks the connected cluster, or this machine if Ray isn't running."""
+    hardware = find_hardware(config.cluster.placement, use_gpu=use_gpu)
+    return select_machines(config, hardware, find_nodes(None if is_connected() else LOCAL), use_gpu=use_gpu)
+
+
+def select_machines(config: TrainConfig, hardware: Hardware, nodes: Sequence[Node], *, use_gpu: bool) -> Machines:
+    """Returns the part of the nodes' hardware that a run's workers can be scheduled on."""
+    placement = config.cluster.placement
+    hosts = [node for node in placement.select(nodes) if node.resources.get("CPU")]
+    resources = Resources(cpus_per_worker=config.cluster.cpus_per_worker or 1, use_gpu=use_gpu)
+    rivals = [demand for demand in list_rollout_demands(config, resources) if demand.placement.select(hosts)]
+    reserved = math.ceil(sum(demand.count * demand.resources.get("GPU", 0) for demand in rivals))
+    cpu_slots = int(sum_resource(nodes, "CPU") - 1) // resources.cpus_per_worker  # one CPU loads the data
+    counts = range(min(cpu_slots, sum(hardware.total_gpus)), 0, -1)
+    max_workers = next((count for count in counts if placement.count_groups(nodes, resources.per_worker, count)), 1)
+    return Machines(
+        gpu=hardware.gpu,
+        free_gpus=_take_gpus(hardware.free_gpus, min(max_workers, sum(hardware.free_gpus) - reserved)),
+        total_gpus=_take_gpus(hardware.total_gpus, min(max_workers, sum(hardware.total_gpus) - reserved)),
+        host_bytes=hardware.host_bytes,
+        can_grow=hardware.can_grow,
+        use_gpu=use_gpu,
+        num_nodes=max(1, len(hosts)),
+    )
+
+
+def find_planned_machines(config: TrainConfig, memory_gib: float | None) -> Machines:
+    """Returns the machines that `raylm plan` plans for, with the kind of device that training would choose.
+
+    Args:
+        memory_gib: Each worker's memory, instead of what the machines have.
 
     Raises:
         ClusterError: The cluster can't be reached, or `use_gpu=auto` can't choose.
         ConfigError: The workers' memory is unknown, and `memory_gib` isn't given.
     """
-    return choose_hardware(cluster, find_nodes(cluster.address), memory_gib, is_cluster=uses_cluster(cluster.address))
+    cluster = config.cluster
+    with nullcontext() if is_local(cluster.address) else connect_to_ray(cluster.address):
+        machines = find_machines(config, use_gpu=resolve_use_gpu(cluster, find_nodes(cluster.address)))
+    if memory_gib is None:
+        if not machines.has_known_size:
+            problem = (
+                f"is needed, because the size of the workers' {'GPUs' if machines.use_gpu else 'nodes'} is unknown."
+            )
+            remedy = "Give one worker's memory in GiB, as in memory_gib=80."
+            raise ConfigError("memory_gib", problem, remedy)
+        return machines
+    num_bytes = round(memory_gib * 2**30)
+    if machines.use_gpu:
+        return replace(machines, gpu=Gpu("GPU", num_bytes), host_bytes=0)
+    return replace(machines, host_bytes=num_bytes * machines.count_node_workers(cluster.max_workers))
 
 
-def choose_hardware(
-    cluster: ClusterConfig, nodes: Sequence[Node], memory_gib: float | None, *, is_cluster: bool
-) -> Hardware:
-    """Like `find_hardware`, for the given nodes. is_cluster: False if the only node is this machine."""
-    use_gpu = resolve_use_gpu(cluster, nodes)
-    hosts = [node for node in cluster.placement.select(nodes) if node.resources.get("GPU" if use_gpu else "CPU")]
-    workers = cluster.max_workers
-    if use_gpu:
-        device = torch.device("cuda", 0)
-        node_workers = min(workers, max((math.ceil(node.resources["GPU"]) for node in hosts), default=workers))
-    else:
-        device = torch.device("cpu")
-        node_workers = math.ceil(workers / max(1, len(hosts)))
-    if memory_gib:
-        node_bytes = 0
-        limit = round(memory_gib * 2**30)
-        source = "given"
-    elif use_gpu:
-        _check_same_gpus(hosts)
-        node_bytes = _find_host_memory(hosts, is_cluster=is_cluster)
-        limit = int(torch.cuda.get_device_properties(device).total_memory)
-        source = torch.cuda.get_device_name(device)
-    else:
-        node_bytes = _find_host_memory(hosts, is_cluster=is_cluster)
-        limit = node_bytes // node_workers
-        source = f"{'the smallest node' if is_cluster else 'this machine'}'s memory divided by {node_workers}"
-    if not use_gpu:
-        limit -= PROCESS_BYTES
-        source += f", minus {PROCESS_BYTES / 2**30:.2f} for Python and its libraries"
-    return Hardware(device, limit, source, node_workers, node_bytes)
-
-
-def _check_same_gpus(hosts: Sequence[Node]) -> None:
-    """Raises ConfigError unless this machine's GPU can stand in for the workers'. Ray doesn't report their VRAM."""
-    gpu_types = {node.labels.get(ACCELERATOR_LABEL) for node in hosts}
-    if not torch.cuda.is_available() or gpu_types != {detect_gpu_type()}:
-        problem = "is needed, because the run would use GPUs that this machine doesn't have."
-        remedy = "Give one GPU's VRAM in GiB, as in memory_gib=80. To plan for CPUs, set cluster.use_gpu=false."
-        raise ConfigError("memory_gib", problem, remedy)
-
-
-def _find_host_memory(hosts: Sequence[Node], *, is_cluster: bool) -> int:
-    if not is_cluster:
-        return int(psutil.virtual_memory().total)
-    if not hosts:
-        problem = "is needed, because the cluster has no node for the workers yet."
-        raise ConfigError("memory_gib", problem, "Give one worker's memory in GiB, as in memory_gib=16.")
-    return int(min(node.resources.get("memory", 0) for node in hosts))
+def _take_gpus(gpus_by_node: Sequence[int], count: int) -> tuple[int, ...]:
+    """Returns `count` GPUs from as few nodes as possible, the fullest node first."""
+    taken: list[int] = []
+    for available in sorted(gpus_by_node, reverse=True):
+        if sum(taken) < count:
+            taken.append(min(available, count - sum(taken)))
+    return tuple(taken)

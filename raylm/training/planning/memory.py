@@ -63,9 +63,10 @@ class Memory:
         activations: The activations of one micro-batch.
         loss: For computing the loss of one micro-batch.
         communication: Gathered weights and buffers.
+        required: The weights, gradients and optimizer state that must be on the device.
         loading: Maximum while the model loads.
         peak: Maximum on the device at any time.
-        host: Offloaded tensors, the exact values of parked blocks, and the copy for writing a checkpoint.
+        host: Offloaded tensors, and the exact values of parked blocks.
         exporting: Host memory of the export, which runs after the workers have ended.
     """
 
@@ -78,6 +79,7 @@ class Memory:
     activations: int
     loss: int
     communication: int
+    required: int
     loading: int
     peak: int
     host: int
@@ -119,7 +121,7 @@ def estimate_memory_by_strategy(
     *,
     tokens: int,
     loss_tokens: int,
-    sequences: int,
+    seq_len: int,
     precision: str,
     on_gpu: bool,
     limit_bytes: int,
@@ -132,7 +134,7 @@ def estimate_memory_by_strategy(
         module: On the meta device, with the same `requires_grad` as in a step.
         tokens: Number of tokens in a micro-batch.
         loss_tokens: Number of its labels.
-        sequences: Number of its sequences.
+        seq_len: The length of its longest sequence.
         on_gpu: Whether the device has separate memory.
         limit_bytes: Memory of a rank on the device.
         accumulated: Whether a step can take several passes, which then accumulate gradients.
@@ -146,7 +148,7 @@ def estimate_memory_by_strategy(
             module,
             tokens=tokens,
             loss_tokens=loss_tokens,
-            sequences=sequences,
+            seq_len=seq_len,
             precision=precision,
             accumulated=accumulated,
             scattered=[p for block in blocks for p in block.parameters()] if scattered else (),
@@ -166,7 +168,7 @@ def estimate_memory_by_strategy(
     for variant in variants.values():
         convert_parked_matrices(module, variant, precision)
         cached = traces[variant.parks_blocks(precision)]
-        memory = _estimate_memory(
+        memory = estimate_memory(
             variant,
             module,
             blocks,
@@ -183,6 +185,16 @@ def estimate_memory_by_strategy(
     return tuple(estimates)
 
 
+def estimate_file_bytes(config: TrainConfig, module: LossModule) -> tuple[int, int]:
+    """Returns the size of a checkpoint and of the export, which is 0 if there's none."""
+    trained = {name: parameter.shape for name, parameter in module.named_parameters() if parameter.requires_grad}
+    state = estimate_state_bytes(config.optimizer, list(trained.values()), names=list(trained))
+    weights = _count_bytes((parameter for _, parameter in module.named_trainable_parameters()), FP32)
+    checkpoint = state + weights * (2 if config.training.ema_decay else 1)
+    export = sum(count_original_elements(module).values()) * (FP32 if config.export.dtype == "fp32" else 2)
+    return checkpoint, export if config.export.enabled else 0
+
+
 def _replace_strategy(config: TrainConfig, strategy: str, settings: dict[str, Any]) -> TrainConfig:
     return config.model_copy(
         update={
@@ -193,7 +205,7 @@ def _replace_strategy(config: TrainConfig, strategy: str, settings: dict[str, An
     )
 
 
-def _estimate_memory(
+def estimate_memory(
     config: TrainConfig,
     module: LossModule,
     blocks: Sequence[nn.Module],
@@ -205,6 +217,11 @@ def _estimate_memory(
     chosen: bool,
     accumulated: bool,
 ) -> Memory:
+    """Returns one rank's memory with the configured strategy.
+
+    Args:
+        trace: Returns a pass's memory, given the `scattered`, `accumulated` and `converted` of `trace_micro_batch`.
+    """
     is_fsdp = config.strategy == "fsdp"
     stage = _get_zero_stage(config)
     ranks = 1 if config.strategy == "single" else config.cluster.max_workers
@@ -249,9 +266,7 @@ def _estimate_memory(
     device_state = 0 if offloads_state else optimizer
     host = (weights - device_weights) + (gradients - device_gradients) + (optimizer - device_state)
     host += count_parked_bytes(module, config, precision) // shards
-    if config.checkpoint.asynchronous:
-        full_state = estimate_state_bytes(config.optimizer, [p.shape for p in trained], names=names)
-        host += (_count_bytes(trained) + full_state) // shards
+    is_paged = on_gpu and get_optimizer_spec(config.optimizer.name).paged
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
     buffers = _estimate_buffers(config, module, blocks, zero_settings, precision, FP32 // 2 if converted else None)
     holds_gradients = accumulated or config.strategy == "ddp"  # DDP's buckets stay allocated between steps
@@ -280,6 +295,7 @@ def _estimate_memory(
         activations=traced.activations,
         loss=traced.loss,
         communication=buffers.gathered + buffers.buckets,
+        required=device_weights + device_gradients + (0 if is_paged else device_state),
         loading=loading,
         peak=max(pass_peak, update_peak, loading),
         host=host + traced.offloaded,

@@ -29,7 +29,7 @@ class Plan(ReadableResult):
         global_batch_size: Number of examples in a step.
         pass_tokens: The size of the largest forward pass, for which the memory is planned.
         idle_ratio: The share of their time that workers wait for each other, which the duration includes.
-        auto_settings: The batch size, epochs, pass size and learning rate that `auto` chose, as command-line overrides.
+        auto_settings: The values that `auto` chose, as command-line overrides.
         flops: Floating-point operations of all matrix products (models/flops.py).
         duration: The time that the training steps take, from `min_s` to `max_s`.
         gradient_checkpointing: Its value, with `auto` resolved.
@@ -38,6 +38,7 @@ class Plan(ReadableResult):
         memory: Per-rank memory for each strategy.
         node_bytes: Maximum host memory that the workers or the export need on one node.
         node_limit_bytes: A node's host memory; 0 if `memory_gib` is set.
+        fitting_settings: If memory is short or tight, command-line overrides that need less.
 
     Example:
         plan = raylm.plan("run.yaml", memory_gib=80)
@@ -78,6 +79,7 @@ class Plan(ReadableResult):
     node_workers: int
     node_bytes: int
     node_limit_bytes: int
+    fitting_settings: str = ""
 
     @property
     def chosen(self) -> Memory:
@@ -106,7 +108,7 @@ def format_plan(plan: Plan) -> list[str]:
         "sample": ("about ", "estimated from the first rows of each file"),
         "beginning": ("at least ", "only the first rows of each file; the size of the rest is unknown"),
     }[plan.data_source]
-    guess = " (a guess; only data.max_seq_len limits unread rows)" if qualifier else ""
+    guess = " (unread rows may reach data.max_seq_len)" if qualifier else ""
     epochs = ", ".join(map(str, dict.fromkeys(plan.steps_per_epoch)))
     rejected = ", ".join(f"{reason} {count:,}" for reason, count in plan.rejected.items())
     lines = [
@@ -142,6 +144,8 @@ def format_plan(plan: Plan) -> list[str]:
     ]
     if not plan.fits:
         lines.append(f"{plan.strategy} does not fit.")
+    if plan.fitting_settings:
+        lines.append(f"{'It has more room' if plan.fits else 'It fits'} with {plan.fitting_settings}")
     if plan.checkpointing_advice:
         lines.append(plan.checkpointing_advice)
     return lines

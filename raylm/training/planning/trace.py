@@ -29,6 +29,8 @@ T = TypeVar("T")
 
 CPU = torch.device("cpu")
 META = torch.device("meta")
+_MIN_SEQ_LEN = 256
+"""Shorter sequences would barely save memory, and each one takes time to trace."""
 _PRODUCTS = {
     torch.nn.functional.linear,
     torch.nn.functional.scaled_dot_product_attention,
@@ -49,12 +51,14 @@ class TracedMemory:
         loss: Maximum in addition to them while the loss is computed, including the gradient of the output layer.
         peak: Maximum at any time, including gradients.
         offloaded: Inputs of checkpointed blocks in host memory. The other fields do not include them.
+        temporary: Maximum in addition to the activations during the decoder's forward pass.
     """
 
-    activations: int
-    loss: int
-    peak: int
-    offloaded: int
+    activations: int = 0
+    loss: int = 0
+    peak: int = 0
+    offloaded: int = 0
+    temporary: int = 0
 
 
 def trace_micro_batch(
@@ -62,7 +66,7 @@ def trace_micro_batch(
     *,
     tokens: int,
     loss_tokens: int,
-    sequences: int,
+    seq_len: int,
     precision: str,
     accumulated: bool,
     scattered: Collection[nn.Parameter] = (),
@@ -73,7 +77,7 @@ def trace_micro_batch(
     Args:
         tokens: Number of tokens in a micro-batch.
         loss_tokens: Number of its labels.
-        sequences: Number of its sequences.
+        seq_len: The length of its longest sequence.
         accumulated: Whether gradients of an earlier micro-batch exist, as with gradient accumulation.
         scattered: Parameters whose gradients leave this rank as soon as they are complete.
         converted: Whether matrices among them are gathered in the dtype of matrix products, so that the backward pass
@@ -95,7 +99,7 @@ def trace_micro_batch(
     earlier_gradients = live.now
     model = unwrap_model(module.model)
     module.train()
-    batch = _build_meta_batch(tokens, sequences, loss_tokens)
+    batch = _build_meta_batch(tokens, seq_len, loss_tokens)
     try:
         with autocast(precision, CPU), _MetaOperatorMode(dtype), live:
             hidden = module.compute_hidden_states(model, batch)
@@ -103,7 +107,7 @@ def trace_micro_batch(
             forward_peak = live.peak
             live.peak = live.now
             if model.get_output_embeddings() is None:  # a reward model
-                loss = model.score(hidden[:sequences]).sum()
+                loss = model.score(hidden[::seq_len]).sum()
             else:
                 loss = SftObjective()(model, hidden, batch, dtype)
             loss_peak = live.peak
@@ -118,7 +122,9 @@ def trace_micro_batch(
             parameter.grad = None
         for parameter, data in masters.items():
             parameter.data = data
-    return TracedMemory(activations - earlier_gradients, loss_peak - activations, live.peak, live.offloaded)
+    return TracedMemory(
+        activations - earlier_gradients, loss_peak - activations, live.peak, live.offloaded, forward_peak - activations
+    )
 
 
 class _LiveMemoryMode(TorchDispatchMode):
@@ -224,8 +230,8 @@ def _drop_gradient(parameter: nn.Parameter) -> None:
     parameter.grad = None
 
 
-def _build_meta_batch(tokens: int, sequences: int, loss_tokens: int) -> PackedBatch:
-    lengths = torch.full((sequences,), tokens // sequences)
-    lengths[-1] += tokens - int(lengths.sum())
+def _build_meta_batch(tokens: int, seq_len: int, loss_tokens: int) -> PackedBatch:
+    seq_len = max(seq_len, _MIN_SEQ_LEN)
+    lengths = torch.tensor([min(seq_len, tokens - start) for start in range(0, tokens, seq_len)])
     input_ids = torch.empty(1, tokens, dtype=torch.int64, device=META)
     return PackedBatch(input_ids, input_ids, input_ids[0], lengths, loss_tokens)

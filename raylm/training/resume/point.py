@@ -167,8 +167,7 @@ def name_output_in_advice(config: TrainConfig) -> Iterator[None]:
     except RaylmError as error:
         output = shlex.quote(format_output(dump_stored_settings(config)))
         remedy = _NEEDS_OUTPUT.sub(lambda settings: f"output={output} {settings[0]}", error.remedy)
-        error.remedy = remedy
-        error.args = (error.where, error.problem, remedy)
+        error.replace_remedy(remedy)
         raise
 
 

@@ -9,6 +9,7 @@ import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from raylm.config.data import DataConfig
 from raylm.data.sources.objects import DataObject
@@ -54,6 +55,9 @@ from raylm.training.resume.point import ResumePoint, describe_resume, find_resum
 from raylm.training.resume.score_name import name_score
 from raylm.utils.formatting import format_labeled
 
+if TYPE_CHECKING:
+    from raylm.training.planning.fit import Fit
+
 logger = logging.getLogger(__name__)
 
 
@@ -94,20 +98,33 @@ def is_finished(
 
 
 def begin_attempt(
-    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData, resources: Resources
+    resolved: ResolvedRun,
+    run: RunDir,
+    point: ResumePoint,
+    data: PreparedData,
+    resources: Resources,
+    fit: "Fit | None" = None,
 ) -> WorkerJob:
     """Records a new attempt in the locked run directory, and returns the workers' job.
+
+    Args:
+        fit: The chosen workers, strategy and pass size. config.yaml keeps `auto`, so a resumed run chooses again.
 
     Raises:
         CheckpointError: The data doesn't match the attempt that it continues.
     """
+    from raylm.training.checks.memory import describe_memory
     from raylm.training.passes import warn_about_idle_workers
 
-    config = data.resolve_auto(data.config)
+    config = data.resolve_auto(data.config.copy_layout(fit.config) if fit else data.config)
+    if not config.cluster.is_elastic:
+        resources = replace(resources, num_workers=config.cluster.max_workers)
     if choice := describe_choice(resolved.config, config, has_auto_rate=resolved.has_auto_rate, short_names=True):
         logger.info("%s", format_labeled([("auto", choice)]))
     resolved = replace(resolved, config=config)
     logger.info("%s", format_labeled([("steps", describe_steps(data.order))]))
+    if fit and resources.use_gpu:
+        logger.info("%s", format_labeled([("memory", describe_memory(fit))]))
     warn_about_run_length(config, data.order.num_steps)
     warn_about_idle_workers(config, data.table, data.order)
     earlier = read_attempts(run.path) if config.training.resume else []
@@ -118,7 +135,7 @@ def begin_attempt(
         log_fallback_template(hide_secrets(config.model.path))
     _log_resume(job, point, earlier, has_steps_left=data.order.has_step(point.step, point.epoch))
     take_over(run)
-    begin_run(config, run)
+    begin_run(config.copy_layout(data.config), run)
     set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
     append_attempt(run.path, attempt)
     _clear_outdated_windows(job, len(data.dataset.windows))
@@ -237,7 +254,6 @@ def _make_job(
         steps_per_epoch=data.order.steps_per_epoch,
         start_from=point.checkpoint,
         attempts=(*point.history, replace(attempt, files={})),
-        longest_example=0 if config.objective.is_online else int(data.table.lengths.max(initial=0)),
         reference_caches=make_reference_caches(config, run),
     )
 

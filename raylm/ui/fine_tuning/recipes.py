@@ -48,5 +48,5 @@ def build_recipe_settings(model: str, recipe: RecipeName | None) -> dict[str, Js
     """Returns the settings of a recipe for a model, by dotted key."""
     settings: dict[str, JsonValue] = {"training.method": recipe or get_default_recipe(model)}
     if model in MODEL_RECIPES:
-        settings |= {"training.gradient_checkpointing": True, "cluster.use_gpu": True}
+        settings["cluster.use_gpu"] = True
     return settings

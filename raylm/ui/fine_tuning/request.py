@@ -109,7 +109,7 @@ class JobRequest(_ClosedModel):
     learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
     max_seq_len: Annotated[int, Field(ge=8, le=2**20)] | None = None
     max_steps: Annotated[int, Field(ge=1, le=100_000)] | None = None
-    num_workers: Annotated[int, Field(ge=1, le=64)] = 1
+    num_workers: Annotated[int, Field(ge=1, le=64)] | None = None
 
     @field_validator("columns")
     @classmethod

@@ -75,7 +75,7 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
 def _check_limits(config: UiConfig, request: JobRequest) -> None:
     _check_model(config, request.model)
     num_cores = count_cores()
-    if config.cluster_address is None and request.num_workers > num_cores:
+    if config.cluster_address is None and (request.num_workers or 1) > num_cores:
         raise ConfigError("cluster.num_workers", "exceeds this machine's core count.", f"Use at most {num_cores}.")
 
 
@@ -113,7 +113,7 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
         "training.global_batch_size": request.options.batch_size,
         "training.num_epochs": request.options.n_epochs,
         "training.max_steps": request.max_steps,
-        "cluster.num_workers": request.num_workers if request.num_workers > 1 else None,
+        "cluster.num_workers": request.num_workers,
         "optimizer.learning_rate": request.learning_rate,
         "objective.name": request.objective,
     }

@@ -82,7 +82,11 @@ def test_a_tree_stays_within_the_planned_memory(
 
 
 def _trace_peak(module: LossModule, batch: PackedBatch) -> int:
-    sizes = {"tokens": batch.num_computed_tokens, "loss_tokens": batch.loss_tokens, "sequences": 2}
+    sizes = {
+        "tokens": batch.num_computed_tokens,
+        "loss_tokens": batch.loss_tokens,
+        "seq_len": batch.num_computed_tokens,
+    }
     return trace.trace_micro_batch(module, **sizes, precision="bf16", accumulated=False).peak
 
 

@@ -13,7 +13,7 @@ from raylm.errors import CheckpointError, ClusterError, RunDirError, TrainingErr
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
-from raylm.training.launch.failures import describe_loss, explain_error, find_lasting_error
+from raylm.training.launch.failures import describe_loss, explain_error, explain_nccl_error, find_lasting_error
 from tests.training.support import make_config
 
 
@@ -106,3 +106,18 @@ def test_the_reason_of_a_loss_is_one_line() -> None:
     )
     gloo = "[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error [10.0.0.3]:9448: Connection reset by"
     assert describe_loss(RuntimeError(f"{gloo} peer. Check the logs")) == "the connection to 10.0.0.3 was lost"
+
+
+@pytest.mark.parametrize(
+    ("text", "num_workers", "is_explained"),
+    [
+        ("NCCL error in: NCCLUtils.cpp, unhandled system error", 2, True),
+        ("ncclSystemError", 1, False),
+        ("shape", 2, False),
+    ],
+)
+def test_a_failure_of_nccl_names_a_single_worker(
+    tmp_path: Path, text: str, num_workers: int, is_explained: bool
+) -> None:
+    job = WorkerJob(make_config(tmp_path, tmp_path, f"num_workers={num_workers}"), RunDir(tmp_path), 1, (1,), None)
+    assert ("cluster.num_workers=1" in str(explain_nccl_error(RuntimeError(text), job))) == is_explained

@@ -1,40 +1,51 @@
-"""The device and memory that a plan assumes."""
+"""The GPUs and memory that a run's workers can use."""
 
-from typing import Any
+from pathlib import Path
 
 import pytest
+import torch
 
-from raylm.cluster.placement import ACCELERATOR_LABEL, NODE_GROUP, Node
-from raylm.config.shared import ClusterConfig
+from raylm.cluster.hardware import Hardware
+from raylm.cluster.placement import Node
 from raylm.errors import ConfigError
-from raylm.training.planning.hardware import PROCESS_BYTES, choose_hardware
+from raylm.training.planning.hardware import PROCESS_BYTES, find_planned_machines, select_machines
+from tests.support.machines import H100
+from tests.training.support import make_config
 
 GIB = 2**30
-HEAD = Node({"memory": 8 * GIB}, {NODE_GROUP: "head"})
-WORKER = Node({"CPU": 64, "GPU": 8, "memory": 512 * GIB}, {ACCELERATOR_LABEL: "another type"})
-
-
-def test_a_head_without_gpus_plans_for_the_workers_gpus() -> None:
-    hardware = choose_hardware(ClusterConfig(num_workers=16), [HEAD, WORKER, WORKER], 80, is_cluster=True)
-    assert (hardware.device.type, hardware.limit_bytes, hardware.node_workers) == ("cuda", 80 * GIB, 8)
-
-
-def test_cpu_workers_share_their_own_nodes_memory() -> None:
-    cluster = ClusterConfig(num_workers=4, use_gpu=False)
-    hardware = choose_hardware(cluster, [HEAD, WORKER, WORKER], None, is_cluster=True)
-    assert (hardware.device.type, hardware.limit_bytes) == ("cpu", 256 * GIB - PROCESS_BYTES)
+NODES = [Node({}), Node({"CPU": 64, "GPU": 8}), Node({"CPU": 64, "GPU": 8})]
+GRPO = ["objective=grpo", "rollout.max_tokens=8"]
 
 
 @pytest.mark.parametrize(
-    ("settings", "nodes", "is_cluster"),
+    ("settings", "free_gpus", "total_gpus"),
     [
-        ({}, [HEAD, WORKER], True),
-        ({"accelerator_type": "H100"}, [HEAD], True),
-        ({"use_gpu": False}, [HEAD], True),
-        ({"use_gpu": True}, [Node({"CPU": 2})], False),
+        ([], (8, 2), (8, 8)),
+        (["cpus_per_worker=32"], (3,), (3,)),
+        (["placement_strategy=STRICT_PACK"], (8,), (8,)),
+        ([*GRPO, "rewards=r.py:f"], (8, 1), (8, 7)),
+        ([*GRPO, "num_engines=2", "rewards=[{path: org/model, num_gpus: 0.5}]"], (7,), (8, 5)),
+        ([*GRPO, "rewards=r.py:f", "rollout.accelerator_type=L4"], (8, 2), (8, 8)),
     ],
 )
-def test_unknown_memory_is_asked_for(settings: dict[str, Any], nodes: list[Node], is_cluster: bool) -> None:
+def test_workers_get_the_gpus_that_they_can_be_scheduled_on(
+    settings: list[str], free_gpus: tuple[int, ...], total_gpus: tuple[int, ...]
+) -> None:
+    config = make_config(Path("m"), Path("r"), *settings)
+    machines = select_machines(config, Hardware(H100, (2, 8), (8, 8)), NODES, use_gpu=True)
+    assert (machines.free_gpus, machines.total_gpus) == (free_gpus, total_gpus)
+
+
+def test_cpu_workers_share_their_own_nodes_memory() -> None:
+    machines = select_machines(make_config(Path("m"), Path("r")), Hardware(host_bytes=512 * GIB), NODES, use_gpu=False)
+    assert machines.compute_limit(4) == 256 * GIB - PROCESS_BYTES
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="a real GPU's size is known")
+@pytest.mark.parametrize("setting", ["use_gpu=true", "accelerator_type=H100"])
+def test_unknown_memory_is_asked_for(setting: str) -> None:
+    config = make_config(Path("m"), Path("r"), setting)
     with pytest.raises(ConfigError) as caught:
-        choose_hardware(ClusterConfig(**settings), nodes, None, is_cluster=is_cluster)
+        find_planned_machines(config, None)
     assert caught.value.where == "memory_gib"
+    assert find_planned_machines(config, 80).compute_limit(16) == 80 * GIB

@@ -1,0 +1,126 @@
+"""Shows what the default command chooses for popular models, methods and machines. Nothing here has run on a GPU.
+
+    python benchmarks/gpu_fit.py ["Qwen3 8B" ...]
+
+The data is 50,000 conversations like Alpaca's. Each cell has the workers, the strategy, the pass size, the planned peak
+per GPU, and the estimated share of a step in which the GPUs compute. The peak comes from `raylm plan`'s exact trace, so
+it also checks the arithmetic behind the choice.
+
+A pass takes the longer of its GPU time (counted as in gpu_estimate.py, on Llama blocks of the model's size) and 12 µs
+for each kernel launch. Communication is free, so the shares of several GPUs are upper bounds. The last line of stdout
+is one JSON object.
+"""
+
+import json
+import sys
+import tempfile
+import time
+from collections import Counter
+from functools import cache
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from benchmarks.gpu_estimate import GPUS, NUM_TOKENS, Cost, count_raylm
+from raylm.config.train import TrainConfig
+from raylm.data.batching.passes import PassOptions, count_computed_tokens, plan_passes
+from raylm.data.tokenization.table import gather_examples
+from raylm.training.planning.advice import advise_settings, list_overrides
+from raylm.training.planning.fit import Fit, choose_fit
+from raylm.training.planning.workload import Workload
+from tests.support.machines import (
+    H100,
+    MODELS,
+    RTX_4090,
+    T4,
+    describe_machines,
+    describe_run,
+    describe_workload,
+    trace_exactly,
+)
+
+METHODS = ("qlora", "lora", "lisa", "full")
+MACHINES = {
+    "T4": describe_machines(T4, 1, host_gib=12),
+    "RTX 4090": describe_machines(RTX_4090, 1, host_gib=64),
+    "2 RTX 4090": describe_machines(RTX_4090, 2, host_gib=128),
+    "H100": describe_machines(H100, 1, host_gib=200),
+    "8 H100": describe_machines(H100, 8),
+    "16 H100": describe_machines(H100, 8, 8),
+}
+SPEEDS = {**GPUS, "T4": (40e12, 0.25e12)}
+BLOCK_LAUNCH_S = 224 * 12e-6
+"""Counted for a Llama block with LoRA and gradient checkpointing."""
+NUM_STEPS = 8
+
+
+@cache
+def count_token_cost(model: str, method: str) -> tuple[Cost, int]:
+    """Returns what one token costs in the decoder and the output layer, and the number of blocks."""
+    shape = MODELS[model].get("text_config", MODELS[model])
+    sizes = {name: shape[name] for name in ("hidden_size", "num_attention_heads", "num_key_value_heads", "head_dim")}
+    sizes["intermediate_size"] = shape["intermediate_size"] * (4 if "num_local_experts" in shape else 1)
+    one, two = (count_raylm(num_blocks, method=method, sizes=sizes) for num_blocks in (1, 2))
+    num_blocks = shape["num_hidden_layers"]
+    logits = 0.7 * shape["vocab_size"]
+    flops = num_blocks * (two.flops - one.flops) / NUM_TOKENS + 4 * logits * shape["hidden_size"]
+    return Cost(flops, num_blocks * (two.moved_bytes - one.moved_bytes) / NUM_TOKENS + 30 * logits), num_blocks
+
+
+def estimate_busy_share(model: str, fit: Fit, workload: Workload) -> float:
+    """Plans some steps as the workers would, and returns the share of their time in which the GPUs compute."""
+    cost, num_blocks = count_token_cost(model, "full" if fit.config.training.method == "full" else "lora")
+    flops_per_second, bytes_per_second = SPEEDS[fit.machines.gpu.name]
+    token_s = cost.flops / flops_per_second + cost.moved_bytes / bytes_per_second
+    options = PassOptions(fit.config.training.pass_tokens, world_size=fit.memory.workers)
+    tokens = []
+    for rows in np.arange(NUM_STEPS * workload.order.global_batch_size).reshape(NUM_STEPS, -1):
+        step = gather_examples(workload.table, rows)
+        tokens += [count_computed_tokens(step, planned) for planned in plan_passes(step, options)]
+    rounds = np.reshape(tokens, (-1, options.world_size)) * token_s
+    return rounds.mean(1).sum() / np.maximum(rounds.max(1), num_blocks * BLOCK_LAUNCH_S).sum()
+
+
+def judge(model: str, config: TrainConfig, workload: Workload, fit: Fit) -> tuple[str, str]:
+    """Returns how a run starts, and its cell in the table."""
+    if fit.is_impossible:
+        advice = " ".join(list_overrides(advise_settings(config, workload, fit.machines))).replace("training.", "")
+        return "refused", f"refused: `{advice}`" if advice else "refused"
+    peak = trace_exactly(fit, workload).peak
+    strategy = {"single": "GPU", "ddp": "DDP", "fsdp": "FSDP", "deepspeed": "ZeRO-3"}[fit.config.strategy]
+    busy = estimate_busy_share(model, fit, workload)
+    cell = f"{fit.memory.workers} {strategy}, {fit.config.training.pass_tokens}, {peak / 2**30:.0f} GiB, {busy:.0%}"
+    if not fit.has_room():
+        return "warned", f"{cell}, warning"
+    return "fits" if peak <= fit.limit_bytes else "doesn't fit, no warning", cell
+
+
+def main() -> None:
+    table: dict[str, dict[str, str]] = {}
+    verdicts = Counter[tuple[str, str]]()
+    waits = []
+    with tempfile.TemporaryDirectory() as scratch:
+        for model, method in product(sys.argv[1:] or MODELS, METHODS):
+            config = describe_run(MODELS[model], Path(scratch, model), f"method={method}")
+            workload = describe_workload(config)
+            row = dict.fromkeys(MACHINES, "")
+            for name, machines in reversed(MACHINES.items()):  # the first choice pays for the model and its trace
+                started = time.process_time()
+                fit = choose_fit(config, workload, machines)
+                waits.append(time.process_time() - started)
+                verdict, row[name] = judge(model, config, workload, fit)
+                verdicts[name, verdict] += 1
+            print(model, method, row, f"{max(waits[-len(MACHINES) :]):.1f} s", flush=True)
+            table[f"{model}, {method}"] = row
+    summary = {f"8 H100: {verdict}": verdicts["8 H100", verdict] for verdict in ("fits", "warned", "refused")}
+    summary["started without a warning, but the plan doesn't fit"] = sum(
+        verdicts[name, "doesn't fit, no warning"] for name in MACHINES
+    )
+    print(json.dumps({**summary, "longest choice, CPU s": round(max(waits), 1), **table}))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,110 @@
+"""Fits a run to its machines before the download, and refuses it if it can't fit.
+
+The planner has never met a GPU. So it refuses a run only for what's certain: weights, gradients and optimizer state.
+"""
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from raylm.config.train import TrainConfig
+from raylm.errors import DoesNotFitError, HostMemoryError, OutOfMemoryError, RaylmError, first_line
+from raylm.runs.changes import MAY_CHANGE, matches
+from raylm.runs.run_dir import RunDir
+from raylm.training.data.datasets import PreparedData
+from raylm.training.launch.failures import record_failure
+from raylm.training.planning.advice import advise_after_failure, advise_settings, list_overrides
+from raylm.training.planning.fit import Fit, choose_fit
+from raylm.training.planning.hardware import Machines
+from raylm.training.planning.workload import Workload
+from raylm.utils.formatting import format_count, format_gib
+
+logger = logging.getLogger(__name__)
+
+_TRY_ANYWAY = "To try anyway, set cluster.on_shortage=warn."
+
+
+def fit_run(config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool = False) -> Fit | None:
+    """Returns `choose_fit`'s choice, and warns if memory is tight. Returns None if the run can't be planned.
+
+    Raises:
+        DoesNotFitError: The weights, gradients and optimizer state alone are too large.
+    """
+    if not machines.has_known_size:
+        if machines.use_gpu and config.cluster.num_workers == "auto":
+            logger.warning("The GPUs' size is unknown, so the run uses one GPU. For more, set cluster.num_workers.")
+        return None
+    try:
+        fit = choose_fit(config, workload, machines, fewest=fewest)
+    except Exception as error:  # a model's own code may train, but not run without weights
+        logger.warning(
+            "The run's memory can't be planned, so set cluster.num_workers and training.strategy yourself: %s",
+            first_line(error),
+        )
+        return None
+    if fit.is_impossible:
+        refuse_or_warn(_make_refusal(config, workload, fit), config)
+    elif not fit.has_room():
+        logger.warning("The run may run out of memory: %s. `raylm plan` shows what would help.", describe_memory(fit))
+    if config.export.enabled and 0 < machines.host_bytes < fit.memory.exporting:
+        logger.warning(
+            "The export needs %s GiB of host memory, but a node has %s GiB. If it fails, run `raylm export` elsewhere.",
+            format_gib(fit.memory.exporting),
+            format_gib(machines.host_bytes),
+        )
+    return fit
+
+
+def refuse_or_warn(shortage: RaylmError, config: TrainConfig) -> None:
+    """Raises an error about too little memory or disk space, or only logs it with `cluster.on_shortage=warn`."""
+    if config.cluster.on_shortage == "error":
+        shortage.replace_remedy(f"{shortage.remedy} {_TRY_ANYWAY}")
+        raise shortage
+    logger.warning("%s", shortage)
+
+
+def describe_memory(fit: Fit) -> str:
+    """Describes the planned and the available memory."""
+    if fit.fills_host:
+        return f"{format_gib(fit.node_bytes)} of {format_gib(fit.machines.host_bytes)} GiB of host memory planned"
+    amounts = f"{format_gib(fit.peak_bytes)} of {format_gib(fit.limit_bytes)} GiB planned"
+    return f"{amounts} per GPU" if fit.machines.use_gpu else f"{amounts} per worker, without activations"
+
+
+@contextmanager
+def advise_when_out_of_memory(data: PreparedData, fit: Fit | None, run: RunDir) -> Iterator[None]:
+    """Adds settings that need less memory to an OutOfMemoryError in the block."""
+    try:
+        yield
+    except OutOfMemoryError as error:
+        on_host = isinstance(error, HostMemoryError)
+        settings = advise_after_failure(data.config, data.workload, fit, on_host=on_host) if fit else {}
+        overrides = " ".join(list_overrides(settings))
+        if not all(matches(key, MAY_CHANGE) for key in settings):
+            error.replace_remedy(f"To need less, start a new run with {overrides}.")
+        elif settings:
+            error.replace_remedy(f"To need less, continue with {overrides} training.resume=auto.")
+        with record_failure(run):
+            raise
+
+
+def _make_refusal(config: TrainConfig, workload: Workload, fit: Fit) -> DoesNotFitError:
+    machines = fit.machines
+    device = machines.gpu.name if machines.gpu else "CPU worker"
+    place = f"on each {device}"
+    needed = fit.required_bytes
+    available = fit.limit_bytes
+    if needed <= available:
+        place = "in a node's host memory"
+        needed = fit.node_bytes
+        available = machines.host_bytes
+    problem = (
+        f"doesn't fit with training.method={config.training.method} on {format_count(fit.memory.workers, 'worker')}: "
+        f"its weights, gradients and optimizer state alone need {format_gib(needed)} GiB {place}, where "
+        f"{format_gib(available)} GiB are available."
+    )
+    overrides = list_overrides(advise_settings(config, workload, machines))
+    remedy = f"It fits with {' '.join(overrides)}." if overrides else "Use a smaller model, or more or larger GPUs."
+    error = DoesNotFitError(config.model.path, problem, remedy)
+    error.overrides = overrides
+    return error

@@ -1,0 +1,121 @@
+"""Finds the smallest change of settings with which a run fits. `choose_fit` checks each candidate."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.config.trainer import MIN_AUTO_PASS_TOKENS
+from raylm.errors import RaylmError
+from raylm.optim.checks import check_optimizer_use
+from raylm.training.planning.fit import Fit, choose_fit
+from raylm.training.planning.gradient_checkpointing import MARGIN
+from raylm.training.planning.hardware import PROCESS_BYTES, Machines
+from raylm.training.planning.workload import Workload
+
+Settings = dict[str, str]
+"""Command-line overrides."""
+
+_MIN_SEQ_LEN = 512
+_MAX_DROPPED_SHARE = 0.05
+"""A lower `max_seq_len` is only advised if it costs at most this share of the rows."""
+_MAX_NODES = 8
+
+
+def advise_settings(config: TrainConfig, workload: Workload, machines: Machines) -> Settings:
+    """Returns the overrides with which a run fits on these machines, or nothing if there are none."""
+    found = _find_alternative(config, workload, machines)
+    return found[0] if found else {}
+
+
+def advise_after_failure(config: TrainConfig, workload: Workload, failed: Fit, *, on_host: bool) -> Settings:
+    """Returns overrides that need clearly less memory than a choice that has run out of it, whatever its plan said."""
+    machines = failed.machines
+    failed = choose_fit(failed.config, workload, machines, traces_cpu=True)
+    if machines.gpu and not on_host:
+        num_bytes = min(failed.limit_bytes, round((1 - MARGIN) * failed.peak_bytes))
+        machines = replace(machines, gpu=replace(machines.gpu, memory_bytes=num_bytes))
+    else:
+        tensor_bytes = failed.node_bytes - machines.count_node_workers(failed.memory.workers) * PROCESS_BYTES
+        if not tensor_bytes:
+            return {}
+        num_bytes = min(machines.host_bytes, failed.node_bytes - round(MARGIN * tensor_bytes))
+        machines = replace(machines, host_bytes=num_bytes)
+    found = _find_alternative(config, workload, machines)
+    if not found:
+        return {}
+    settings, fit = found
+    # Left at `auto`, these would be chosen for the memory that the machines claim to have.
+    return settings | {
+        "cluster.num_workers": str(fit.memory.workers),
+        "training.strategy": fit.config.strategy,
+        "training.micro_batch_tokens": str(fit.config.training.pass_tokens),
+    }
+
+
+def list_overrides(settings: Settings) -> list[str]:
+    """Returns settings as they're typed on a command line."""
+    return [f"{key}={value}" for key, value in settings.items()]
+
+
+def _find_alternative(config: TrainConfig, workload: Workload, machines: Machines) -> tuple[Settings, Fit] | None:
+    """Returns the first alternative that leaves some memory free, or else the first that fits at all."""
+    tight = None
+    for settings in _list_alternatives(config, workload, machines):
+        try:
+            changed = load_config(TrainConfig, config, list_overrides(settings))
+            check_optimizer_use(changed)
+            fit = choose_fit(changed, workload, machines, traces_cpu=True)
+        except RaylmError:  # it conflicts with another setting, or with the model
+            continue
+        if fit.has_room():
+            return settings, fit
+        if fit.has_room(share=1):
+            tight = tight or (settings, fit)
+    return tight
+
+
+def _list_alternatives(config: TrainConfig, workload: Workload, machines: Machines) -> Iterator[Settings]:
+    """Yields changes that keep the results, then leaner methods, and finally those with shorter rows too."""
+    freed = _free_layout(config)
+    savings: list[Settings] = [{}]
+    if config.training.checkpointing_interval != 1 and (
+        config.training.gradient_checkpointing != "auto" or not machines.use_gpu
+    ):
+        savings.append({"training.gradient_checkpointing": "true"})
+    if machines.use_gpu:
+        savings.append({"training.gradient_checkpointing": "offload"})
+    yield from (freed | saving for saving in savings)
+    if machines.can_grow and machines.total_gpus:
+        for num_nodes in range(2, _MAX_NODES + 1):
+            yield freed | {"cluster.num_workers": str(num_nodes * machines.total_gpus[0])}
+    methods = list(_list_leaner_methods(config))
+    yield from (freed | method | saving for method in methods for saving in savings)
+    seq_len = workload.find_longest(config) // config.sequences_per_example // 2
+    lengths = workload.table.lengths
+    while seq_len >= _MIN_SEQ_LEN and (lengths > seq_len).mean() <= _MAX_DROPPED_SHARE:
+        yield from (freed | method | savings[-1] | {"data.max_seq_len": str(seq_len)} for method in ({}, *methods))
+        seq_len //= 2
+
+
+def _free_layout(config: TrainConfig) -> Settings:
+    """Returns the overrides that leave the workers, the strategy and the pass size to `auto`."""
+    training = config.training
+    settings: Settings = {section: "null" for section in ("fsdp", "deepspeed") if section in config.model_fields_set}
+    if config.cluster.num_workers != "auto" and training.sequence_parallel_size == 1:
+        settings["cluster.num_workers"] = "auto"
+    if training.strategy != "auto":
+        settings["training.strategy"] = "auto"
+    if training.pass_tokens > MIN_AUTO_PASS_TOKENS:
+        settings["training.micro_batch_tokens"] = "auto"
+    return settings
+
+
+def _list_leaner_methods(config: TrainConfig) -> Iterator[Settings]:
+    removed = {"lisa": "null"} if "lisa" in config.model_fields_set else {}
+    if config.training.freeze:
+        removed["training.freeze"] = "[]"
+    if config.training.method in ("full", "lisa"):
+        yield {"training.method": "lora", **removed}
+    if config.training.method in ("full", "lisa", "lora"):
+        yield {"training.method": "qlora", **removed}

@@ -1,0 +1,226 @@
+"""Fits a run to its machines: chooses the workers, the strategy and the pass size where they're `auto`.
+
+These settings change results only by rounding, so each attempt of a run chooses again. The choice needs the model's
+shapes, but not its weights. `raylm train`, `raylm plan`, sweeps and the web UI all get it from `choose_fit`.
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from itertools import accumulate
+
+import torch
+
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError
+from raylm.models.attention.packed import MASKED
+from raylm.models.gradient_checkpointing import resolve_checkpointing
+from raylm.models.load import load_model_config, select_attention
+from raylm.models.precision import choose_precision
+from raylm.objectives.roles import find_setting_obstacle
+from raylm.optim.checks import check_optimizer_use
+from raylm.training.data.auto_steps import choose_pass_tokens
+from raylm.training.passes import MAX_QUIET_IDLING, estimate_passes, make_pass_options
+from raylm.training.planning.footprint import Footprint, load_footprint
+from raylm.training.planning.gradient_checkpointing import MARGIN
+from raylm.training.planning.hardware import PROCESS_BYTES, Machines
+from raylm.training.planning.memory import Memory
+from raylm.training.planning.workload import Workload
+from raylm.utils.dtypes import has_native_bf16
+
+_WORKER_STEP_TOKENS = 2048
+"""With fewer tokens per step, a GPU mostly waits for Python and for the other GPUs."""
+_LARGER_PASSES = (8192, 4096, 2048)
+_AMPLE_SHARE = 0.7
+"""Passes grow only while the plan stays below this share of the memory."""
+_BF16_CAPABILITY = (8, 0)
+_CPU = torch.device("cpu")
+
+
+@dataclass(frozen=True, slots=True)
+class Fit:
+    """A choice of workers, strategy and pass size, and the memory that it needs.
+
+    Attributes:
+        config: With the chosen values.
+        memory: One worker's. It has no activations if `is_impossible`, or if they weren't to be traced.
+        required_bytes: The weights, gradients and optimizer state that must be in the memory of a worker's device.
+    """
+
+    config: TrainConfig
+    machines: Machines
+    footprint: Footprint
+    memory: Memory
+    required_bytes: int
+
+    @property
+    def limit_bytes(self) -> int:
+        """The memory of a worker's device."""
+        return self.machines.compute_limit(self.memory.workers)
+
+    @property
+    def peak_bytes(self) -> int:
+        """The planned peak on a worker's device."""
+        return self.memory.peak + (0 if self.machines.use_gpu else self.memory.host)
+
+    @property
+    def node_bytes(self) -> int:
+        """The host memory of the workers that share a node."""
+        rank_bytes = PROCESS_BYTES + (self.memory.host if self.machines.use_gpu else self.peak_bytes)
+        return self.machines.count_node_workers(self.memory.workers) * rank_bytes
+
+    @property
+    def fills_host(self) -> bool:
+        """Whether what GPU workers keep in host memory is more than a node has."""
+        return self.machines.use_gpu and 0 < self.machines.host_bytes < self.node_bytes
+
+    @property
+    def is_impossible(self) -> bool:
+        """Whether weights, gradients and optimizer state alone are too large."""
+        offloads_activations = self.memory.activations and self.config.training.gradient_checkpointing == "offload"
+        return self.required_bytes > self.limit_bytes or (self.fills_host and not offloads_activations)
+
+    def has_room(self, share: float = 1 - MARGIN) -> bool:
+        """Returns whether the planned peak is within a share of the device's memory."""
+        return self.peak_bytes <= share * self.limit_bytes and not self.fills_host
+
+
+def choose_fit(
+    config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool = False, traces_cpu: bool = False
+) -> Fit:
+    """Returns the fastest choice that leaves some memory free, or else the one that needs the least.
+
+    Args:
+        config: Explicit values are kept.
+        machines: Their size must be known.
+        fewest: Use no more GPUs than the memory calls for, as a sweep's trials do.
+        traces_cpu: Count activations on CPUs too, where a run isn't worth delaying for them.
+
+    Raises:
+        ModelError: The model can't be built from its configuration.
+    """
+    search = _Search(config, workload, machines)
+    tiers = search.list_worker_counts(fewest=fewest)
+    unsharded, sharded = search.list_strategies()
+    candidates = [(strategy, tiers[0][:1]) for strategy in unsharded]
+    candidates += [(strategy, counts) for counts in tiers for strategy in sharded if counts[-1] > 1 or not unsharded]
+    traces = machines.use_gpu or traces_cpu
+
+    @cache
+    def estimate(strategy: str, count: int) -> Fit:
+        fit = search.estimate(strategy, count, traces=False)
+        return search.estimate(strategy, count, traces=True) if traces and not fit.is_impossible else fit
+
+    def find_fewest(strategy: str, counts: Sequence[int]) -> Fit:
+        position = bisect_left(counts, True, key=lambda count: estimate(strategy, count).has_room())
+        return estimate(strategy, counts[min(position, len(counts) - 1)])
+
+    tight = []
+    for strategy, counts in candidates:
+        fit = find_fewest(strategy, counts)
+        if fit.has_room():
+            larger = (search.estimate(strategy, fit.memory.workers, size) for size in search.list_larger_passes(fit))
+            return next((grown for grown in larger if grown.has_room(_AMPLE_SHARE)), fit)
+        tight.append(fit)
+    return min(tight, key=lambda fit: (fit.is_impossible, fit.peak_bytes))
+
+
+class _Search:
+    """Lists a run's options, and estimates their memory."""
+
+    def __init__(self, config: TrainConfig, workload: Workload, machines: Machines) -> None:
+        self._has_auto_passes = config.training.micro_batch_tokens == "auto"
+        self._config = choose_pass_tokens(config, workload.table)
+        self._workload = workload
+        self._machines = machines
+        self._model_config = load_model_config(config.model)
+        precision = choose_precision(
+            config.training.precision,
+            self._model_config,
+            on_gpu=machines.use_gpu,
+            has_bf16=machines.gpu.capability >= _BF16_CAPABILITY if machines.gpu else has_native_bf16(_CPU),
+            loss_scaling=config.strategy != "deepspeed",
+        )
+        self._planned = resolve_checkpointing(self._config, torch.device("cuda") if machines.use_gpu else _CPU)
+        self._footprint = load_footprint(self._planned, precision)
+
+    def list_worker_counts(self, *, fewest: bool) -> list[Sequence[int]]:
+        """Returns tiers of ascending counts, in order of preference: one node's free GPUs, whole further nodes, and
+        then GPUs that the run would have to wait for."""
+        cluster = self._config.cluster
+        machines = self._machines
+        if cluster.num_workers != "auto" or not machines.use_gpu or self._config.training.strategy == "single":
+            return [[count] for count in sorted({cluster.min_workers, cluster.max_workers})]
+        first = 1 if fewest else self._count_busy_workers(max(machines.free_gpus, default=1))
+        tiers: list[Sequence[int]] = []
+        for gpus in filter(None, (machines.free_gpus or (1,), machines.total_gpus)):
+            tiers += [range(first, gpus[0] + 1), *([count] for count in list(accumulate(gpus))[1:])]
+        return [[count] for counts in tiers for count in counts] if fewest else tiers
+
+    def list_strategies(self) -> tuple[list[str], list[str]]:
+        """Returns the strategies that keep everything on each worker, and those that shard, the preferred one first."""
+        training = self._config.training
+        if self._config.strategy in ("fsdp", "deepspeed"):
+            return [], [training.strategy]
+        if training.strategy != "auto":
+            return [training.strategy], []
+        return ["auto"], ["deepspeed", "fsdp"] if training.method == "full" and self._supports_zero() else ["fsdp"]
+
+    def list_larger_passes(self, fit: Fit) -> Iterator[int]:
+        """Yields the pass sizes to try, the largest first. There are none if the plan wouldn't cover their memory."""
+        config = self._config
+        shares_gpu = config.rollout and fit.memory.workers > sum(self._machines.total_gpus)
+        has_images = not config.objective.is_online and self._workload.table.views.has_images.any()
+        if not (self._has_auto_passes and self._machines.use_gpu) or shares_gpu or has_images:
+            return
+        attention: str = config.model.attention
+        if attention == "auto":  # a model that needs a mask needs it on every device
+            attention = select_attention(config.model, self._model_config, _CPU, precision="fp32")
+        if attention not in MASKED:  # a mask grows with the square of the pass
+            largest = getattr(self._model_config.get_text_config(), "attention_chunk_size", None) or _LARGER_PASSES[0]
+            yield from (size for size in _LARGER_PASSES if config.training.pass_tokens < size <= largest)
+
+    def estimate(self, strategy: str, num_workers: int, pass_tokens: int = 0, *, traces: bool = True) -> Fit:
+        """Returns the memory of a choice. pass_tokens: 0 for the smallest automatic size, or the explicit one."""
+        use_gpu = self._machines.use_gpu
+        pass_tokens = pass_tokens or self._config.training.pass_tokens
+        planned = self._planned.replace_layout(num_workers, strategy, pass_tokens)
+        memory = self._footprint.estimate(
+            planned,
+            self._workload.describe_pass(self._planned) if traces else None,
+            tokens=self._workload.describe_pass(planned).tokens,
+            accumulated=self._workload.accumulates(planned),
+            on_gpu=use_gpu,
+        )
+        required_bytes = memory.required
+        if not use_gpu:
+            required_bytes += memory.host - self._footprint.count_mapped_bytes(planned)
+        requested = self._config.cluster.num_workers
+        chosen = self._config.replace_layout(
+            num_workers if use_gpu and requested == "auto" else requested, strategy, pass_tokens
+        )
+        return Fit(chosen, self._machines, self._footprint, memory, required_bytes)
+
+    def _count_busy_workers(self, num_gpus: int) -> int:
+        """Returns how many of a node's GPUs the steps have enough work for."""
+        config = self._config
+        workload = self._workload
+        most = min(num_gpus, int(workload.count_step_tokens(config) // _WORKER_STEP_TOKENS))
+        if config.objective.is_online:
+            return max(1, most)
+        options = make_pass_options(config, self._model_config, shares_prefixes=not find_setting_obstacle(config))
+        for count in range(most, 1, -1):
+            passes = estimate_passes(workload.table, workload.order, replace(options, world_size=count))
+            if passes.idle_ratio <= MAX_QUIET_IDLING:
+                return count
+        return 1
+
+    def _supports_zero(self) -> bool:
+        changes = {"training.strategy": "deepspeed", "training.precision": self._footprint.precision}
+        try:
+            check_optimizer_use(load_config(TrainConfig, self._config, changes))
+        except ConfigError:
+            return False
+        return True

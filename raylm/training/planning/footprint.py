@@ -1,0 +1,159 @@
+"""Estimates a model's memory for any number of workers, strategy and pass size, from a single trace.
+
+A trace (trace.py) takes seconds, which is too slow for a search. So one pass is traced without the decoder blocks'
+gradients, and the rest is arithmetic that errs on the high side. `raylm plan` then traces the final choice exactly.
+"""
+
+from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
+
+import torch
+
+from raylm.config.deepspeed import build_deepspeed_config
+from raylm.config.train import TrainConfig
+from raylm.models.attention.packed import resolve_attention
+from raylm.models.attention.sparse import has_sparse_attention
+from raylm.models.experts.quantized import replace_with_nf4_experts
+from raylm.models.load import build_meta_model, load_model_config, read_stored_dtype
+from raylm.models.nf4 import quantize_weights
+from raylm.models.precision import convert_weights
+from raylm.models.prepare import prepare_model
+from raylm.models.structure import get_decoder_blocks
+from raylm.objectives.module import LossModule
+from raylm.training.planning.lisa import convert_parked_matrices, freeze_inactive_blocks
+from raylm.training.planning.memory import Memory, estimate_memory
+from raylm.training.planning.trace import TracedMemory, trace_micro_batch
+from raylm.training.planning.workload import PassShape
+
+_BACKWARD_FACTOR = 3
+"""A block's backward pass needs up to this many times the temporary memory of its forward pass."""
+_SHAPING_SETTINGS: dict[str, bool | set[str]] = {
+    "model": True,
+    "lora": True,
+    "lisa": {"num_active_layers"},
+    "objective": {"name"},
+    "training": {"method", "freeze", "vision_tower", "fast_layers", "gradient_checkpointing"},
+}
+
+
+class Footprint:
+    """A model without weights, prepared for a training method."""
+
+    def __init__(self, config: TrainConfig, precision: str) -> None:
+        """config: with `gradient_checkpointing` resolved. Raises ModelError."""
+        self.precision = precision
+        self.module, self.num_trainable = build_meta_module(config, precision)
+        self._blocks = list(get_decoder_blocks(self.module.model))
+        self._stored_dtype = read_stored_dtype(config.model, download=False)
+        self._converts = precision != "fp32" and not config.method.merges
+        self._traces: dict[PassShape, TracedMemory] = {}
+
+    def estimate(
+        self, config: TrainConfig, traced: PassShape | None, *, tokens: int, accumulated: bool, on_gpu: bool
+    ) -> Memory:
+        """Returns a rank's memory.
+
+        Args:
+            traced: The pass to trace, unless that's been done. None leaves out the activations.
+            tokens: The size of the largest pass, to which the trace is scaled up.
+        """
+        convert_parked_matrices(self.module, config, self.precision)
+        hidden_size = self.module.model.config.get_text_config().hidden_size
+        pass_memory = self._trace(traced, tokens) if traced else TracedMemory()
+        return estimate_memory(
+            config,
+            self.module,
+            self._blocks,
+            partial(self._adapt, pass_memory, config),
+            build_deepspeed_config(config, hidden_size=hidden_size)["zero_optimization"],
+            precision=self.precision,
+            on_gpu=on_gpu,
+            chosen=True,
+            accumulated=accumulated,
+        )
+
+    def count_mapped_bytes(self, config: TrainConfig) -> int:
+        """Returns the size of the weights that a CPU uses straight from their memory-mapped files."""
+        if config.shards_weights:
+            return 0
+        weights = {weight for weight in self.module.parameters() if not weight.requires_grad}
+        if config.method.quantized:
+            weights -= {weight for block in self._blocks for weight in block.parameters()}
+        return sum(weight.nbytes for weight in weights if weight.dtype == self._stored_dtype)
+
+    def _trace(self, shape: PassShape, tokens: int) -> TracedMemory:
+        if shape not in self._traces:
+            self._traces[shape] = trace_micro_batch(
+                self.module,
+                tokens=shape.tokens,
+                loss_tokens=shape.loss_tokens,
+                seq_len=shape.seq_len,
+                precision=self.precision,
+                accumulated=True,
+                scattered=[weight for block in self._blocks for weight in block.parameters()],
+                converted=self._converts,
+            )
+        traced = self._traces[shape]
+        scale = tokens / shape.tokens
+        growth = (scale - 1) * (traced.activations + _BACKWARD_FACTOR * traced.temporary)
+        return replace(
+            traced,
+            activations=round(scale * traced.activations),
+            peak=traced.peak + round(growth),
+            offloaded=round(scale * traced.offloaded),
+        )
+
+    def _adapt(
+        self, traced: TracedMemory, config: TrainConfig, scattered: bool, accumulated: bool, converted: bool
+    ) -> TracedMemory:
+        """Adds what the trace has left out for a strategy: the blocks' gradients, and autocast's 16-bit weights."""
+        sizes = [sum(weight.nbytes for weight in block.parameters() if weight.requires_grad) for block in self._blocks]
+        extra = 0 if scattered else sum(sizes)
+        if self._converts and not converted:
+            extra += (max(sizes) if config.training.checkpointing_interval == 1 else sum(sizes)) // 2
+        return replace(traced, peak=traced.peak + extra)
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """Equal for runs with the same tensors."""
+
+    settings: str
+    model_config: str
+    precision: str
+    config: TrainConfig = field(compare=False)
+
+
+def load_footprint(config: TrainConfig, precision: str) -> Footprint:
+    """Returns a run's footprint, which a sweep's trials share if they have the same tensors. Raises ModelError."""
+    settings = config.model_dump_json(include=_SHAPING_SETTINGS)
+    return _load_cached(_Request(settings, load_model_config(config.model).to_json_string(), precision, config))
+
+
+@lru_cache(maxsize=4)
+def _load_cached(request: _Request) -> Footprint:
+    return Footprint(request.config, request.precision)
+
+
+def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
+    """Returns the module of a training step on the meta device, and the number of parameters that the run
+    trains. With QLoRA, the experts are quantized, but not the linear modules: memory.py computes their size."""
+    model = build_meta_model(config.model, scores=config.objective.spec.scores)
+    model.to(read_stored_dtype(config.model, download=False))
+    attention = "sdpa" if has_sparse_attention(model.config) else "segments"
+    model.set_attn_implementation(resolve_attention(attention, torch.device("cpu")))
+    model.config.use_cache = False
+    # After a trace of a compiled block, PyTorch would never compile its code again in this process.
+    training = config.training.model_copy(update={"compile": False})
+    with torch.device("meta"):
+        model = prepare_model(model, config.model_copy(update={"training": training}))
+        if config.method.quantized:
+            replace_with_nf4_experts(get_decoder_blocks(model))
+        module = LossModule(model)
+    quantize_weights(model, torch.device("meta"))
+    convert_weights(module.model, precision)
+    trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
+    if config.training.method == "lisa":
+        freeze_inactive_blocks(module, config.lisa.num_active_layers)
+        convert_parked_matrices(module, config, precision)
+    return module, trainable

@@ -1,0 +1,79 @@
+"""Sizes a run's steps and its largest forward pass, from a sample of its data."""
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+
+from raylm.config.train import TrainConfig
+from raylm.data.batching.sampler import BatchOrder
+from raylm.data.tokenization.table import TokenTable
+
+
+@dataclass(frozen=True, slots=True)
+class PassShape:
+    """One rank's part of a forward pass.
+
+    Attributes:
+        seq_len: The length of its longest sequence. Some attention kernels need memory for each pair of its tokens.
+    """
+
+    tokens: int
+    loss_tokens: int
+    seq_len: int
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """What's known about a run's data before it starts.
+
+    Attributes:
+        table: The first window, or a sample. In online training, it has prompts.
+        is_complete: Whether that's all of the data.
+    """
+
+    table: TokenTable
+    order: BatchOrder
+    is_complete: bool
+
+    def find_longest(self, config: TrainConfig) -> int:
+        """Returns the tokens in the longest sequence or pair. Unread rows and rollouts may be as long as is allowed."""
+        limit = config.sequences_per_example * config.max_seq_len
+        if self.is_complete and not config.objective.is_online:
+            return min(limit, int(self.table.lengths.max(initial=1)))
+        return limit
+
+    def count_step_tokens(self, config: TrainConfig) -> float:
+        """Returns the tokens in an average step. Rollouts are assumed to use half of their limit."""
+        lengths = self.table.unit_lengths
+        mean_length = self.table.sum_weighted(lengths) / (self.table.sum_weighted(lengths > 0) or 1)
+        if config.rollout and config.objective.is_online:
+            mean_length = config.rollout.num_generations * (mean_length + config.rollout.max_tokens / 2)
+        return self.order.global_batch_size * mean_length
+
+    def count_pass_tokens(self, config: TrainConfig) -> int:
+        """Returns the tokens in the largest pass: at least the longest example, and at most a whole step."""
+        tokens = max(config.training.pass_tokens, self.find_longest(config))
+        return min(tokens, self._count_max_tokens(config, self.order.global_batch_size))
+
+    def describe_pass(self, config: TrainConfig) -> PassShape:
+        """Returns a rank's part of the largest pass."""
+        tokens = math.ceil(self.count_pass_tokens(config) / config.training.sequence_parallel_size)
+        loss_ratio = 1.0
+        if not config.objective.is_online:
+            loss_ratio = self.table.count_loss_tokens() / max(1, int(self.table.lengths.sum()))
+        seq_len = min(tokens, self.find_longest(config), config.max_seq_len)
+        return PassShape(tokens, max(1, round(tokens * loss_ratio)), seq_len)
+
+    def accumulates(self, config: TrainConfig) -> bool:
+        """Returns whether a worker may need several passes for a step."""
+        num_groups = config.cluster.max_workers // config.training.sequence_parallel_size
+        num_examples = math.ceil(self.order.global_batch_size / num_groups)
+        return self._count_max_tokens(config, num_examples) > self.count_pass_tokens(config)
+
+    def _count_max_tokens(self, config: TrainConfig, num_examples: int) -> int:
+        """Returns a bound on the tokens of some examples, each of which can have several sequences."""
+        num_sequences = int(np.diff(self.table.example_starts).max(initial=1))
+        if config.rollout and config.objective.is_online:
+            num_sequences = config.rollout.num_generations
+        return num_examples * num_sequences * self.find_longest(config)

@@ -1,0 +1,32 @@
+"""Gives a sweep's trials the fewest GPUs that they fit on, so that as many as possible run at a time."""
+
+from dataclasses import replace
+
+from raylm.config.train import TrainConfig
+from raylm.training.checks.memory import fit_run
+from raylm.training.data.datasets import PreparedData
+from raylm.training.job import Resources
+from raylm.training.planning.hardware import Machines, find_machines
+from raylm.tuning.space import Settings
+from raylm.tuning.trial_configs import TrialConfigs, name_trial_in_errors
+
+
+def find_trial_machines(config: TrainConfig, resources: Resources) -> Machines:
+    """Returns the machines as a trial sees them. Trials wait for their GPUs anyway, so all of them count as free."""
+    machines = find_machines(config, use_gpu=resources.use_gpu)
+    gpu = machines.gpu
+    if gpu:
+        gpu = replace(gpu, memory_bytes=round(gpu.memory_bytes * resources.gpus_per_worker))
+    return replace(machines, gpu=gpu, free_gpus=machines.total_gpus)
+
+
+def fit_sample(configs: TrialConfigs, machines: Machines, settings: Settings, data: PreparedData) -> None:
+    """Chooses the workers for the trials that are like this one. Raises DoesNotFitError."""
+    config = data.config
+    is_auto = configs.has_auto_workers(settings) and machines.gpu is not None
+    if is_auto:
+        config = config.replace_layout("auto", config.training.strategy, config.training.micro_batch_tokens)
+    with name_trial_in_errors(settings):
+        fit = fit_run(config, data.workload, machines, fewest=True)
+    if fit and is_auto:
+        configs.require_workers(settings, fit.memory.workers)

@@ -1,0 +1,98 @@
+"""Popular models, machines and a typical dataset, described without having any of them."""
+
+import json
+from dataclasses import asdict
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import torch
+
+from raylm.cluster.hardware import Gpu
+from raylm.config.data import SourceConfig
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.report import make_table
+from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
+from raylm.data.tokenization.table import TokenTable
+from raylm.models.gradient_checkpointing import resolve_checkpointing
+from raylm.training.data.auto_steps import choose_steps
+from raylm.training.data.run_length import plan_order
+from raylm.training.planning.fit import Fit
+from raylm.training.planning.hardware import Machines
+from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
+from raylm.training.planning.workload import Workload
+from tests.support.model_sizes import CONFIGS, GIB, Settings, describe_text
+
+T4 = Gpu("T4", round(14.6 * GIB), (7, 5))
+RTX_4090 = Gpu("RTX 4090", round(23.5 * GIB), (8, 9))
+H100 = Gpu("H100", 79 * GIB, (9, 0))
+_TIED = {"tie_word_embeddings": True}
+_SIGLIP = {"hidden_size": 1152, "intermediate_size": 4304, "num_hidden_layers": 27, "num_attention_heads": 16}
+MODELS: dict[str, Settings] = {
+    "Qwen3 0.6B": {"model_type": "qwen3", **describe_text(151936, 1024, 3072, 28, 16, 8, 128), **_TIED},
+    "Qwen3 4B": {"model_type": "qwen3", **describe_text(151936, 2560, 9728, 36, 32, 8, 128), **_TIED},
+    "Llama 8B": CONFIGS["meta-llama/Llama-3.1-8B-Instruct"],
+    "Qwen3 8B": {"model_type": "qwen3", **describe_text(151936, 4096, 12288, 36, 32, 8, 128)},
+    "Gemma 3 12B": {
+        "model_type": "gemma3",
+        "text_config": {**describe_text(262208, 3840, 15360, 48, 16, 8, 256), "sliding_window": 1024},
+        "vision_config": {**_SIGLIP, "image_size": 896, "patch_size": 14, "vision_use_head": False},
+    },
+    "gpt-oss-20b": CONFIGS["openai/gpt-oss-20b"],
+    "Qwen3 32B": {"model_type": "qwen3", **describe_text(151936, 5120, 25600, 64, 64, 8, 128)},
+    "Llama 70B": {"model_type": "llama", **describe_text(128256, 8192, 28672, 80, 64, 8, 128)},
+}
+_SAMPLE_ROWS = 1000
+
+
+def describe_machines(gpu: Gpu, *gpus_by_node: int, host_gib: float = 1024) -> Machines:
+    """Returns idle nodes with this many GPUs each."""
+    return Machines(gpu, gpus_by_node, gpus_by_node, round(host_gib * GIB))
+
+
+def describe_run(model: Settings, folder: Path, *overrides: str) -> TrainConfig:
+    """Writes a model's config.json, and returns a run with default settings."""
+    folder.mkdir(exist_ok=True)
+    (folder / "config.json").write_text(json.dumps({"max_position_embeddings": 131072, **model}))
+    settings = {"model.path": str(folder), "data.train": "unused.jsonl", "optimizer.learning_rate": 1e-4}
+    return load_config(TrainConfig, settings, overrides)
+
+
+def describe_workload(config: TrainConfig, num_rows: int = 50_000, *, longest: int = 1000) -> Workload:
+    """Returns conversations like Alpaca's: 190 tokens on average, of which 70% are trained."""
+    table = _make_sample(longest)
+    scale = num_rows / _SAMPLE_ROWS
+    return Workload(table, plan_order(choose_steps(config, table, scale=scale), table, scale=scale), is_complete=True)
+
+
+def trace_exactly(fit: Fit, workload: Workload) -> Memory:
+    """Returns the memory that `raylm plan` reports for a choice."""
+    config = resolve_checkpointing(fit.config, torch.device("cuda"))
+    (memory,) = estimate_memory_by_strategy(
+        fit.footprint.module,
+        config,
+        **asdict(workload.describe_pass(config)),
+        accumulated=workload.accumulates(config),
+        precision=fit.footprint.precision,
+        on_gpu=True,
+        limit_bytes=fit.limit_bytes,
+        alternatives=(),
+    )
+    return memory
+
+
+@cache
+def _make_sample(longest: int) -> TokenTable:
+    lengths = np.random.default_rng(0).lognormal(5.05, 0.65, _SAMPLE_ROWS).astype(int).clip(10, min(longest, 1000))
+    lengths[0] = longest
+    rows = []
+    for index, length in enumerate(lengths.tolist()):
+        mask = np.arange(length) > 0.3 * length
+        head = {"file": 0, "index": index, "line": 0, "first": 0, "reason": "", "digest": index, "prompt": 0}
+        rows.append(
+            {**head, "length": length, "loss_tokens": mask.sum(), "input_ids": [index] * length, "loss_mask": mask}
+        )
+    return make_table([pa.Table.from_pylist(rows, TOKENS_SCHEMA)], [SourceFile("a")], [SourceConfig(path="a")])[0]

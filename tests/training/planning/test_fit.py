@@ -1,0 +1,223 @@
+"""The workers, strategy and pass size that `auto` chooses on described machines.
+
+Most tests use four blocks of Llama 8B, which are quick to trace: 0.9 billion parameters. That's 1.7 GiB for LoRA, and
+13.5 GiB for full fine-tuning.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raylm.cluster.hardware import Gpu
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import DoesNotFitError
+from raylm.training.checks.memory import fit_run
+from raylm.training.planning import footprint
+from raylm.training.planning.advice import advise_after_failure, list_overrides
+from raylm.training.planning.fit import Fit, choose_fit
+from raylm.training.planning.hardware import PROCESS_BYTES, Machines
+from tests.support.machines import H100, MODELS, T4, describe_machines, describe_run, describe_workload, trace_exactly
+from tests.support.model_sizes import GIB
+
+FULL = "method=full"
+Describe = Callable[..., TrainConfig]
+
+
+def cards(gib: float, *gpus_by_node: int, host_gib: float = 1024) -> Machines:
+    return describe_machines(Gpu("card", round(gib * GIB)), *gpus_by_node, host_gib=host_gib)
+
+
+def get_choice(fit: Fit) -> tuple[int, str, int]:
+    return fit.config.cluster.max_workers, fit.config.strategy, fit.config.training.pass_tokens
+
+
+@pytest.fixture(scope="module")
+def describe(tmp_path_factory: pytest.TempPathFactory) -> Describe:
+    folder = tmp_path_factory.mktemp("model")
+    model = MODELS["Llama 8B"] | {"num_hidden_layers": 4, "vocab_size": 4096}
+    return lambda *settings: describe_run(model, folder, *settings)
+
+
+@pytest.mark.parametrize(
+    ("settings", "machines", "num_rows", "expected"),
+    [
+        ([], cards(79, 8), 50_000, (8, "ddp", 8192)),
+        ([], cards(79, 8, 8), 10**6, (8, "ddp", 8192)),
+        ([], cards(79, 8), 7500, (4, "ddp", 8192)),
+        ([], cards(79, 8), 1000, (1, "single", 8192)),
+        ([], replace(cards(79, 8), free_gpus=(3,)), 50_000, (3, "ddp", 8192)),
+        ([], replace(cards(79, 8), free_gpus=()), 50_000, (1, "single", 8192)),
+        ([], cards(3, 1), 50_000, (1, "single", 1024)),
+        (["num_workers=2", "micro_batch_tokens=512"], cards(79, 8), 50_000, (2, "ddp", 512)),
+        (["num_workers=[2, 6]"], cards(79, 8), 50_000, (6, "ddp", 8192)),
+        (["strategy=single"], cards(79, 8), 50_000, (1, "single", 8192)),
+        (["strategy=fsdp"], cards(79, 8), 50_000, (8, "fsdp", 8192)),
+        (["attention=eager"], cards(79, 1), 50_000, (1, "single", 1024)),
+        (["objective=grpo", "rewards=r.py:f"], cards(79, 7), 1000, (7, "ddp", 8192)),
+        (["objective=grpo", "rewards=r.py:f"], cards(79), 1000, (1, "single", 1024)),
+        ([FULL], cards(79, 8), 50_000, (8, "ddp", 8192)),
+    ],
+)
+def test_a_run_that_fits_takes_the_gpus_it_has_work_for(
+    describe: Describe, settings: list[str], machines: Machines, num_rows: int, expected: tuple[int, str, int]
+) -> None:
+    config = describe(*settings)
+    fit = choose_fit(config, describe_workload(config, num_rows), machines)
+    assert get_choice(fit) == expected
+    assert fit.config.copy_layout(config).model_dump() == config.model_dump(), "nothing else depends on the hardware"
+
+
+@pytest.mark.parametrize(
+    ("settings", "machines", "expected"),
+    [
+        ([FULL], cards(12, 8), (8, "deepspeed")),
+        ([FULL], cards(5, 8), (8, "fsdp")),
+        ([FULL], describe_machines(T4, 8), (8, "fsdp")),
+        ([FULL, "ema_decay=0.99"], cards(12, 8), (8, "fsdp")),
+        ([FULL, "num_workers=4"], cards(12, 8), (4, "deepspeed")),
+        ([FULL], cards(7, 2, 2, 2), (4, "fsdp")),
+        ([FULL], replace(cards(14, 8), free_gpus=(1,)), (2, "deepspeed")),
+        ([], cards(2.1, 8), (8, "fsdp")),
+    ],
+)
+def test_a_run_that_is_too_large_for_one_gpu_is_sharded(
+    describe: Describe, settings: list[str], machines: Machines, expected: tuple[int, str]
+) -> None:
+    config = describe(*settings)
+    fit = choose_fit(config, describe_workload(config), machines)
+    assert (get_choice(fit)[:2], fit.has_room()) == (expected, True)
+
+
+@pytest.mark.parametrize(("gib", "num_workers"), [(79, 1), (12, 2), (8, 3)])
+def test_a_trial_takes_the_fewest_gpus(describe: Describe, gib: float, num_workers: int) -> None:
+    config = describe(FULL)
+    assert get_choice(choose_fit(config, describe_workload(config), cards(gib, 8), fewest=True))[0] == num_workers
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        [],
+        ["gradient_checkpointing=false"],
+        ["method=lisa"],
+        [FULL],
+        [FULL, "strategy=fsdp"],
+        [FULL, "strategy=deepspeed"],
+        [FULL, "micro_batch_tokens=1024"],
+        [FULL, "micro_batch_tokens=1024", "gradient_checkpointing=false"],
+    ],
+    ids=str,
+)
+def test_the_arithmetic_is_at_least_an_exact_trace(describe: Describe, settings: list[str]) -> None:
+    config = describe(*settings)
+    workload = describe_workload(config)
+    fit = choose_fit(config, workload, cards(79, 2))
+    assert 0.98 <= fit.memory.peak / trace_exactly(fit, workload).peak <= 1.5
+
+
+@pytest.mark.parametrize(
+    ("machines", "num_traces"), [(cards(12, 8), 1), (Machines(host_bytes=99 * GIB, use_gpu=False), 0)]
+)
+def test_a_choice_traces_once_on_gpus_and_never_on_cpus(
+    describe: Describe, machines: Machines, num_traces: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = []
+    trace = footprint.trace_micro_batch
+    monkeypatch.setattr(footprint, "trace_micro_batch", lambda *args, **sizes: calls.append(1) or trace(*args, **sizes))
+    config = describe(FULL, "max_seq_len=777")
+    fit = fit_run(config, describe_workload(config), machines)
+    assert (len(calls), fit.memory.workers) == (num_traces, 8 if machines.use_gpu else 1)
+
+
+@pytest.mark.parametrize(
+    ("settings", "machines", "advice"),
+    [
+        ([FULL], cards(13.4, 1), "training.method=lora"),
+        ([FULL, "freeze=[norm]"], cards(1.6, 1), "training.method=qlora training.freeze=[]"),
+        ([FULL, "num_workers=1"], cards(12, 8), "cluster.num_workers=auto"),
+        ([FULL, "strategy=ddp"], cards(12, 8), "training.strategy=auto"),
+        ([FULL], replace(cards(12, 1), can_grow=True), "cluster.num_workers=2"),
+        ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(79, 1, host_gib=8), "fsdp=null training.strategy=auto"),
+        (["method=lisa"], cards(79, 1, host_gib=3), "training.method=lora"),
+        ([FULL, "precision=fp32"], Machines(host_bytes=12 * GIB, use_gpu=False), "training.method=lora"),
+        (["objective=grpo", "rewards=r.py:f"], cards(1.6, 1), ""),
+    ],
+)
+def test_a_refusal_has_advice_that_fits(
+    describe: Describe, settings: list[str], machines: Machines, advice: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    config = describe(*settings)
+    workload = describe_workload(config)
+    with pytest.raises(DoesNotFitError) as caught:
+        fit_run(config, workload, machines)
+    assert (caught.value.where, caught.value.overrides) == (config.model.path, advice.split())
+    assert not advice or fit_run(describe(*settings, *advice.split()), workload, machines).has_room()
+    caplog.clear()
+    assert fit_run(describe(*settings, "on_shortage=warn"), workload, machines).is_impossible
+    assert caught.value.problem in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("settings", "machines"),
+    [
+        ([FULL], cards(13.6, 1)),
+        ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(1, 1)),
+        (["precision=bf16"], Machines(host_bytes=PROCESS_BYTES + GIB, use_gpu=False)),
+        ([], Machines(free_gpus=(8,), total_gpus=(8,))),
+    ],
+    ids=["activations", "offloaded", "memory-mapped", "unknown size"],
+)
+def test_what_is_uncertain_only_gets_a_warning(
+    describe: Describe, settings: list[str], machines: Machines, caplog: pytest.LogCaptureFixture
+) -> None:
+    config = describe(*settings, "export.enabled=false")
+    fit_run(config, describe_workload(config), machines)
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "gpus", "method"), [([], 1, "lora"), ([FULL], 8, "full"), ([FULL, "max_seq_len=64"], 1, "lora")]
+)
+def test_the_advice_after_running_out_of_memory_needs_less_on_the_same_machines(
+    describe: Describe, settings: list[str], gpus: int, method: str
+) -> None:
+    config = describe(*settings)
+    workload = describe_workload(config, 1000 if len(settings) == 2 else 50_000)
+    failed = choose_fit(config, workload, cards(79, gpus))
+    advised = load_config(
+        TrainConfig, config, list_overrides(advise_after_failure(config, workload, failed, on_host=False))
+    )
+    assert advised.training.method == method
+    assert choose_fit(advised, workload, failed.machines).peak_bytes < 0.9 * trace_exactly(failed, workload).peak
+
+
+def test_the_plan_covers_the_longest_row_and_unread_windows(tmp_path: Path) -> None:
+    """gpt-oss stores the scores of all token pairs: 64 heads x 3,939² x 2 bytes are 1.85 GiB for each copy."""
+    config = describe_run(MODELS["gpt-oss-20b"] | {"num_hidden_layers": 2}, tmp_path, "micro_batch_tokens=4096")
+    short = describe_workload(config, longest=300)
+    workloads = (short, describe_workload(config, longest=3939), replace(short, is_complete=False))
+    peaks = [choose_fit(config, workload, cards(79, 1)).peak_bytes / GIB for workload in workloads]
+    assert peaks[0] + 2 * 1.85 < peaks[1] < peaks[2]
+
+
+def test_no_pass_is_larger_than_a_step(describe: Describe) -> None:
+    config = describe("global_batch_size=2")
+    assert describe_workload(config, longest=20).describe_pass(config).tokens == 40
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("model", "method", "strategy", "has_room"),
+    [
+        ("Qwen3 8B", "full", "deepspeed", True),
+        ("Llama 70B", "lora", "fsdp", True),
+        ("Qwen3 32B", "full", "fsdp", False),
+    ],
+)
+def test_real_sizes_on_eight_h100s(tmp_path: Path, model: str, method: str, strategy: str, has_room: bool) -> None:
+    config = describe_run(MODELS[model], tmp_path, f"method={method}")
+    fit = fit_run(config, describe_workload(config), describe_machines(H100, 8))
+    assert (*get_choice(fit)[:2], fit.has_room()) == (8, strategy, has_room)
