@@ -14,7 +14,9 @@ from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.models.load import build_meta_model
 from raylm.runs.run_dir import RunDir
+from raylm.training.planning.fit import choose_fit
 from raylm.weights.quantization.int4_int8_fp8 import find_linear_layers
+from tests.support.machines import H100, describe_machines, describe_workload
 from tests.support.model_sizes import CONFIGS, GIB, plan_memory, write_config
 
 if TYPE_CHECKING:
@@ -127,7 +129,8 @@ def test_the_comment_of_a_recipe_has_the_numbers_of_the_planner(name: str, tmp_p
 def test_the_two_node_recipe_and_its_guide_have_the_planned_peak(tmp_path: Path) -> None:
     config = load_config(TrainConfig, TWO_NODES)
     folder = write_config(config.model.path, tmp_path)
-    memory = plan_memory(load_config(TrainConfig, config, {"model.path": str(folder)}))
+    config = load_config(TrainConfig, config, {"model.path": str(folder)})
+    memory = plan_memory(choose_fit(config, describe_workload(config), describe_machines(H100, 8, 8)).config)
     assert (memory.name, memory.workers) == ("deepspeed stage=3", 16)
     assert load_config(TrainConfig, TWO_NODES, ["strategy=fsdp", "fsdp.shard_size=8"]).strategy == "fsdp"
     for path in (TWO_NODES, ROOT / "docs/multi-gpu.md"):

@@ -25,7 +25,7 @@ from raylm.training.planning.memory import Memory, estimate_memory
 from raylm.training.planning.trace import TracedMemory, trace_micro_batch
 from raylm.training.planning.workload import PassShape
 
-_BACKWARD_FACTOR = 3
+_BACKWARD_FACTOR = 4
 """A block's backward pass needs up to this many times the temporary memory of its forward pass."""
 _SHAPING_SETTINGS: dict[str, bool | set[str]] = {
     "model": True,

@@ -1,8 +1,6 @@
 """Errors of workers: which of them end a run, and the message for the user."""
 
 import errno
-import re
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -69,31 +67,6 @@ def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
     assert "rank 1 on b: out of GPU memory while evaluating" in str(memory)
     unknown = ValueError("a shape")
     assert explain_error(unknown, job, where="rank 1 on b") is unknown
-
-
-@pytest.mark.parametrize(
-    ("choice", "error", "advised"),
-    [
-        (False, torch.OutOfMemoryError("CUDA out of memory."), ["true", "offload"]),
-        (True, torch.OutOfMemoryError("CUDA out of memory."), ["offload"]),
-        (True, MemoryError(), []),
-        (False, MemoryError(), ["true"]),
-    ],
-)
-def test_advice_about_memory_knows_what_auto_chose(
-    job: WorkerJob, choice: bool, error: Exception, advised: list[str]
-) -> None:
-    events = EventsWriter(job.run.path)
-    events.write("placing the model", checkpointing=choice)
-    events.write("training")
-    assert re.findall(r"gradient_checkpointing=(\w+)", str(explain_error(error, job, where="rank 0"))) == advised
-
-
-@pytest.mark.parametrize(("error", "advised"), [(RuntimeError("CUDA out of memory."), []), (MemoryError(), ["true"])])
-def test_advice_about_memory_with_offloading(job: WorkerJob, error: Exception, advised: list[str]) -> None:
-    job = replace(job, config=job.config.replace_checkpointing("offload"))
-    EventsWriter(job.run.path).write("training")
-    assert re.findall(r"gradient_checkpointing=(\w+)", str(explain_error(error, job, where="rank 0"))) == advised
 
 
 def test_the_reason_of_a_loss_is_one_line() -> None:

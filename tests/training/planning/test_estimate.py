@@ -26,7 +26,7 @@ def make_plan(tmp_path: Path) -> MakePlan:
 
 def test_a_generous_length_limit_costs_short_data_no_memory(make_plan: MakePlan) -> None:
     plan = make_plan()
-    assert plan.pass_tokens == 1024
+    assert plan.pass_tokens == 16 * 200
     assert plan.chosen == make_plan("data.max_seq_len=256").chosen
 
 
@@ -53,7 +53,7 @@ def test_a_long_shared_prefix_leads_to_advice_that_works(
     settings = (f"data.train={write_rows(tmp_path / 'tools.jsonl', rows)}", "training.num_epochs=1")
     assert make_plan(*settings, "training.micro_batch_tokens=2048").computed_tokens == 1160
     assert "Long shared prefixes" not in caplog.text
-    assert make_plan(*settings).computed_tokens == 8160
+    assert make_plan(*settings, "training.micro_batch_tokens=1024").computed_tokens == 8160
     assert "7.0 times as many tokens as it would with training.micro_batch_tokens=2048" in caplog.text
 
 

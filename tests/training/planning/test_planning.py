@@ -30,6 +30,7 @@ from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.planning.plan import _format_parts, _format_totals, format_plan
 from raylm.training.step import train_step
 from raylm.training.strategies.base import SingleStrategy
+from tests.data.support import write_rows
 from tests.support import in_process
 from tests.support.conversations import PAIRS
 from tests.support.settings import PLAIN_FULL
@@ -131,9 +132,10 @@ def _steps(model: Path, overrides: list[str], accumulation: int) -> tuple[int, i
     ids=lambda value: " ".join(value) if isinstance(value, list) else str(value),
 )
 def test_planned_bytes_are_those_of_a_step(
-    model: Path, plan_three_blocks: Any, overrides: list[str], accumulation: int
+    model: Path, plan_three_blocks: Any, tmp_path: Path, overrides: list[str], accumulation: int
 ) -> None:
-    plan = plan_three_blocks(*overrides, f"training.global_batch_size={16 if accumulation > 1 else 1}")
+    rows = write_rows(tmp_path / "rows.jsonl", [{"input_ids": [token] * 64} for token in range(5, 13)])
+    plan = plan_three_blocks(*overrides, f"data.train={rows}", f"training.global_batch_size={4 * accumulation}")
     held, highest = _steps(model, overrides, accumulation)
     row = plan.chosen
     assert row.weights + row.gradients + row.optimizer == pytest.approx(held, rel=0.005)
@@ -173,8 +175,8 @@ def test_a_folder_without_weights_is_planned_but_not_trained(
 
 
 def test_bf16_keeps_products_in_half_the_bytes(make_plan: Any) -> None:
-    one = make_plan().chosen
-    other = make_plan("training.precision=bf16").chosen
+    one = make_plan("training.global_batch_size=8").chosen
+    other = make_plan("training.global_batch_size=8", "training.precision=bf16").chosen
     assert one.weights == other.weights
     assert other.activations < one.activations
 
@@ -336,7 +338,7 @@ def test_a_plan_for_cpus_advises_checkpointing_only_if_memory_is_tight(
 ) -> None:
     roomy = plan_three_blocks(*large_micro_batch, memory_gib=80)
     assert (roomy.gradient_checkpointing, roomy.checkpointing_advice) == (False, "")
-    tight = plan_three_blocks(*large_micro_batch, memory_gib=(PROCESS_BYTES + roomy.chosen.peak) / 2**30)
+    tight = plan_three_blocks(*large_micro_batch, memory_gib=(PROCESS_BYTES + 0.99 * roomy.chosen.peak) / 2**30)
     assert tight.checkpointing_advice.startswith("training.gradient_checkpointing=true would fit")
 
 
