@@ -106,40 +106,33 @@ def test_a_kernel_with_wrong_gradients_stops_the_run(process: Ranks, model: Path
         process.run(1, train_with_fault, model, tmp_path / "auto", "scale", [])
 
 
-def measure_saves(rank: int, world_size: int, folder: Path) -> list[int]:
-    """Returns how many of 12 tensors are in host memory at once, in a blocking and in a background save."""
+def measure_save(rank: int, world_size: int, folder: Path, copy: bool) -> float:
+    """Returns the extra MiB of host memory for saving four tensors of 64 MiB, two of them like LISA's parked ones."""
     import torch
-    from torch.multiprocessing.reductions import StorageWeakRef
 
-    from raylm.runs.checkpoints.layout import CheckpointMeta
+    from benchmarks.large_models import Peak
+    from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, read_meta
+    from raylm.runs.checkpoints.reader import SavedState
     from raylm.runs.checkpoints.state import TensorRange
     from raylm.runs.checkpoints.writer import CheckpointWriter
-    from tests.gpu import pretended
+    from raylm.utils.device import release_freed_memory
+    from tests.gpu.pretended import OnGpu
 
-    run = pretended.run
-    copies = []
-    peaks: list[int] = []
-
-    def count_copies(*arguments: Any) -> Any:
-        result = run(*arguments)
-        if type(result) is torch.Tensor:
-            copies.append(StorageWeakRef(result.untyped_storage()))
-            peaks[-1] = max(peaks[-1], sum(not copy.expired() for copy in copies))
-        return result
-
-    ranges = {str(n): TensorRange(pretended.OnGpu(torch.ones(8)), 0, (8,), is_constant=n < 6) for n in range(12)}
+    values = torch.rand(2**24)
+    ranges = {name: TensorRange(OnGpu(values), 0, (len(values),), is_constant=name in "ab") for name in "abcd"}
     writer = CheckpointWriter(folder)
-    with mock.patch.object(pretended, "run", count_copies):
-        for step, copy in enumerate((False, True)):
-            peaks.append(0)
-            writer.save(ranges, CheckpointMeta(step), copy=copy)
-            writer.wait()
-    assert all(copy.expired() for copy in copies)
-    return peaks
+    release_freed_memory()
+    with Peak() as peak:
+        writer.save(ranges, CheckpointMeta(1), copy=copy)
+        writer.wait()
+    path = find_checkpoint(folder, 1)
+    assert torch.equal(SavedState(path, read_meta(path))["a"], values)
+    return peak.mib
 
 
 def test_a_blocking_save_streams_from_the_gpu(process: Ranks, tmp_path: Path) -> None:
-    assert process.run(1, measure_saves, tmp_path) == [[2, 12]]
+    assert process.run(1, measure_save, tmp_path, True)[0] > 200
+    assert process.run(1, measure_save, tmp_path, False)[0] < 100
 
 
 def waits_of_steps(rank: int, world_size: int, model: Path, folder: Path) -> list[Any]:

@@ -223,9 +223,13 @@ def _view_pages(mapping: mmap.mmap, start: int, end: int) -> memoryview:
 
 def _read_chunks(tensor: Tensor, dtype: torch.dtype) -> Iterator[memoryview]:
     for chunk in tensor.flatten().split(_COPIED_BYTES // dtype.itemsize):
-        values = chunk.to("cpu", dtype).contiguous()
-        # PyTorch calls a single element contiguous whatever its stride, but `view` needs a stride of 1.
-        yield memoryview(values.as_strided(values.shape, (1,)).view(torch.uint8).numpy().data)
+        if chunk.is_cpu and chunk.dtype == dtype and chunk.stride() == (1,):
+            yield memoryview(chunk.view(torch.uint8).numpy().data)
+        elif len(chunk):
+            # PyTorch's aligned blocks would fragment the heap, and an upload may still be reading the last buffer.
+            buffer = bytearray(len(chunk) * dtype.itemsize)
+            torch.frombuffer(buffer, dtype=dtype).copy_(chunk)
+            yield memoryview(buffer)
 
 
 def _compute_checksums(data: memoryview) -> list[int]:

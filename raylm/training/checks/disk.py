@@ -110,7 +110,7 @@ def _count_saves(config: TrainConfig, first_step: int, num_steps: int | None) ->
         return steps_left
     if last_step and (interval := config.checkpoint.interval_steps):
         return min(steps_left, max(0, math.ceil(last_step / interval) - first_step // interval))
-    if config.checkpoint.saves_per_epoch and not training.max_steps and training.num_epochs != "auto":
+    if config.checkpoint.saves_per_epoch and not training.max_steps and isinstance(training.num_epochs, int | float):
         return min(steps_left, config.checkpoint.saves_per_epoch * math.ceil(training.num_epochs))
     return steps_left
 
