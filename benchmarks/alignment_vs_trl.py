@@ -145,9 +145,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
     from raylm.training.callbacks.reference import ReferenceLogProbs
     from raylm.training.step import train_step
     from raylm.training.strategies.base import SingleStrategy
-    from raylm.utils.device import keep_freed_memory
 
-    keep_freed_memory()
     torch.set_num_threads(count_cores())
     cpu = torch.device("cpu")
     settings = {"name": objective, **({"beta": BETA[objective]} if objective in BETA else {})}
@@ -211,9 +209,6 @@ def run_trl(objective: str, folder: str, steps: int, pairs: int) -> None:
     from transformers import TrainerCallback
     from trl import DPOConfig, DPOTrainer, RewardConfig, RewardTrainer
 
-    from raylm.utils.device import keep_freed_memory
-
-    keep_freed_memory()  # as raylm's workers do
     torch.set_num_threads(count_cores())
 
     class Watch(TrainerCallback):

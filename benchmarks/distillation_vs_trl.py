@@ -71,7 +71,6 @@ def run_raylm(folder: Path, steps: int) -> Found:
     from raylm.training.callbacks import Callback
     from raylm.training.job import WorkerJob
     from raylm.training.worker.main import train_worker
-    from raylm.utils.device import keep_freed_memory
     from tests.support.worker_data import GivenData
 
     seconds = []
@@ -83,7 +82,6 @@ def run_raylm(folder: Path, steps: int) -> Found:
         def after_step(self, run: Any, result: Any) -> None:
             seconds.append(time.perf_counter() - self.started)
 
-    keep_freed_memory()
     torch.set_num_threads(count_cores())
     (folder / "rollouts").mkdir()
     rows = answers(steps)

@@ -24,7 +24,6 @@ from transformers.models.qwen3_moe.modeling_qwen3_moe import Qwen3MoeExperts
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
 from raylm.models.experts.lora import use_low_rank_products
-from raylm.utils.device import keep_freed_memory
 
 HIDDEN_SIZE = 2048
 NUM_EXPERTS = 16
@@ -75,7 +74,6 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     parser.add_argument("--calls", type=int, default=5, help="per round")
     options = parser.parse_args()
-    keep_freed_memory()  # as a GPU's allocator does
     torch.set_num_threads(1)
     layers = {"raylm": build_layer(), "PEFT": build_layer()}
     use_low_rank_products(layers["raylm"])

@@ -142,9 +142,6 @@ def run_trl(folder: Path, steps: int) -> None:
     from transformers import TrainerCallback
     from trl import GRPOTrainer
 
-    from raylm.utils.device import keep_freed_memory
-
-    keep_freed_memory()  # as raylm's workers do
     clock = StepClock()
 
     def reward(completions: list[Any], **_: Any) -> list[float]:

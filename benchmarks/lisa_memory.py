@@ -83,9 +83,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
     from raylm.training.callbacks.lisa import Lisa
     from raylm.training.step import train_step
     from raylm.training.strategies.base import SingleStrategy
-    from raylm.utils.device import keep_freed_memory
 
-    keep_freed_memory()  # as raylm's workers do
     torch.set_num_threads(options.threads)
     device = torch.device("cpu")
     folder = resolve_model_folder(SMOLLM2)

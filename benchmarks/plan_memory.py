@@ -6,7 +6,7 @@ Each case takes real steps in processes of its own, one a rank, and is measured 
   held       tensors before the update: all that Python can see after the backward pass, each storage once
   allocated  the most bytes that torch's CPU allocator had given out at any time, by its own account (a run of its own)
   resident   growth of the process's own memory (RssAnon: without files and what is shared) from after the imports on;
-             freed memory is kept, as in a worker, so this is the peak, with what the C allocator loses to fragments
+             measured after the steps, so it includes what the C allocator loses to fragments, but isn't the peak
 The cases in bf16 use a model of 16 blocks and an eighth of the tokens, and LISA selects other blocks for step 2. `held`
 omits the exact values of parked blocks, which a run on GPUs keeps in host memory. These cases have no `allocated`,
 because the allocator's account includes the memory-mapped files of their model.
@@ -143,9 +143,7 @@ def _work(options: argparse.Namespace) -> None:
     from raylm.training.callbacks.lisa import Lisa
     from raylm.training.step import train_step
     from raylm.training.strategies.build import build_strategy
-    from raylm.utils.device import keep_freed_memory
 
-    keep_freed_memory()
     torch.set_num_threads(1)
     config = load_config(TrainConfig, json.loads(options.work))
     world = config.cluster.max_workers

@@ -139,9 +139,7 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
     from raylm.runs.checkpoints.writer import CheckpointWriter
     from raylm.training.step import train_step
     from raylm.training.strategies.base import SingleStrategy
-    from raylm.utils.device import keep_freed_memory
 
-    keep_freed_memory()
     device = torch.device("cpu")
     module = LossModule(load_model(ModelConfig(path=model), device))
     strategy = SingleStrategy(module, lambda named: build_optimizer(named, OptimizerConfig(learning_rate=2e-5)), device)

@@ -202,9 +202,6 @@ def run_trl(setup: Setup) -> None:
     import torch
     from transformers import TrainerCallback
 
-    from raylm.utils.device import keep_freed_memory
-
-    keep_freed_memory()  # as raylm's workers do
     torch.set_num_threads(count_cores())
     clock = EpochClock(setup)
     trainer = build_trl_trainer(setup)

@@ -108,25 +108,8 @@ def warm_up_vector_math() -> None:
         function(torch.ones(1, dtype=torch.float32, device="cpu"))
 
 
-def keep_freed_memory() -> None:
-    """Makes glibc keep the memory of freed tensors for the next step, instead of returning it to the operating system.
-
-    A step on a CPU allocates the same activations and gradients each time. Page faults would take about a tenth of its
-    time. No effect if the C library has no mallopt.
-    """
-    # Parameters of mallopt, from malloc.h.
-    arena_max = -8
-    mmap_max = -4
-    trim_threshold = -1
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None:
-        for parameter, value in ((arena_max, 1), (mmap_max, 0), (trim_threshold, -1)):
-            mallopt(parameter, value)
-
-
 def release_freed_memory() -> None:
-    """Returns a finished run's memory to the system. The heap that `keep_freed_memory` keeps is fragmented, so it would
-    grow with every run in this process."""
+    """Returns a finished run's memory to the system. Otherwise, the heap would grow with every run in a process."""
     gc.collect()
     if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         malloc_trim(0)

@@ -33,14 +33,13 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     import torch
 
     from raylm.training.worker.main import train_worker
-    from raylm.utils.device import check_gpu, keep_freed_memory
+    from raylm.utils.device import check_gpu
 
     if job.resources.use_gpu:
         check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
         device = torch.device("cuda", 0)  # Ray hides the node's other GPUs
     else:
         device = torch.device("cpu")
-        keep_freed_memory()
     host_share = job.resources.compute_host_share(read_node_resources()) if job.resources.shares_nodes else 1.0
     torch.set_num_threads(job.resources.threads or count_cores())
     with (

@@ -87,13 +87,8 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
     ):
         import_model_code(job.config, owns_process=True)
         from raylm.training.worker.main import train_worker
-        from raylm.utils.device import keep_freed_memory
 
-        if job.resources.use_gpu:
-            device = ray.train.torch.get_device()
-        else:
-            device = torch.device("cpu")
-            keep_freed_memory()
+        device = ray.train.torch.get_device() if job.resources.use_gpu else torch.device("cpu")
         cpus_per_rank = max(1, count_cpus() // context.get_local_world_size())
         torch.set_num_threads(job.resources.threads or cpus_per_rank)
         result = train_worker(
