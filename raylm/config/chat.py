@@ -61,7 +61,7 @@ class ChatConfig(ModelArgs):
     cluster_address: str | None = None
     """Address of a running Ray cluster to run the model on, through a server."""
     start_timeout_s: float = Field(default=600.0, gt=0)
-    """Seconds to wait for the server to become ready."""
+    """Seconds to wait for the server to become ready. Restarts whenever downloading or loading weights advances."""
 
     @model_validator(mode="after")
     def check_chat(self) -> Self:

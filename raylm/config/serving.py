@@ -278,7 +278,7 @@ class ServeConfig(ServeArgs):
     cluster_address: str | None = None
     """Address of a running Ray cluster. The default is the same as for `cluster.address`."""
     start_timeout_s: float = Field(default=600.0, gt=0)
-    """Seconds to wait for the server to become ready."""
+    """Seconds to wait for the server to become ready. Restarts whenever downloading or loading weights advances."""
     drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
     """For `raylm deploy`: model names and aliases that the upgrade may remove."""
     drop_settings: Annotated[list[str], BeforeValidator(wrap_in_list)] = []

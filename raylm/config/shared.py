@@ -101,8 +101,8 @@ class ClusterConfig(WorkerPlacementConfig):
     max_failures: int = Field(default=3, ge=0)
     """How many times to restart from the latest checkpoint after losing a worker."""
     stuck_timeout_s: float = Field(default=1800.0, gt=0)
-    """Restart the workers if a rank makes no progress for this many seconds. Must be longer than it takes to load the
-    model, run a micro-batch, or finish one part of an evaluation."""
+    """Restart the workers if a rank makes no progress for this many seconds. Must be longer than it takes to run a
+    micro-batch or finish one part of an evaluation. Downloading and loading the model don't count."""
 
     @model_validator(mode="after")
     def check_num_workers(self) -> Self:

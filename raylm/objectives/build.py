@@ -30,6 +30,7 @@ from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.objectives.reward_model import RewardModelObjective
 from raylm.objectives.roles import make_policy_use
 from raylm.objectives.sft import CustomLoss, SftObjective
+from raylm.utils.activity import track
 from raylm.utils.dtypes import DTYPES
 
 if TYPE_CHECKING:
@@ -83,6 +84,7 @@ def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.dev
         router_aux_loss_coef=config.loss.router_aux_loss_coef,
     )
     if not (config.shards_weights or config.parks_blocks(precision)):
-        quantize_weights(model, device)
+        for block in track(get_decoder_blocks(model), "quantizing"):
+            quantize_weights(block, device)
         convert_weights(model.to(device), precision)
     return module

@@ -28,6 +28,8 @@ METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
 EXPORT_PERCENT = "export_percent"
 """Key of the lines in events.jsonl that only move an export's progress bar."""
+ACTIVITY = "activity"
+"""Key of the lines that only say how far a phase has come, such as `quantizing 40%` (utils/activity.py)."""
 _TRAIN_AND_EVAL = (
     "loss",
     "accuracy",
@@ -128,6 +130,7 @@ class Phase(StrEnum):
     RESTARTING_WORKERS = "restarting the workers"
     LOADING_MODEL = "loading the model"
     PLACING_MODEL = "placing the model"
+    CHECKING_MODEL = "checking the model's outputs"
     LOADING_TEACHER = "loading the teacher"
     STARTING_ENGINES = "starting the engines"
     COMPUTING_REFERENCE = "computing reference log-probabilities"
@@ -230,13 +233,15 @@ def read_metrics_dataframe(run_dir: AnyPath) -> "pd.DataFrame":
 
 def describe_phase(event: Mapping[str, Any]) -> str:
     """Returns an event's phase for display, such as `rollouts 3 of 64`."""
-    return str(event.get("label") or event["phase"])
+    return str(event.get(ACTIVITY) or event.get("label") or event["phase"])
 
 
 def read_events(run_dir: AnyPath) -> list[JsonLine]:
-    """Returns the phases and messages in events.jsonl. A message gets the phase in which it was written."""
+    """Returns the phases and messages in events.jsonl. A message gets the phase in which it was written.
+    An activity is included only while it's the latest news."""
     lines = read_jsonl(run_dir / EVENTS_FILE)
-    events = [line for line in lines if EXPORT_PERCENT not in line]
+    events = [line for line in lines if EXPORT_PERCENT not in line and ACTIVITY not in line]
+    events += [line for line in lines[-1:] if line.get(ACTIVITY)]
     phase = Phase.STARTING.value
     for event in events:
         phase = event.setdefault("phase", phase)

@@ -15,9 +15,19 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple, Protocol, TextIO
 
-from raylm.runs.metrics import EVENTS_FILE, EXPORT_PERCENT, METRICS_FILE, JsonLine, JsonlTail, Phase, describe_phase
+from raylm.runs.metrics import (
+    ACTIVITY,
+    EVENTS_FILE,
+    EXPORT_PERCENT,
+    METRICS_FILE,
+    JsonLine,
+    JsonlTail,
+    Phase,
+    describe_phase,
+)
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
+from raylm.utils.activity import listen_to_activity
 from raylm.utils.display import draw_in_notebook, is_notebook, shorten_paths
 from raylm.utils.formatting import format_duration
 
@@ -37,11 +47,13 @@ class ProgressLines(NamedTuple):
 
     Attributes:
         interval_s: How often a log gets them within this phase, if not as often as in other phases.
+        is_repeat: Whether they repeat what was just logged, in which case a new phase doesn't log them.
     """
 
     phase: str
     lines: Sequence[str]
     interval_s: float | None = None
+    is_repeat: bool = False
 
 
 @contextmanager
@@ -65,8 +77,8 @@ def show_progress(
     def follow() -> None:
         while True:
             is_last = stop.wait(POLL_S)
-            phase, lines, phase_interval_s = get_lines()
-            show = draw or partial(log, phase, phase_interval_s or interval_s)
+            phase, lines, phase_interval_s, is_repeat = get_lines()
+            show = draw or partial(log, phase, phase_interval_s or interval_s, is_repeat)
             show([shorten_paths(line) for line in lines], is_last)
             if is_last:
                 return
@@ -99,10 +111,14 @@ def show_phases(first: str) -> Iterator[ShowPhase]:
         label = f"{name} {detail}".rstrip()
         phase = name
 
+    def show_activity(text: str) -> None:
+        nonlocal label
+        label = text or phase
+
     def read_lines() -> ProgressLines:
         return ProgressLines(phase, [f"{label}  {format_duration(time.monotonic() - began)} elapsed"])
 
-    with show_progress(read_lines, interval_s=WAITING_INTERVAL_S):
+    with show_progress(read_lines, interval_s=WAITING_INTERVAL_S), listen_to_activity(show_activity):
         yield begin
 
 
@@ -174,6 +190,8 @@ class RunProgress:
             self._export_percent = event.get(EXPORT_PERCENT, self._export_percent)
             if "phase" in event:
                 self._begin_phase(event)
+            elif ACTIVITY in event:
+                self._label = event[ACTIVITY] or self._phase
         for line in metrics:
             self._reward = line.get("train/reward", self._reward)
             if self._is_new(line, "train/loss"):
@@ -220,8 +238,8 @@ class RunProgress:
         if self._phase != Phase.TRAINING:
             parts.append(f"({self._label})")
         elif speed := recent[-1].get("train/tokens_per_second"):
-            parts.append(f"{speed:,.0f} tokens/s")
-        return ProgressLines("steps", ["  ".join(parts)])
+            parts.append(f"{speed:,.0f} tokens/s" if speed >= 10 else f"{speed:.2g} tokens/s")
+        return ProgressLines("steps", ["  ".join(parts)], is_repeat=self._has_tenth_ended)
 
     def _is_new(self, line: dict[str, Any], loss: str) -> bool:
         if loss not in line or line["step"] <= self._shown.get(loss, math.inf):
@@ -265,14 +283,15 @@ def _draw_on(terminal: TextIO) -> Callable[[Sequence[str], bool], None]:
     return show
 
 
-def _log_at_intervals() -> Callable[[str, float, Sequence[str], bool], None]:
+def _log_at_intervals() -> Callable[[str, float, bool, Sequence[str], bool], None]:
     logged_at = time.monotonic()
     logged_phase = ""
     logged: Sequence[str] = ()
 
-    def show(phase: str, interval_s: float, lines: Sequence[str], is_last: bool) -> None:
+    def show(phase: str, interval_s: float, is_repeat: bool, lines: Sequence[str], is_last: bool) -> None:
         nonlocal logged_at, logged_phase, logged
-        if phase != logged_phase or (is_last and lines != logged) or time.monotonic() >= logged_at + interval_s:
+        is_new = phase != logged_phase and not is_repeat
+        if is_new or (is_last and lines != logged) or time.monotonic() >= logged_at + interval_s:
             logged_at = time.monotonic()
             logged_phase = phase
             logged = lines

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
-from raylm.runs.metrics import EventsWriter
+from raylm.runs.metrics import ACTIVITY, EventsWriter
+from raylm.utils.activity import listen_to_activity
 from raylm.utils.display import InternalHandler, details
 
 logger = logging.getLogger(__name__)
@@ -25,8 +26,8 @@ _SEPARATE_LOGGERS = ("transformers",)
 
 @contextmanager
 def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None]:
-    """Within the block, appends the warnings of this process to events.jsonl, and on rank 0 raylm's INFO messages.
-    Messages to `details` go nowhere else.
+    """Within the block, appends the warnings of this process to events.jsonl, and on rank 0 raylm's INFO messages and
+    activity. Messages to `details` go nowhere else.
 
     Args:
         is_driver: Whether the worker runs in the driver, which prints them itself.
@@ -40,8 +41,8 @@ def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None
     if not is_driver:
         set_up_worker_logging()
     try:
-        with warnings.catch_warnings():  # restores `showwarning`
-            warnings.showwarning = _log_warning
+        with warnings.catch_warnings(), listen_to_activity(handler.write_activity):
+            warnings.showwarning = _log_warning  # until `catch_warnings` restores it
             yield
     finally:
         for log in loggers:
@@ -92,6 +93,10 @@ class _EventsHandler(InternalHandler):
         self._events = EventsWriter(run_dir)
         self._rank = rank
         self._actor = {"actor": actor} if actor else {}
+
+    def write_activity(self, text: str) -> None:
+        if self._rank == 0:
+            self._events.write_message(**{ACTIVITY: text})
 
     def emit(self, record: logging.LogRecord) -> None:
         is_warning = record.levelno >= logging.WARNING

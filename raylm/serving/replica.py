@@ -39,6 +39,7 @@ from raylm.engines.stream_merging import merge_busy_streams
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, import_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
+from raylm.models.files.download import watch_hub_download
 from raylm.models.files.folder import read_config_json
 from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
@@ -55,12 +56,14 @@ from raylm.serving.plan import ServePlan
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import listens_on_all_interfaces, make_private
 from raylm.serving.request_validation import add_request_validation
-from raylm.serving.status import announce_context_length
+from raylm.serving.status import announce_activity, announce_context_length
+from raylm.utils.activity import listen_to_activity, poll_activity, report_activity
 from raylm.utils.cores import count_cores
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
 _ENGINE_ERROR = re.compile(r"^\((?:EngineCore|Worker)[^)]*\) ERROR [^\]]*\] ([\w.]*(?:Error|Exception)\b.*)$", re.M)
+_LOADED_PERCENT = re.compile(r"Loading safetensors.*?(\d+)% Completed")
 
 
 class Replica:
@@ -102,7 +105,16 @@ class Replica:
         self._plan = plan
         check_vllm(args.model)
         shorten_socket_paths()
-        import_vllm()
+        with listen_to_activity(lambda text: announce_activity(plan, text) if plan else None):
+            report_activity("importing vLLM")  # so the wait for this node no longer counts
+            import_vllm()
+            report_activity("")
+            with watch_hub_download(args.model, args.engine.get("download_dir")), poll_activity(_describe_loading):
+                await self._start_engine(args)
+        if plan:
+            announce_context_length(plan, args, self._engine.model_config.max_model_len)
+
+    async def _start_engine(self, args: ModelArgs) -> None:
         from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
 
         folder = resolve_engine_folder(args.model, args.engine.get("revision"))
@@ -122,8 +134,6 @@ class Replica:
             # vLLM can raise any exception here, and the reason may be only in the log of the engine's own process.
             reason = unknown or _find_start_error(error)
             raise ServingError(args.model, f"the engine did not start: {reason}") from error
-        if plan:
-            announce_context_length(plan, args, self._engine.model_config.max_model_len)
 
     async def __serve_build_asgi_app__(self) -> FastAPI:
         """Returns vLLM's FastAPI app with our middleware. The engine stops at the end of the app's lifespan."""
@@ -232,9 +242,18 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
 
 def _find_start_error(error: Exception) -> str:
     """Returns the first error that the engine's processes logged, else the exception itself, in one line."""
-    stdout = Path("/proc/self/fd/1")
-    if stdout.exists() and stdout.readlink().is_file():
-        match = _ENGINE_ERROR.search(stdout.readlink().read_text(errors="replace"))
-        if match:
-            return match[1].strip()
+    if match := _ENGINE_ERROR.search(_read_output(1)):
+        return match[1].strip()
     return " ".join(str(error).split()) or repr(error)
+
+
+def _describe_loading() -> str:
+    """Returns how much of the weights the engine has loaded, which only its progress bar tells."""
+    percents = _LOADED_PERCENT.findall(_read_output(2))
+    return f"loading weights {percents[-1]}%" if percents and percents[-1] != "100" else ""
+
+
+def _read_output(descriptor: int) -> str:
+    """Returns what this process and the engine's have written to stdout (1) or stderr (2), if that's a file."""
+    stream = Path(f"/proc/self/fd/{descriptor}")
+    return stream.read_text(errors="replace") if stream.is_file() else ""

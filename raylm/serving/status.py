@@ -11,6 +11,7 @@ from raylm.engines.defaults import log_context_length
 from raylm.errors import ServingError, last_line
 from raylm.serving.engine_args import get_served_name
 from raylm.serving.plan import ServePlan
+from raylm.utils.activity import report_activity
 from raylm.utils.formatting import join_names
 
 if TYPE_CHECKING:
@@ -56,19 +57,25 @@ def submit_application(app: "Application", config: ServeConfig) -> None:
 def wait_for_application(plan: ServePlan, url: str) -> None:
     """Waits until the submitted application is running and responding.
 
-    Logs Serve's messages while it waits, for example that too few CPUs are free.
+    Logs Serve's messages while it waits, for example that too few CPUs are free, and reports the replicas' activity.
 
     Args:
         url: Includes the route prefix.
 
     Raises:
-        ServingError: Serve reports a failure, or `start_timeout_s` has passed. The message has the replica's reason.
+        ServingError: Serve reports a failure, or `start_timeout_s` has passed without progress. The message has the
+            replica's reason.
     """
     config = plan.config
     where = plan.models[0].args.model if len(plan.models) == 1 else "models"
     message = ""
     deadline = time.monotonic() + config.start_timeout_s
+    activity = read_from_cluster(_make_activity_key(plan))
     while time.monotonic() < deadline:
+        if (latest := read_from_cluster(_make_activity_key(plan))) != activity:
+            activity = latest
+            report_activity((latest or b"").decode())
+            deadline = time.monotonic() + config.start_timeout_s
         if application := find_application(config.app_name):
             parts = [application.message, *(deployment.message for deployment in application.deployments.values())]
             previous = message
@@ -80,7 +87,17 @@ def wait_for_application(plan: ServePlan, url: str) -> None:
             if message and message != previous and "to initialize" not in message:  # engines take over 30 s to start
                 logger.info("%s", message)
         time.sleep(_POLL_S)
-    raise ServingError(where, f"did not respond within {config.start_timeout_s:g} s. {message}".strip())
+    problem = f"did not respond or make progress within {config.start_timeout_s:g} s. {message}".strip()
+    raise ServingError(where, problem, "If it needs longer, for example to get a new node, raise start_timeout_s.")
+
+
+def announce_activity(plan: ServePlan, text: str) -> None:
+    """Tells `wait_for_application` how far a starting replica has come, which restarts its timeout."""
+    write_to_cluster(_make_activity_key(plan), text.encode())
+
+
+def _make_activity_key(plan: ServePlan) -> bytes:
+    return f"activity/{plan.config.app_name}".encode()
 
 
 def announce_context_length(plan: ServePlan, args: ModelArgs, num_tokens: int) -> None:

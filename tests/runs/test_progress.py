@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from raylm.runs.metrics import MetricsWriter, read_events, read_metrics, read_metrics_dataframe
-from raylm.runs.progress import ProgressLines, show_phases, show_progress, watch_run
+from raylm.runs.metrics import MetricsWriter, describe_phase, read_events, read_metrics, read_metrics_dataframe
+from raylm.runs.progress import ProgressLines, RunProgress, show_phases, show_progress, watch_run
 from raylm.runs.worker_log import WorkerLog, log_to_events
+from raylm.utils.activity import track
 from raylm.utils.display import details
 from tests.support.terminal import Terminal, check_log_stands_above
 
@@ -201,3 +202,27 @@ def test_the_table_has_one_row_for_each_logged_step(tmp_path: Path) -> None:
     writer.close()
     table = read_metrics_dataframe(tmp_path).drop(columns="time").fillna(-1)
     assert table.to_dict("list") == {"step": [0, 2, 4], "eval/loss": [4.0, 2.5, -1], "train/loss": [-1, 3.0, 2.0]}
+
+
+def test_an_activity_is_shown_until_it_ends_and_leaves_no_history(tmp_path: Path) -> None:
+    progress = RunProgress(tmp_path)
+    write_lines(tmp_path / "events.jsonl", {"phase": "loading the model"})
+    with log_to_events(tmp_path, rank=0, is_driver=True):
+        for expected in track(["quantizing 0%", "quantizing 50%"], "quantizing"):
+            assert progress.read_lines().lines[0].startswith(expected)
+            assert list(map(describe_phase, read_events(tmp_path))) == ["loading the model", expected]
+    assert progress.read_lines().lines[0].startswith("loading the model")
+    assert len(read_events(tmp_path)) == 1
+
+
+def test_a_slow_first_step_is_logged_once_and_has_a_speed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    progress = RunProgress(tmp_path)
+    write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 2, "workers": 1})
+    write_lines(tmp_path / "metrics.jsonl", {"step": 1, **STEP, "train/tokens_per_second": 0.333})
+    pending = [progress.read_lines()]
+    assert pending[0].lines[0].endswith("0.33 tokens/s")
+    with show_progress(lambda: pending.pop() if pending else ProgressLines("done", ["done"])):
+        while pending:
+            time.sleep(0.05)
+    assert caplog.messages == ["step 1/2  loss 1.873", "done"]

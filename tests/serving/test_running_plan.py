@@ -4,6 +4,7 @@ import json
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,7 +27,7 @@ from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import read_running_options, read_running_plans
 from raylm.serving.server import _is_replaced, plan_endpoint
-from raylm.serving.status import submit_application, wait_for_application
+from raylm.serving.status import announce_activity, submit_application, wait_for_application
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -118,7 +119,7 @@ def test_a_failed_upgrade_restores_what_another_program_has_deployed(url: str, s
     assert before["engine"].items() >= options["engine"].items()
     with pytest.raises(ServingError, match="its API key"):
         plan_deployment(config)
-    with pytest.raises(ServingError, match="did not respond within"):
+    with pytest.raises(ServingError, match="start_timeout_s"):
         _replace_application(
             plan_server(config.model_copy(update={"num_cpus": 98}), may_grow=True), previous, lambda _: None
         )
@@ -140,6 +141,23 @@ def test_a_replica_that_cannot_start_is_not_retried(url: str, served_model_dir: 
     with pytest.raises(ServingError, match=r": the engine did not start: no luck$"):
         wait_for_application(plan, url)
     assert started.read_text() == "x"
+
+
+@pytest.mark.usefixtures("ray_cluster")
+def test_the_start_times_out_only_once_progress_stalls(served_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = plan_server(ServeConfig(model=str(served_model_dir), app_name="slow"))
+    minutes = 0
+
+    def download_for_a_minute(_: float) -> None:
+        nonlocal minutes
+        minutes += 1
+        announce_activity(plan, f"{min(minutes, 30)} GiB")
+
+    clock = SimpleNamespace(monotonic=lambda: 60 * minutes, sleep=download_for_a_minute)
+    monkeypatch.setattr("raylm.serving.status.time", clock)
+    with pytest.raises(ServingError, match="start_timeout_s"):
+        wait_for_application(plan, "")
+    assert minutes == 40
 
 
 def test_an_application_of_another_program_is_never_changed(url: str, served_model_dir: Path) -> None:

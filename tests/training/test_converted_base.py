@@ -12,7 +12,7 @@ from raylm.models.files.weight_files import resolve_weights_folder
 from raylm.training.checks.run import check_before_start
 from raylm.training.planning.estimate import build_meta_module
 from raylm.training.resolve import resolve
-from raylm.training.worker.conversion import convert_models
+from raylm.training.worker.model_files import fetch_models
 from raylm.weights.merge import run_merge
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.published_models import compare_with_base
@@ -53,7 +53,7 @@ def convert_on_own_node(rank: int, world_size: int, config: TrainConfig, nodes: 
     """Returns the number of converted models on all nodes at the moment when this rank continues."""
     with pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setenv("XDG_CACHE_HOME", str(nodes / str(rank)))
-        convert_models(config, CPU, world_size)
+        fetch_models(config, CPU, world_size)
     return len(list(nodes.glob("*/raylm/models/[!.]*/config.json")))
 
 

@@ -29,6 +29,7 @@ from raylm.models.files.folder import convert_once, copy_model_files, digest_fil
 from raylm.storage.files import get_user_cache
 from raylm.storage.locks import work_folder
 from raylm.storage.safetensors_header import encode_header
+from raylm.utils.activity import report_activity
 from raylm.utils.formatting import format_gib
 
 if TYPE_CHECKING:
@@ -195,6 +196,7 @@ def _write_weights(plans: list[dict[str, _OutputTensor]], folder: Path, total_by
             tenths = 10 * written_bytes // total_bytes
             if tenths > logged_tenths:
                 logger.info("converting %s: %d%%", name, 10 * tenths)
+                report_activity(f"converting {name} {10 * tenths}%" if tenths < 10 else "")
                 logged_tenths = tenths
     index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
     (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=1))

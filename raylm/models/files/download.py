@@ -9,8 +9,10 @@ import hashlib
 import json
 import logging
 import math
+import os
 import re
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -20,6 +22,8 @@ from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_scheme
 from raylm.storage.locks import lock_file, work_folder
 from raylm.storage.remote_path import RemotePath, copy_file, read_file_version
 from raylm.storage.urls import hide_secrets
+from raylm.utils.activity import poll_activity
+from raylm.utils.formatting import format_gib
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +60,7 @@ def fetch_model(model: str, *, weights: bool) -> str:
     if missing := [file for file in wanted if not (folder / file).is_file()]:
         if weights:
             logger.info("downloading %s to %s", source, folder)
-        with ThreadPoolExecutor(_NUM_THREADS) as pool:
+        with _watch_download(str(source), folder.parent), ThreadPoolExecutor(_NUM_THREADS) as pool:
             list(pool.map(partial(_download_file, source, folder), missing, map(versions.get, missing)))
     return str(folder)
 
@@ -84,6 +88,26 @@ def open_model_uri(uri: str) -> RemotePath:
     if where.endswith(".gguf"):
         raise ModelError(where, "GGUF files can't be loaded from a URI.", "Download the file, and use its path.")
     return RemotePath.from_url(uri)
+
+
+def watch_hub_download(model: str, cache: str | None = None) -> AbstractContextManager[None]:
+    """Within the block, reports how much of a Hub model has been downloaded. It watches the cache, because vLLM
+    downloads in another process. Reports nothing for a folder or URI."""
+    from huggingface_hub import constants
+
+    return _watch_download(model, Path(cache or constants.HF_HUB_CACHE, f"models--{model.replace('/', '--')}", "blobs"))
+
+
+def _watch_download(name: str, folder: Path) -> AbstractContextManager[None]:
+    def describe() -> str:
+        num_bytes = 0
+        for parent, _, files in os.walk(folder):
+            for file in files:
+                with suppress(OSError):  # a finished file has just been renamed
+                    num_bytes += Path(parent, file).stat().st_size
+        return f"downloading {name}: {format_gib(num_bytes)} GiB"
+
+    return poll_activity(describe)
 
 
 def _list_versions(source: RemotePath) -> dict[str, str]:

@@ -32,6 +32,7 @@ from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.locks import is_locked, lock_file, work_folder
 from raylm.storage.remote_path import AnyPath, PathT, parse_path, to_location
 from raylm.storage.urls import to_local_path
+from raylm.utils.activity import track
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -470,13 +471,21 @@ def _convert_gguf(file: Path, target: Path) -> None:
 
 @contextmanager
 def hide_progress_bars() -> Iterator[None]:
-    """Hides Transformers' progress bars within the block, since they would garble the progress line."""
+    """Hides Transformers' progress bars within the block, since they would garble the progress line. Progress in
+    loading weights is reported to that line instead."""
     from transformers.utils import logging
 
+    def make_bar(factory: Callable[..., object], args: tuple[Any, ...], options: dict[str, Any]) -> object:
+        if args and options.get("desc") == "Loading weights":
+            args = (track(args[0], "loading weights"), *args[1:])
+        return factory(*args, **options)
+
+    previous_hook = logging.set_tqdm_hook(make_bar)
     was_enabled = logging.is_progress_bar_enabled()
     logging.disable_progress_bar()
     try:
         yield
     finally:
+        logging.set_tqdm_hook(previous_hook)
         if was_enabled:
             logging.enable_progress_bar()

@@ -40,6 +40,7 @@ from raylm.runs.checkpoints.state import EMA, State, TensorRange, collect_state,
 from raylm.training.strategies.base import BuildOptimizer, GradientVisitor, Strategy
 from raylm.training.strategies.parking import Parking
 from raylm.training.strategies.sharded_optimizer import ParameterShard, ShardedOptimizer
+from raylm.utils.activity import track
 from raylm.utils.dtypes import DTYPES
 
 if TYPE_CHECKING:
@@ -121,7 +122,7 @@ class FsdpStrategy(Strategy):
             head.compute = lambda function, *arguments: function(*arguments)
             register_fsdp_forward_method(head, "compute")
             module.compute_output = head.compute
-        for block in blocks:
+        for block in track(blocks, "sharding"):
             # Adapters are gathered in fp32, because PEFT uses them without autocast, for example for the norms of DoRA.
             # Parking changes the shards' data type, but gathered weights must keep theirs.
             gather_dtype = DTYPES[precision] if parking or _is_fully_trained(block) else None

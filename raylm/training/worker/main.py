@@ -44,10 +44,10 @@ from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
 from raylm.training.job import Report, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.build import build_strategy
-from raylm.training.worker.conversion import convert_models
 from raylm.training.worker.data import WorkerData, receive_steps
 from raylm.training.worker.loop import train_loop
 from raylm.training.worker.memory import choose_experts_folder
+from raylm.training.worker.model_files import fetch_models
 from raylm.training.worker.overview import log_overview
 from raylm.utils.device import avoid_fragmentation, resolve_precision
 from raylm.utils.display import details
@@ -88,7 +88,7 @@ def train_worker(
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
     start_step = job.read_start_step()
     log_overview(job, device, precision, rank=rank, world_size=world_size)
-    convert_models(config, device, world_size)
+    fetch_models(config, device, world_size)
     config = resolve_checkpointing(config, device)
     job = replace(job, config=config)
 
@@ -96,7 +96,7 @@ def train_worker(
         module = make_module(model, config, device, precision)
         if events:
             _report_model(module, config, events)
-        return build_strategy(
+        strategy = build_strategy(
             config,
             module,
             lambda trainable: build_optimizer(
@@ -106,6 +106,9 @@ def train_worker(
             precision=precision,
             world_size=world_size,
         )
+        if events:
+            events.write(Phase.CHECKING_MODEL)  # what `load_checked` does next
+        return strategy
 
     experts_folder = choose_experts_folder(job, host_share, rank=rank, world_size=world_size)
     use = replace(make_policy_use(config), experts_folder=experts_folder)
