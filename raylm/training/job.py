@@ -78,8 +78,6 @@ class WorkerJob:
     """Caches of reference log-probabilities."""
     attempts: tuple[Attempt, ...] = ()
     """The attempts that produced `start_from`, followed by this attempt."""
-    longest_example: int = 0
-    """The tokens in the first window's longest sequence or pair. 0 in online training."""
     replay: ReplaySpan | None = None
     is_trial: bool = False
     """Whether the run is a sweep's trial, whose checkpoints are its reports."""
@@ -104,6 +102,17 @@ class WorkerJob:
         from raylm.data.batching.sampler import WindowStart
 
         return WindowStart(*retry(read_meta, self.start_from).window_start) if self.start_from else WindowStart()
+
+
+@dataclass(frozen=True, slots=True)
+class Launcher:
+    """What started a worker, for the run's header. `node_id` is the worker's Ray node, if Ray placed it."""
+
+    name: str
+    node_id: str | None = None
+
+
+THIS_PROCESS = Launcher("this process")
 
 
 @dataclass(frozen=True, slots=True)
