@@ -15,7 +15,5 @@ applications:
       max_model_len: 8192
       num_replicas: [1, 4] # autoscaling: minimum and maximum
       target_ongoing_requests: 32 # per replica
-      engine:
-        tensor_parallel_size: 2 # GPUs per replica, on one node
       limits:
         request_timeout_s: 300

@@ -94,7 +94,7 @@ def make_engine_paths_absolute(engine: Mapping[str, Any]) -> dict[str, Any]:
     return absolute
 
 
-_PARALLEL_SIZES = (
+PARALLEL_SIZES = (
     "tensor_parallel_size",
     "pipeline_parallel_size",
     "prefill_context_parallel_size",
@@ -104,7 +104,7 @@ _PARALLEL_SIZES = (
 
 def count_engine_gpus(engine: Mapping[str, Any]) -> int:
     """Returns the number of GPUs an engine needs, one per rank."""
-    return math.prod(int(engine.get(size, 1)) for size in _PARALLEL_SIZES)
+    return math.prod(int(engine.get(size, 1)) for size in PARALLEL_SIZES)
 
 
 def spans_nodes(engine: Mapping[str, Any]) -> bool:

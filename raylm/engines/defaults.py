@@ -27,9 +27,9 @@ GPU_ENVIRONMENT = {
     "VLLM_ALLREDUCE_USE_FLASHINFER": "0",
     "VLLM_USE_DEEP_GEMM": "0",  # FP8 products on Hopper and Blackwell
 }
-_VLLM_GPU_SHARE = 0.92
+VLLM_GPU_SHARE = 0.92
 """vLLM's default for `gpu_memory_utilization`."""
-_CUDA_BYTES = 2**30
+CUDA_BYTES = 2**30
 """Room for the CUDA context and NCCL's buffers, which an engine creates before it checks the free memory."""
 
 
@@ -52,7 +52,7 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
             os.environ.setdefault("VLLM_USE_V2_MODEL_RUNNER", "0")
         defaults["gdn_prefill_backend"] = "triton"  # linear attention, as in Qwen 3.5
         if arguments.get("gpu_memory_utilization") is None:
-            defaults["gpu_memory_utilization"] = fit_gpu_share(_VLLM_GPU_SHARE, arguments)
+            defaults["gpu_memory_utilization"] = fit_gpu_share(VLLM_GPU_SHARE, arguments)
         if arguments.get("max_num_seqs") is None and _has_recurrent_state(folder):
             # With full CUDA graphs, vLLM refuses to start unless it has room for the states of `max_num_seqs`
             # sequences, which is 256 or more by default: 12 GiB for Qwen3.5-27B (vllm-project/vllm#34094).
@@ -118,7 +118,7 @@ def _measure_free_shares(num_gpus: int) -> list[float]:
             memories = [nvml.nvmlDeviceGetMemoryInfo(nvml.nvmlDeviceGetHandleByIndex(index)) for index in indices]
     except nvml.NVMLError:  # MIG slices, and GPUs that share the host's memory
         return []
-    return [math.floor(100 * (memory.free - _CUDA_BYTES) / memory.total) / 100 for memory in memories]
+    return [math.floor(100 * (memory.free - CUDA_BYTES) / memory.total) / 100 for memory in memories]
 
 
 def _has_recurrent_state(folder: str) -> bool:

@@ -78,7 +78,7 @@ class LocalScorer(LoglikelihoodScorer):
         try:
             module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
         except torch.OutOfMemoryError:
-            remedy = "Serve it on several GPUs (raylm serve MODEL engine.tensor_parallel_size=N) and evaluate the URL."
+            remedy = "Run `raylm serve MODEL`, which splits it across GPUs, and evaluate the URL."
             raise ModelError(folder, "does not fit in one GPU's free memory.", remedy) from None
         self.use_module(module, module, precision, self._device)
 

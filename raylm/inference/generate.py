@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 from raylm import errors
 from raylm.cluster.connection import connect_to_ray
-from raylm.cluster.placement import list_nodes, plan_replica_gpus
+from raylm.cluster.hardware import find_hardware
+from raylm.cluster.placement import list_nodes, plan_replica_gpus, should_use_gpus
 from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute
 from raylm.config.generate import GenerateConfig
 from raylm.data.formats.content import NO_REWARDS
@@ -35,6 +36,7 @@ from raylm.data.templates.resolve import (
 )
 from raylm.engines.defaults import log_context_length
 from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
+from raylm.engines.tensor_parallel import has_own_layout, plan_split
 from raylm.engines.vllm_engine import (
     RESERVED,
     check_hub_weights,
@@ -267,6 +269,7 @@ def _generate_batches(
     # Not earlier, because a run must also resume in another folder.
     config = config.model_copy(update={"engine": make_engine_paths_absolute(config.engine)})
     config = config.model_copy(update={"template": make_yaml_absolute(config.template)})
+    config = _fit_to_cluster(config, folder)
     gpus = count_engine_gpus(config.engine)
     placement = config.placement
     use_gpu = plan_replica_gpus(
@@ -311,6 +314,19 @@ def _generate_batches(
     finally:
         if hasattr(stream, "close"):
             stream.close()
+
+
+def _fit_to_cluster(config: GenerateConfig, folder: str) -> GenerateConfig:
+    """Resolves `use_gpu` and the tensor parallelism."""
+    use_gpu = config.use_gpu
+    if use_gpu == "auto":
+        use_gpu = should_use_gpus(config.placement, list_nodes(), noun="engine", setting="use_gpu")
+    engine = config.engine
+    if use_gpu and not has_own_layout(engine):
+        arguments = {**engine, "dtype": config.dtype, "max_model_len": config.max_model_len}
+        hardware = find_hardware(config.placement, use_gpu=True)
+        engine = engine | plan_split(folder, arguments, hardware, num_replicas=config.num_replicas).arguments
+    return config.model_copy(update={"use_gpu": use_gpu, "engine": engine})
 
 
 def _explain_dead_engines(batches: Iterator[dict[str, Any]], model: str) -> Iterator[dict[str, Any]]:

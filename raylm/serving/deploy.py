@@ -97,7 +97,7 @@ def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> Ser
         ServingError: It cannot replace what runs, it would drop something without being asked to (upgrade.py), or it
             conflicts with another application (other_applications.py).
     """
-    plan = plan_server(config)
+    plan = plan_server(config, running=running[0].models if running else ())
     for previous in running:
         _check_same_route_prefix(plan, previous)
         check_upgrade(previous, plan)

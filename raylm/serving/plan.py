@@ -7,14 +7,17 @@ previous version can be restored if an upgrade fails.
 
 import hashlib
 import logging
+import math
 import re
 import shlex
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from pydantic import Field
 
+from raylm.cluster.connection import connect_to_ray, is_local
+from raylm.cluster.hardware import find_hardware
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import Node, should_use_gpus
 from raylm.config.base import BaseConfig
@@ -23,6 +26,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.precision import warn_if_change_is_lost
 from raylm.engines.speculative import check_speculation_conflicts, make_draft_path_absolute, make_speculative_config
+from raylm.engines.tensor_parallel import Split, has_own_layout, plan_split
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, load_rope_overrides, resolve_cpu_dtype
 from raylm.errors import ConfigError, RaylmError
@@ -64,11 +68,13 @@ class PlannedModel(BaseConfig):
     """Replica arguments, with absolute paths and `name` and `max_lora_rank` set. `engine` includes vLLM's arguments for
     `rope` and `template`, so replicas need no template file."""
     requested: ModelArgs
-    """`args` without the values derived from the adapters, `rope` and `template`. Upgrades compare these."""
+    """`args` without the values derived from the adapters, `rope`, `template` and `split`. Upgrades compare these."""
     deployment: str
     """Name of its Serve deployment."""
     num_gpus: float
     """Number of GPUs per replica."""
+    split: Split | None
+    """The tensor parallelism, if raylm chose it."""
     adapters: dict[str, str]
     """Name -> `digest_probe` of the adapters that can be served when the server starts."""
     uses_all_cores: bool
@@ -118,7 +124,13 @@ class ServePlan(BaseConfig):
         return {**address, "gateway": self.has_gateway, "models": models}
 
 
-def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may_grow: bool = False) -> ServePlan:
+def plan_server(
+    config: ServeConfig,
+    nodes: Sequence[Node] | None = None,
+    *,
+    may_grow: bool = False,
+    running: Sequence[PlannedModel] = (),
+) -> ServePlan:
     """Resolves and checks a configuration.
 
     Error messages name the entry of `models`.
@@ -126,6 +138,7 @@ def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may
     Args:
         nodes: Defaults to the cluster's nodes, or this machine if there's no cluster.
         may_grow: Whether the cluster may get more nodes, so that the replicas do not have to fit yet.
+        running: The models of the version that this one replaces.
 
     Raises:
         ConfigError: A setting is invalid.
@@ -145,7 +158,10 @@ def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may
     models = []
     for index, entry in enumerate(entries):
         with _name_entry_in_errors(config, index, entry):
-            models.append(_plan_model(entry, replica_admission, nodes, is_alone=len(entries) == 1))
+            model = _plan_model(
+                entry, replica_admission, nodes, config.cluster_address, running, is_alone=len(entries) == 1
+            )
+        models.append(model)
     if not may_grow:
         check_cluster([(model.args, model.num_gpus) for model in models], nodes)
     return ServePlan(config=config, models=tuple(models), admission=admission, has_gateway=has_gateway)
@@ -223,7 +239,13 @@ def compute_replica_version(
 
 
 def _plan_model(
-    entry: ModelArgs, admission: AdmissionSettings | None, nodes: Sequence[Node], *, is_alone: bool
+    entry: ModelArgs,
+    admission: AdmissionSettings | None,
+    nodes: Sequence[Node],
+    address: str | None,
+    running: Sequence[PlannedModel],
+    *,
+    is_alone: bool,
 ) -> PlannedModel:
     """Checks and plans one model. admission: for its replicas; None behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
@@ -253,6 +275,12 @@ def _plan_model(
     if entry.speculation:
         max_model_len = entry.max_model_len or get_max_positions(rope_overrides)
         make_speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=max_model_len)
+    split = None
+    if num_gpus and not has_own_layout(entry.engine):
+        split = _plan_replica_split(args, folder, address, running)
+        args = args.model_copy(update={"engine": args.engine | split.arguments})
+        if entry.num_gpus == "auto":
+            num_gpus = float(split.size)
     adapters = resolve_adapters(args)
     args = args.model_copy(update=adapters.settings)
     uses_all_cores = is_alone and args.max_replicas == 1 and not num_gpus
@@ -261,9 +289,31 @@ def _plan_model(
         requested=entry,
         deployment=DIRECT_DEPLOYMENT if admission else make_deployment_name(args),
         num_gpus=num_gpus,
+        split=split,
         adapters=adapters.accepted,
         uses_all_cores=uses_all_cores,
         version=compute_replica_version(args, admission, uses_all_cores=uses_all_cores),
+    )
+
+
+def _plan_replica_split(args: ModelArgs, folder: str, address: str | None, running: Sequence[PlannedModel]) -> Split:
+    with nullcontext() if is_local(address) else connect_to_ray(address):
+        hardware = find_hardware(args.placement, use_gpu=True)
+    arguments = {**args.engine, "dtype": args.dtype, "max_model_len": args.max_model_len}
+    if args.speculation and args.speculation.model:
+        arguments["speculative_config"] = {"model": resolve_model_folder(args.speculation.model)}
+    predecessors = (
+        old.split
+        for old in running
+        if args.name in old.names and old.args.placement == args.placement and old.args.num_gpus == args.num_gpus
+    )
+    return plan_split(
+        folder,
+        arguments,
+        hardware,
+        num_replicas=max(args.min_replicas, 1),
+        max_gpus=math.inf if args.num_gpus == "auto" else args.num_gpus,
+        running=next(predecessors, None),
     )
 
 

@@ -102,7 +102,7 @@ def test_a_model_larger_than_the_gpu_is_sent_to_a_server(tiny_model_dir: Path, m
         raise torch.OutOfMemoryError
 
     monkeypatch.setattr("raylm.objectives.load.load_checked", run_out_of_memory)
-    with pytest.raises(ModelError, match="tensor_parallel_size"):
+    with pytest.raises(ModelError, match="raylm serve"):
         _scorer(tiny_model_dir)
 
 
