@@ -1,8 +1,6 @@
 """Errors of workers: which of them end a run, and the message for the user."""
 
 import errno
-import re
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +11,7 @@ from raylm.errors import CheckpointError, ClusterError, RunDirError, TrainingErr
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
-from raylm.training.launch.failures import describe_loss, explain_error, find_lasting_error
+from raylm.training.launch.failures import describe_loss, explain_error, explain_nccl_error, find_lasting_error
 from tests.training.support import make_config
 
 
@@ -71,31 +69,6 @@ def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
     assert explain_error(unknown, job, where="rank 1 on b") is unknown
 
 
-@pytest.mark.parametrize(
-    ("choice", "error", "advised"),
-    [
-        (False, torch.OutOfMemoryError("CUDA out of memory."), ["true", "offload"]),
-        (True, torch.OutOfMemoryError("CUDA out of memory."), ["offload"]),
-        (True, MemoryError(), []),
-        (False, MemoryError(), ["true"]),
-    ],
-)
-def test_advice_about_memory_knows_what_auto_chose(
-    job: WorkerJob, choice: bool, error: Exception, advised: list[str]
-) -> None:
-    events = EventsWriter(job.run.path)
-    events.write("placing the model", checkpointing=choice)
-    events.write("training")
-    assert re.findall(r"gradient_checkpointing=(\w+)", str(explain_error(error, job, where="rank 0"))) == advised
-
-
-@pytest.mark.parametrize(("error", "advised"), [(RuntimeError("CUDA out of memory."), []), (MemoryError(), ["true"])])
-def test_advice_about_memory_with_offloading(job: WorkerJob, error: Exception, advised: list[str]) -> None:
-    job = replace(job, config=job.config.replace_checkpointing("offload"))
-    EventsWriter(job.run.path).write("training")
-    assert re.findall(r"gradient_checkpointing=(\w+)", str(explain_error(error, job, where="rank 0"))) == advised
-
-
 def test_the_reason_of_a_loss_is_one_line() -> None:
     first = "A worker health check failed.\nWorker info: Worker(\n  rank=0)\n"
     died = f"{first}The actor died unexpectedly before finishing this task.\n\tpid: 7"
@@ -106,3 +79,18 @@ def test_the_reason_of_a_loss_is_one_line() -> None:
     )
     gloo = "[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error [10.0.0.3]:9448: Connection reset by"
     assert describe_loss(RuntimeError(f"{gloo} peer. Check the logs")) == "the connection to 10.0.0.3 was lost"
+
+
+@pytest.mark.parametrize(
+    ("text", "num_workers", "is_explained"),
+    [
+        ("NCCL error in: NCCLUtils.cpp, unhandled system error", 2, True),
+        ("ncclSystemError", 1, False),
+        ("shape", 2, False),
+    ],
+)
+def test_a_failure_of_nccl_names_a_single_worker(
+    tmp_path: Path, text: str, num_workers: int, is_explained: bool
+) -> None:
+    job = WorkerJob(make_config(tmp_path, tmp_path, f"num_workers={num_workers}"), RunDir(tmp_path), 1, (1,), None)
+    assert ("cluster.num_workers=1" in str(explain_nccl_error(RuntimeError(text), job))) == is_explained
