@@ -3,6 +3,7 @@
 import logging
 import math
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -47,16 +48,18 @@ class Footprint:
         return sum(math.ceil(heads / size) * num_bytes for heads, num_bytes in self.caches)
 
 
-def read_footprint(folder: str, arguments: Mapping[str, Any]) -> Footprint | None:
+def read_footprint(folder: str, arguments: Mapping[str, Any], *, has_bf16: bool = True) -> Footprint | None:
     """Returns a model's footprint, or None if its files don't tell.
 
     Args:
         folder: The model's folder, URI or Hub ID.
         arguments: Engine arguments under vLLM's names.
+        has_bf16: Whether the GPU supports bf16. Without it, some models need fp32.
     """
     revision = arguments.get("revision")
     try:
-        return estimate_footprint(read_config_json(folder, revision), count_weight_bytes(folder, revision), arguments)
+        file_bytes = count_weight_bytes(folder, revision)
+        return estimate_footprint(read_config_json(folder, revision), file_bytes, arguments, has_bf16=has_bf16)
     except Exception as error:  # the Hub's errors have no common class, and vLLM knows more configs than we do
         logger.debug("%s: could not estimate its size (%s)", folder, type(error).__name__)
         return None
@@ -64,31 +67,29 @@ def read_footprint(folder: str, arguments: Mapping[str, Any]) -> Footprint | Non
 
 def count_weight_bytes(folder: str, revision: str | None = None) -> int:
     """Returns the size of a model's weight files, without other copies of them, such as Mistral's consolidated file."""
-    from huggingface_hub import HfApi
-    from huggingface_hub import try_to_load_from_cache as find_cached
-
     is_on_hub = not (get_scheme(folder) or Path(folder).is_dir())
     root = parse_path(fetch_model_files([INDEX_FILE], folder, revision) if is_on_hub else folder)
     names = set(read_json(root / INDEX_FILE).get("weight_map", {}).values()) or {"model.safetensors"}
     if not is_on_hub:
         return sum(read_file_size(root / name) for name in names)
-    cached = [file for name in names if isinstance(file := find_cached(folder, name, revision=revision), str)]
-    if len(cached) == len(names):
-        return sum(Path(file).stat().st_size for file in cached)
-    files = HfApi().model_info(folder, revision=revision, files_metadata=True, timeout=HUB_TIMEOUT_S).siblings
-    sizes = {file.rfilename: file.size for file in files or () if file.size}
-    return sum(sizes[name] for name in names)
+    with ThreadPoolExecutor() as pool:
+        return sum(pool.map(lambda name: _read_hub_file_size(folder, name, revision), names))
 
 
-def estimate_footprint(config_json: Mapping[str, Any], file_bytes: int, arguments: Mapping[str, Any]) -> Footprint:
+def estimate_footprint(
+    config_json: Mapping[str, Any], file_bytes: int, arguments: Mapping[str, Any], *, has_bf16: bool = True
+) -> Footprint:
     """Returns the footprint of a model with this config.json and this many bytes of weight files."""
     from transformers import CONFIG_MAPPING, PreTrainedConfig
+
+    from raylm.models.precision import choose_precision
 
     text = config_json.get("text_config") or config_json.get("transformer_layer_config") or config_json
     is_known = text.get("model_type") in CONFIG_MAPPING  # its class fills in the sizes that the file leaves out
     config = (CONFIG_MAPPING[text["model_type"]] if is_known else PreTrainedConfig).from_dict(dict(text))
     layers = list_layer_configs(config)
-    value_bytes = 4 if arguments.get("dtype") == "float32" else 2
+    precision = choose_precision(arguments.get("dtype") or "auto", config, on_gpu=True, has_bf16=has_bf16)
+    value_bytes = 4 if precision in ("fp32", "float32") else 2
     quantization = config_json.get("quantization_config") or text.get("quantization_config") or {}
     weight_bytes = file_bytes
     if not quantization:
@@ -105,6 +106,15 @@ def estimate_footprint(config_json: Mapping[str, Any], file_bytes: int, argument
         if kind not in _LAYERS_WITHOUT_CACHE
     )
     return Footprint(weight_bytes, caches, math.gcd(*(_count_parts(layer, quantization) for layer in layers)))
+
+
+def _read_hub_file_size(model: str, name: str, revision: str | None) -> int:
+    """Asks for the file's headers, because a mirror's file list may have no sizes."""
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
+
+    if isinstance(cached := try_to_load_from_cache(model, name, revision=revision), str):
+        return Path(cached).stat().st_size
+    return get_hf_file_metadata(hf_hub_url(model, name, revision=revision), timeout=HUB_TIMEOUT_S).size or 0
 
 
 def _estimate_cache(layer: "PreTrainedConfig", kind: str, num_tokens: int, value_bytes: int) -> tuple[int, int]:

@@ -31,6 +31,10 @@ class EngineNeeds:
     gpu_memory_utilization: float = VLLM_GPU_SHARE
     kv_cache_memory_bytes: int = 0
 
+    def can_split(self, size: int) -> bool:
+        """Returns whether vLLM accepts this size, which a draft model shares with its target."""
+        return all(model.can_split(size) for model in self.models)
+
     def count_gpu_bytes(self, size: int) -> float:
         """Returns the weights and KV cache on each of `size` GPUs."""
         cache_bytes = self.kv_cache_memory_bytes or sum(model.count_cache_bytes(size) for model in self.models)
@@ -73,8 +77,8 @@ def plan_split(
             memory varies, and another size would restart the replicas.
     """
     name = format_path(folder)
-    needs = _read_needs(folder, arguments)
-    if running and (needs in (None, running.needs) or not hardware.gpu):
+    needs = _read_needs(folder, arguments, has_bf16=hardware.gpu is None or hardware.gpu.capability >= (8, 0))
+    if running and (needs is None or needs == running.needs or (not hardware.gpu and needs.can_split(running.size))):
         logger.info("%s: keeping engine.tensor_parallel_size=%d", name, running.size)
         return running
     if not (hardware.gpu and needs):
@@ -100,19 +104,19 @@ def plan_split(
 
 def _list_sizes(needs: EngineNeeds, nodes: Sequence[int], num_replicas: int, max_gpus: float) -> list[int]:
     """Returns the possible sizes in ascending order. nodes: each node's number of GPUs."""
-    sizes = [size for size in _SIZES if size <= max_gpus and all(model.can_split(size) for model in needs.models)]
+    sizes = [size for size in _SIZES if size <= max_gpus and needs.can_split(size)]
     return [size for size in sizes if sum(num_gpus // size for num_gpus in nodes) >= num_replicas] or [1]
 
 
-def _read_needs(folder: str, arguments: Mapping[str, Any]) -> EngineNeeds | None:
-    target = read_footprint(folder, arguments)
+def _read_needs(folder: str, arguments: Mapping[str, Any], *, has_bf16: bool) -> EngineNeeds | None:
+    target = read_footprint(folder, arguments, has_bf16=has_bf16)
     if target is None:
         return None
     draft = None
     speculation = arguments.get("speculative_config")
     if isinstance(speculation, Mapping) and speculation.get("model"):
         shared = {key: arguments.get(key) for key in ("dtype", "kv_cache_dtype", "max_model_len")}
-        draft = read_footprint(speculation["model"], {**shared, **speculation})
+        draft = read_footprint(speculation["model"], {**shared, **speculation}, has_bf16=has_bf16)
     # Values that are text, such as `4G`, are left to vLLM's parser.
     keys = ("gpu_memory_utilization", "kv_cache_memory_bytes")
     limits = {key: arguments[key] for key in keys if isinstance(arguments.get(key), int | float)}

@@ -29,6 +29,19 @@ hardware = find_hardware(ClusterConfig(num_workers=16), 80)
 assert (hardware.device.type, hardware.node_workers) == ("cuda", 8)
 assert not ray.is_initialized()
 """
+ASK_FOR_HARDWARE = """
+from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.hardware import find_hardware
+from raylm.cluster.placement import Placement
+from raylm.utils.cores import read_host_bytes
+from tests.support.waiting import wait_until
+
+with connect_to_ray(None) as ray:
+    ray.get(ray.util.placement_group([{"GPU": 3}]).ready())
+    wait_until(lambda: ray.available_resources()["GPU"] == 5)
+    found = find_hardware(Placement(), use_gpu=True)
+assert (found.free_gpus, found.total_gpus, found.host_bytes) == ((5,), (8,), read_host_bytes()), found
+"""
 SERVE_RUN = """
 import subprocess
 import sys
@@ -99,6 +112,11 @@ def test_only_this_users_recorded_cluster_is_found(
 @pytest.mark.integration
 def test_plans_use_the_gpus_of_the_found_cluster(head: HeadNode, served_model_dir: Path) -> None:
     subprocess.run([sys.executable, "-c", ASK_FOR_NODES, served_model_dir], env=head.environment, check=True)
+
+
+@pytest.mark.integration
+def test_reserved_gpus_are_not_free(head: HeadNode) -> None:
+    subprocess.run([sys.executable, "-c", ASK_FOR_HARDWARE], cwd=ROOT, env=head.environment, check=True)
 
 
 @pytest.mark.slow

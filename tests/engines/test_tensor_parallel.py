@@ -37,7 +37,7 @@ AWQ = {"quantization_config": {"quant_method": "awq", "group_size": 128}}
 
 
 def write_model(folder: Path, config: dict[str, Any], gib: int) -> str:
-    """Writes the weights as a sparse file, which takes no disk space."""
+    """Writes the weights as a sparse file, which takes no disk space. A server's plan would hash all of it."""
     folder.mkdir(exist_ok=True)
     (folder / "config.json").write_text(json.dumps(config))
     with (folder / "model.safetensors").open("wb") as file:
@@ -63,6 +63,8 @@ def write_model(folder: Path, config: dict[str, Any], gib: int) -> str:
         (LLAMA_70B, 132, {}, replace(H100, free_gpus=(0,)), 4, True),
         (LLAMA_70B, 132, {}, replace(L4, total_gpus=(4, 4)), 4, False),
         (LLAMA_70B, 132, {"distributed_executor_backend": "ray"}, replace(L4, total_gpus=(4, 4)), 8, True),
+        ({"model_type": "gemma3_text"}, 10, {}, L4, 1, True),
+        ({"model_type": "gemma3_text"}, 10, {}, replace(L4, gpu=Gpu("no bf16", 22 * GIB, (7, 5))), 2, True),
         (QWEN_7B, 100, {}, L4, 4, False),
         (LLAMA_70B, 132, {}, replace(H100, gpu=None), 1, True),
         ({"model_type": "unheard_of"}, 132, {}, H100, 1, True),
@@ -141,12 +143,12 @@ def plan(model: str, hardware: Hardware, running: ServePlan | None = None, **set
     ],
 )
 def test_a_servers_settings_win(settings: dict[str, Any], size: int | None, num_gpus: float, tmp_path: Path) -> None:
-    [model] = plan(write_model(tmp_path, LLAMA_8B, 15), L4, dtype="float32", max_model_len=65536, **settings).models
+    [model] = plan(write_model(tmp_path, LLAMA_70B, 0), L4, max_model_len=131072, **settings).models
     assert (model.args.engine.get("tensor_parallel_size"), model.num_gpus) == (size, num_gpus)
 
 
 def test_an_upgrade_chooses_again_only_if_the_needs_change(tmp_path: Path) -> None:
-    model = write_model(tmp_path, LLAMA_8B, 15)
+    model = write_model(tmp_path, LLAMA_70B, 0)
     running = plan(model, L4, max_model_len=65536)
     for hardware in (H100, Hardware(can_grow=True), replace(L4, gpu=Gpu("L4", 9 * GIB))):
         [upgraded] = plan(model, hardware, running, max_model_len=65536, num_replicas=2).models
