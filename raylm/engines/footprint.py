@@ -27,7 +27,7 @@ _LAYERS_WITHOUT_CACHE = ("linear_attention", "mamba", "conv", "mlp", "moe")
 
 
 @dataclass(frozen=True, slots=True)
-class Footprint:
+class ModelFootprint:
     """What one model needs.
 
     Attributes:
@@ -48,7 +48,7 @@ class Footprint:
         return sum(math.ceil(heads / size) * num_bytes for heads, num_bytes in self.caches)
 
 
-def read_footprint(folder: str, arguments: Mapping[str, Any], *, has_bf16: bool = True) -> Footprint | None:
+def read_footprint(folder: str, arguments: Mapping[str, Any], *, has_bf16: bool = True) -> ModelFootprint | None:
     """Returns a model's footprint, or None if its files don't tell.
 
     Args:
@@ -78,7 +78,7 @@ def count_weight_bytes(folder: str, revision: str | None = None) -> int:
 
 def estimate_footprint(
     config_json: Mapping[str, Any], file_bytes: int, arguments: Mapping[str, Any], *, has_bf16: bool = True
-) -> Footprint:
+) -> ModelFootprint:
     """Returns the footprint of a model with this config.json and this many bytes of weight files."""
     from transformers import CONFIG_MAPPING, PreTrainedConfig
 
@@ -105,7 +105,7 @@ def estimate_footprint(
         for index, kind in enumerate(kinds)
         if kind not in _LAYERS_WITHOUT_CACHE
     )
-    return Footprint(weight_bytes, caches, math.gcd(*(_count_parts(layer, quantization) for layer in layers)))
+    return ModelFootprint(weight_bytes, caches, math.gcd(*(_count_parts(layer, quantization) for layer in layers)))
 
 
 def _read_hub_file_size(model: str, name: str, revision: str | None) -> int:

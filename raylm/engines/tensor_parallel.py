@@ -11,7 +11,7 @@ from typing import Any
 from raylm.cluster.hardware import Hardware
 from raylm.config.engine import PARALLEL_SIZES, spans_nodes
 from raylm.engines.defaults import CUDA_BYTES, VLLM_GPU_SHARE
-from raylm.engines.footprint import Footprint, read_footprint
+from raylm.engines.footprint import ModelFootprint, read_footprint
 from raylm.storage.filesystem import format_path
 from raylm.utils.formatting import format_count, format_gib
 
@@ -27,7 +27,7 @@ _ACTIVATION_SHARE = 0.05
 class EngineNeeds:
     """Everything that determines an engine's VRAM. Attributes other than `models` are vLLM's arguments."""
 
-    models: tuple[Footprint, ...]
+    models: tuple[ModelFootprint, ...]
     gpu_memory_utilization: float = VLLM_GPU_SHARE
     kv_cache_memory_bytes: int = 0
 

@@ -38,7 +38,7 @@ from tests.support.waiting import wait_until
 
 with connect_to_ray(None) as ray:
     ray.get(ray.util.placement_group([{"GPU": 3}]).ready())
-    wait_until(lambda: ray.available_resources()["GPU"] == 5)
+    wait_until(lambda: ray.available_resources()["GPU"] == 5, "the reservation")
     found = find_hardware(Placement(), use_gpu=True)
 assert (found.free_gpus, found.total_gpus, found.host_bytes) == ((5,), (8,), read_host_bytes()), found
 """
