@@ -143,3 +143,16 @@ class TrainingError(RaylmError):
 
 class ServingError(RaylmError):
     """A server failed to start, or a request to it failed."""
+
+
+def explain_non_finite(model: str, precision: object, fp32_setting: str) -> ModelError:
+    """Returns the error for NaN or infinite outputs. bf16 has fp32's range, so a wider type only helps with fp16.
+
+    Args:
+        precision: The name of the compute precision, or its PyTorch dtype.
+        fp32_setting: What avoids fp16 in the user's command.
+    """
+    if str(precision) in ("fp16", "torch.float16"):
+        return ModelError(model, "overflows in fp16: its outputs are NaN or infinite.", f"Set {fp32_setting}.")
+    problem = "has NaN or infinite outputs, so its weights are probably damaged or have diverged."
+    return ModelError(model, problem, "Use another checkpoint or model.")

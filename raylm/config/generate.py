@@ -93,7 +93,7 @@ class GenerateConfig(ActorPlacementConfig):
     rope: RopeConfig | None = None
     """Extends the context length with RoPE scaling; see `model.rope`. Default: the model's own scaling."""
     dtype: EngineDtype = "auto"
-    """Data type of the engine. `auto`: the model's own, or float32 on a CPU without bfloat16 arithmetic."""
+    """Data type of the engine. `auto`: the model's own, or float32 where `training.precision` would be fp32."""
     kv_cache_gib: float = Field(default=1.0, gt=0)
     """KV cache size in GiB, on machines without a GPU."""
     engine: dict[str, Any] = {}

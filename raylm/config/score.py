@@ -35,6 +35,8 @@ class ScoreConfig(ActorPlacementConfig):
     """Maps role names in the data to system, user, assistant or tool."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
     """Maximum length of a conversation in tokens. Default: the model's maximum."""
+    precision: Literal["auto", "bf16", "fp32"] = "auto"
+    """Compute precision; see `training.precision`."""
     trust_remote_code: bool = False
     """Run Python code from the reward model's repository. Enable it only for authors you trust."""
     max_rows: int | None = Field(default=None, ge=1)

@@ -98,8 +98,9 @@ class ModelArgs(ActorPlacementConfig):
     """Chat template, which also sets the tokens that end a reply: a preset, a YAML file or one line, as in
     `data.template`. `auto` keeps the model's own. For a Jinja file, set `engine.chat_template` instead."""
     dtype: EngineDtype = "auto"
-    """The engine's data type. `auto` uses the model's own on a GPU. On a CPU, it uses bfloat16 if that's natively
-    supported (AMX, AVX512-BF16) and preserves the fine-tuning updates, and float32 otherwise."""
+    """The engine's data type. `auto` uses 16 bits on a GPU, or float32 where `training.precision` would be fp32. On a
+    CPU, it uses bfloat16 if that's natively supported (AMX, AVX512-BF16) and preserves the fine-tuning updates, and
+    float32 otherwise."""
     verify: bool = True
     """Have each replica check the model and its adapters against their `verify.json`, and reject weights that don't
     match."""

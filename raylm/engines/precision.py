@@ -17,6 +17,7 @@ from raylm.utils.formatting import format_percent
 
 if TYPE_CHECKING:
     import torch
+    from transformers import PreTrainedConfig
 
 logger = logging.getLogger(__name__)
 
@@ -35,16 +36,19 @@ def needs_more_than_bf16(model: str) -> bool:
     return probe is not None and probe.loses_change_in("bf16")
 
 
-def choose_precision(setting: str, folder: str, device: "torch.device") -> str:
+def choose_inference_precision(
+    setting: str, folder: str, model_config: "PreTrainedConfig", device: "torch.device"
+) -> str:
     """Returns the precision for inference with Transformers. `auto` avoids rounding away the fine-tuning updates."""
-    from raylm.utils.device import resolve_precision
+    from raylm.models.precision import overflows_in_fp16, resolve_precision
 
-    precision = resolve_precision(setting, device)
+    precision = resolve_precision(setting, model_config, device)
     probe = find_probe(folder)
     if not (probe and probe.loses_change_in(precision)):
         return precision
     if setting == "auto":  # the files have this type, so their weights need no more memory
-        return "fp16" if device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
+        allows_fp16 = device.type == "cuda" and not overflows_in_fp16(model_config)
+        return "fp16" if allows_fp16 and not probe.loses_change_in("fp16") else "fp32"
     percent = format_percent(probe.dtype_ratios[precision])
     logger.warning("%s: bf16 keeps only %s of the fine-tuning update. Set precision=auto.", folder, percent)
     return precision

@@ -64,19 +64,40 @@ def make_cpu_environment(engine: Mapping[str, Any]) -> dict[str, str]:
     return environment
 
 
-def resolve_cpu_dtype(dtype: str, folder: str) -> str:
-    """Returns the engine dtype for a CPU without native bfloat16. `auto` becomes float32 if the model allows it.
+def choose_engine_dtype(dtype: str, folder: str, *, on_gpu: bool, has_bf16: bool) -> str:
+    """Returns an engine's `dtype` by the rule of `choose_precision`. On GPUs, vLLM picks between the 16-bit types.
 
-    vLLM multiplies 4-bit weights only with 16-bit inputs. With float32, the engine would start and die at the first
-    request, so this raises ConfigError.
+    Raises:
+        ConfigError: For 4-bit weights in float32. The engine would start, and die at the first request.
     """
-    quantization = read_config_json(folder).get("quantization_config") or {}
+    config = read_config_json(folder)
+    quantization = config.get("quantization_config") or {}
     is_4bit = quantization.get("format") == "pack-quantized" or quantization.get("quant_method") in ("awq", "gptq")
     if is_4bit and dtype == "float32":
         raise ConfigError("dtype", "vLLM cannot run 4-bit weights in float32.", "Use dtype=auto.")
     if dtype != "auto":
         return dtype
-    return "bfloat16" if is_4bit else "float32"
+
+    from transformers import PreTrainedConfig
+
+    from raylm.models.precision import choose_precision
+
+    model_config = PreTrainedConfig()  # vLLM also runs models that Transformers can't load
+    model_config.model_type = (config.get("text_config") or {}).get("model_type") or config.get("model_type", "")
+    has_bf16 = has_bf16 and (on_gpu or not needs_more_than_bf16(folder))
+    if choose_precision(dtype, model_config, on_gpu=on_gpu, has_bf16=has_bf16) == "fp32" and not is_4bit:
+        return "float32"
+    return "auto" if on_gpu else "bfloat16"
+
+
+def has_engine_bf16(*, on_gpu: bool) -> bool:
+    """Returns whether this process's engine has native bf16. Asking PyTorch about a GPU would initialize CUDA."""
+    import torch
+    from vllm.platforms import current_platform
+
+    from raylm.utils.dtypes import has_native_bf16
+
+    return torch.bfloat16 in current_platform.supported_dtypes if on_gpu else has_native_bf16(torch.device("cpu"))
 
 
 def check_cpu_kernels(model: str, folder: str) -> None:
@@ -235,17 +256,16 @@ def load_engine(
             check_cpu_lora_support(folder)
     shorten_socket_paths()
 
-    import torch
     from vllm import LLM, AsyncEngineArgs, AsyncLLMEngine, EngineArgs
-
-    from raylm.utils.dtypes import has_native_bf16
 
     known_keys = [field.name for field in dataclasses.fields(EngineArgs)]
     for key in options or {}:
         if key not in known_keys:
             raise ConfigError(f"engine.{key}", "is not a vLLM engine argument.", suggest_name(key, known_keys))
-    if not use_gpu and (dtype != "auto" or not has_native_bf16(torch.device("cpu")) or needs_more_than_bf16(folder)):
-        dtype = resolve_cpu_dtype(dtype, folder)
+    has_bf16 = has_engine_bf16(on_gpu=use_gpu)
+    dtype = choose_engine_dtype(dtype, folder, on_gpu=use_gpu, has_bf16=has_bf16)
+    if not asynchronous and (dtype == "float16" or (dtype == "auto" and not has_bf16)):
+        os.environ.setdefault("VLLM_RAISE_ON_LOGIT_NANS", "1")  # otherwise, vLLM samples arbitrary tokens
     engine_args: dict[str, Any] = {
         "model": folder,
         "dtype": dtype,

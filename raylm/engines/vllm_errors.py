@@ -19,6 +19,11 @@ def is_invalid_request(error: BaseException) -> bool:
     return isinstance(error, ValueError | VLLMClientError)
 
 
+def is_about_nan_logits(error: BaseException) -> bool:
+    """Returns whether VLLM_RAISE_ON_LOGIT_NANS stopped an engine. `load_engine` sets it for fp16."""
+    return "NaNs detected in logits" in str(error)
+
+
 def is_engine_dead(error: BaseException) -> bool:
     """Returns whether a call failed because the engine process died, rather than because of its arguments."""
     from vllm.v1.engine.exceptions import EngineDeadError

@@ -13,12 +13,13 @@ import torch
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
-from raylm.engines.precision import choose_precision
+from raylm.engines.precision import choose_inference_precision
 from raylm.errors import DataError
 from raylm.evaluation.local_scorer import LocalScorer, make_model_config
 from raylm.evaluation.run import BATCH_ROWS
 from raylm.evaluation.tasks import read_source_rows
 from raylm.models.layerwise import upcast_weights
+from raylm.models.load import load_model_config
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.load import FrozenModel, load_checked
 from raylm.objectives.module import LossModule
@@ -65,7 +66,7 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
         rows = read_source_rows(files, limit)
     model_config = make_model_config(config, str(folder))
     device = torch.device("cpu")
-    precision = choose_precision(config.precision, str(folder), device)
+    precision = choose_inference_precision(config.precision, str(folder), load_model_config(model_config), device)
     scorer = LocalScorer(config, files)
     scorer.load_tokenizer(model_config, needs_chat=False)
     use = make_command_model_use(model_config, config.max_seq_len, scores=False)

@@ -15,8 +15,8 @@ from raylm.config.shared import ModelConfig
 from raylm.data.batching.passes import Pass
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
-from raylm.engines.precision import choose_precision
-from raylm.errors import ModelError
+from raylm.engines.precision import choose_inference_precision
+from raylm.errors import ModelError, explain_non_finite
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.models.files.folder import has_score_head, read_config_json
 from raylm.utils.cores import count_cores
@@ -48,6 +48,8 @@ class LocalScorer(LoglikelihoodScorer):
         self._device = torch.device("cuda" if config.use_gpu is not False and has_usable_gpu() else "cpu")
         self._module: LossModule | None = None
         self._run: Callable[[PackedBatch], Any] | None = None
+        self._non_finite_error: ModelError | None = None
+        """None for a model that the caller has loaded, so that a task can't end a training run."""
 
     def load(self, folder: str, needs_chat: bool) -> None:
         """Loads a model in place of the previous one.
@@ -61,6 +63,7 @@ class LocalScorer(LoglikelihoodScorer):
         """
         import torch
 
+        from raylm.models.load import load_model_config
         from raylm.objectives.load import freeze_model, load_checked
         from raylm.objectives.roles import make_command_model_use
         from raylm.utils.device import check_gpu
@@ -70,7 +73,9 @@ class LocalScorer(LoglikelihoodScorer):
         model_config = make_model_config(self._config, folder)
         self._is_reward_model = has_score_head(read_config_json(folder).get("architectures"))
         self.load_tokenizer(model_config, needs_chat)
-        precision = choose_precision(self._config.precision, folder, self._device)
+        precision = choose_inference_precision(
+            self._config.precision, folder, load_model_config(model_config), self._device
+        )
         # Frees the memory of the previous model, to which both refer.
         self._module = None
         self._run = None
@@ -81,6 +86,7 @@ class LocalScorer(LoglikelihoodScorer):
             remedy = "Serve it on several GPUs (raylm serve MODEL engine.tensor_parallel_size=N) and evaluate the URL."
             raise ModelError(folder, "does not fit in one GPU's free memory.", remedy) from None
         self.use_module(module, module, precision, self._device)
+        self._non_finite_error = explain_non_finite(folder, precision, use.role.fp32_setting)
 
     def load_tokenizer(self, model_config: ModelConfig, needs_chat: bool) -> None:
         """Checks the configuration of a model, and loads its tokenizer and chat template. Raises ModelError."""
@@ -137,6 +143,8 @@ class LocalScorer(LoglikelihoodScorer):
         objective = compute_sequence_scores if self._is_reward_model else _score_tokens
         with torch.no_grad(), autocast(self._precision, self._device), self._module.override_objective(objective):
             output = self._run(batch)
+        if self._non_finite_error and not (output if self._is_reward_model else output[0]).isfinite().all():
+            raise self._non_finite_error
         if self._is_reward_model:
             return [Likelihood(reward, is_greedy=False) for reward in output.tolist()]
         log_probs, is_best = output

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
+from raylm import errors
 from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile
 from raylm.inference.result_log import ResultLog
@@ -38,6 +39,18 @@ def encode_batches(batches: Iterable[dict[str, Any]]) -> pa.Table:
 def decode_batches(table: pa.Table) -> list[dict[str, Any]]:
     """Returns the batches in a table from `encode_batches`."""
     return [json.loads(text) for text in table["batch"].to_pylist()]
+
+
+def make_stopped_batch(error: errors.RaylmError) -> dict[str, Any]:
+    """Returns a batch that carries an actor's error to the driver, since Ray Data would wrap or flatten it."""
+    return {"stopped": [type(error).__name__, error.where, error.problem, error.remedy]}
+
+
+def raise_if_stopped(batch: Mapping[str, Any]) -> None:
+    """Raises the error in a batch from `make_stopped_batch`."""
+    if "stopped" in batch:
+        name, *parts = batch["stopped"]
+        raise getattr(errors, name)(*parts)
 
 
 def split_into_batches(

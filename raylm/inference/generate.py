@@ -15,7 +15,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm import errors
 from raylm.cluster.connection import connect_to_ray
 from raylm.cluster.placement import list_nodes, plan_replica_gpus
 from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute
@@ -47,6 +46,7 @@ from raylm.inference.batches import (
     READ_CPUS,
     decode_batches,
     encode_batches,
+    raise_if_stopped,
     read_unfinished_batches,
     split_into_batches,
 )
@@ -237,9 +237,7 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
     with connect_to_ray(config.cluster_address, num_cpus=cpus):
         logger.info("loading the model and starting vLLM, which can take minutes")
         for batch in _explain_dead_engines(_generate_batches(config, folder, files, result_log), config.model):
-            if "stopped" in batch:
-                name, *parts = batch["stopped"]
-                raise getattr(errors, name)(*parts)
+            raise_if_stopped(batch)
             if context_length is None:
                 context_length = batch["max_model_len"]
                 log_context_length(config.model, context_length)

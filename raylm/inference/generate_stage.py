@@ -33,8 +33,9 @@ from raylm.engines.vllm_engine import (
     load_rope_overrides,
     make_sampling_params,
 )
-from raylm.errors import ConfigError, ModelError, RaylmError, first_line
-from raylm.inference.batches import decode_batches, encode_batches
+from raylm.engines.vllm_errors import is_about_nan_logits
+from raylm.errors import ConfigError, ModelError, RaylmError, explain_non_finite, first_line
+from raylm.inference.batches import decode_batches, encode_batches, make_stopped_batch
 from raylm.models.files.download import fetch_model
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 from raylm.storage.filesystem import format_path, get_basename
@@ -122,7 +123,7 @@ class GenerateStage:
                 return self._generator.generate(batch)
             except RaylmError as error:
                 self._error = error
-        return {"stopped": [type(self._error).__name__, self._error.where, self._error.problem, self._error.remedy]}
+        return make_stopped_batch(self._error)
 
 
 class BatchGenerator:
@@ -275,6 +276,8 @@ class BatchGenerator:
             row.error = _RowError("refused", f"vLLM rejected it: {error}")
             return False
         except Exception as error:
+            if is_about_nan_logits(error):
+                raise explain_non_finite(self._config.model, "fp16", "precision=fp32 overwrite=true") from None
             _exit_if_broken(self._engine)
             raise ModelError(
                 self._config.model,

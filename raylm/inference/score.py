@@ -5,10 +5,12 @@ models run in Ray Data actors. Each scored batch is appended to a log, so a kill
 """
 
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -28,7 +30,15 @@ from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import get_final_answer
 from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.encoder import TokenSequence
-from raylm.inference.batches import READ_CPUS, decode_batches, encode_batches, read_unfinished_batches
+from raylm.errors import ModelError
+from raylm.inference.batches import (
+    READ_CPUS,
+    decode_batches,
+    encode_batches,
+    make_stopped_batch,
+    raise_if_stopped,
+    read_unfinished_batches,
+)
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
@@ -143,6 +153,7 @@ def _score_all(
         dataset.context.target_max_block_size = 1
         for table in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=1):
             for batch in decode_batches(table):
+                raise_if_stopped(batch)
                 result_log.add(batch)
                 if batch["rows"]:
                     failed = sum(totals.failed.values())
@@ -180,17 +191,22 @@ class ScoreStage:
         self._encoder = BoundedEncoder(tokenizer, max_seq_len)
         model_config = ModelConfig(path=folder, trust_remote_code=config.trust_remote_code)
         use = make_command_model_use(model_config, config.max_seq_len, scores=True)
-        self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
+        # Loads on first use, because Ray keeps only the text of an error in a constructor.
+        self._load_model = cache(lambda: RewardModel(use, torch.device("cuda" if use_gpu else "cpu"), config.precision))
 
     def __call__(self, table: pa.Table) -> pa.Table:
         """Adds scores to batches from `raylm.inference.batches`."""
-        return encode_batches(self._score(batch) for batch in decode_batches(table))
+        try:
+            return encode_batches(self._score(batch) for batch in decode_batches(table))
+        except ModelError as error:
+            return encode_batches([make_stopped_batch(error)])
 
     def _score(self, batch: dict[str, Any]) -> dict[str, Any]:
+        model = self._load_model()
         start_time = time.monotonic()
         rows = [self._tokenize_row(batch["file"], RawRow(*raw)) for raw in batch["rows"]]
         sequences = [tokens for _, completions in rows if isinstance(completions, list) for tokens in completions]
-        scores = iter(self._model.score(sequences))
+        scores = iter(model.score(sequences))
         lines = []
         failed = Counter[str]()
         for row, completions in rows:
@@ -199,6 +215,8 @@ class ScoreStage:
                 lines.append({**row, "error": str(completions), "error_kind": completions.reason})
                 continue
             values = [next(scores) for _ in completions]
+            if not all(map(math.isfinite, values)):
+                raise model.non_finite_error
             if len(values) == 1:
                 lines.append({**row, "score": values[0]})
             else:

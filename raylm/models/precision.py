@@ -8,13 +8,15 @@ from torch import nn
 
 from raylm.models.quantized_layers import decompress_layers
 from raylm.models.structure import unwrap_model
+from raylm.utils.dtypes import has_native_bf16
 
 if TYPE_CHECKING:
     from peft import PeftModel
     from transformers import PreTrainedConfig, PreTrainedModel
 
 _OVERFLOW_IN_FP16 = ("gemma2", "gemma3", "glm4", "gpt_oss")
-"""Prefixes of the `model_type`s whose activations exceed fp16's largest value, 65,504 (transformers#36822)."""
+"""Prefixes of the `model_type`s whose activations exceed fp16's largest value, 65,504 (transformers#36822).
+Families in which only gradients overflow aren't listed, because loss scaling handles that."""
 
 
 def choose_precision(
@@ -32,6 +34,15 @@ def choose_precision(
     if has_bf16:
         return "bf16"
     return "fp16" if on_gpu and loss_scaling and not overflows_in_fp16(model_config) else "fp32"
+
+
+def resolve_precision(
+    setting: str, model_config: "PreTrainedConfig", device: torch.device, *, loss_scaling: bool = True
+) -> str:
+    """Returns `choose_precision` for one of this process's devices."""
+    on_gpu = device.type == "cuda"
+    has_bf16 = setting == "auto" and has_native_bf16(device)
+    return choose_precision(setting, model_config, on_gpu=on_gpu, has_bf16=has_bf16, loss_scaling=loss_scaling)
 
 
 def overflows_in_fp16(model_config: "PreTrainedConfig") -> bool:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 import torch
 
 from raylm.config.shared import ModelConfig
+from raylm.config.train import TrainConfig
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ModelError
 from raylm.models.files.folder import has_score_head, resolve_model_folder
@@ -30,11 +31,11 @@ from raylm.models.load import (
     load_model_config,
     read_stored_dtype,
 )
-from raylm.models.precision import convert_weights
+from raylm.models.precision import choose_precision, convert_weights, overflows_in_fp16
 from raylm.models.quantized_layers import disable_input_quantization
 from raylm.models.rope import depends_on_batch
 from raylm.objectives.module import LossModule, PackingError, try_prefix_sharing, verify_model_outputs
-from raylm.objectives.roles import POLICY, TEACHER, ModelUse
+from raylm.objectives.roles import POLICY, TEACHER, ModelUse, make_teacher_use
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedModel
@@ -89,6 +90,15 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
         folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
         check_generation_config(folder, config.revision, config.path)
     return model_config
+
+
+def choose_training_precision(config: TrainConfig, *, on_gpu: bool, has_bf16: bool) -> str:
+    """Returns a run's precision. A teacher runs inside the policy's steps, so the precision has to suit both."""
+    models = [config.model, make_teacher_use(config).config] if config.objective.teacher else [config.model]
+    strictest = max(map(load_model_config, models), key=overflows_in_fp16)
+    setting = config.training.precision
+    loss_scaling = config.strategy != "deepspeed"
+    return choose_precision(setting, strictest, on_gpu=on_gpu, has_bf16=has_bf16, loss_scaling=loss_scaling)
 
 
 def load_checked(
@@ -172,7 +182,14 @@ def _check_head(use: ModelUse, model_config: "PretrainedConfig") -> None:
 def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
     """Finds out which kinds of passes give the right outputs. Raises ModelError if those that `use` needs don't."""
     name = use.config.path
-    verify = partial(verify_model_outputs, module, name, precision=precision, may_change=use.config.attention == "auto")
+    verify = partial(
+        verify_model_outputs,
+        module,
+        name,
+        precision=precision,
+        role=use.role,
+        may_change=use.config.attention == "auto",
+    )
     module.packs_sequences = use.packs_sequences
     if use.role in (POLICY, TEACHER) and depends_on_batch(module.model.config, use.max_seq_len or 0):
         logger.info("%s scales RoPE by the longest sequence in a pass, so each example gets its own", name)

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from raylm.data.batching.batch import PackedBatch, collate
-from raylm.errors import ModelError
+from raylm.errors import ModelError, explain_non_finite
 from raylm.models.attention.packed import SEGMENTS, WITH_PREFIXES, build_packed_arguments, register_segments
 from raylm.models.attention.prefixes import TreeLayout
 from raylm.models.attention.sparse import build_sparse_arguments, has_sparse_attention
@@ -36,6 +36,7 @@ from raylm.models.vision import (
 from raylm.objectives.balancing import BALANCING_METRIC, compute_balancing_loss
 from raylm.objectives.base import Objective, select_states
 from raylm.objectives.cross_entropy import compute_logits
+from raylm.objectives.roles import POLICY, Role
 from raylm.objectives.sft import SftObjective
 from raylm.utils.device import autocast, copy_to_device
 
@@ -250,6 +251,7 @@ def verify_model_outputs(
     *,
     packing: bool,
     precision: str = "fp32",
+    role: Role = POLICY,
     may_change: bool = False,
 ) -> None:
     """Checks the model's outputs against eager attention on short random sequences.
@@ -258,11 +260,12 @@ def verify_model_outputs(
         name: Name of the model, for messages.
         packing: Whether to compare packed sequences too.
         precision: The compute precision.
+        role: Supplies the settings that errors name.
         may_change: If the outputs are wrong, use another attention implementation instead of raising an error
             (`model.attention=auto`).
 
     Raises:
-        ModelError: The outputs or the logits differ.
+        ModelError: The outputs or the logits differ, or are not finite.
         PackingError: No implementation is right when packed.
     """
     model = unwrap_model(module.model)
@@ -277,6 +280,7 @@ def verify_model_outputs(
     was_training = module.training
     module.eval()
     tolerance = PROBE_TOLERANCE[precision]
+    has_logits = model.get_output_embeddings() is not None
     working_fallbacks = []
     with autocast(precision, device), module.reuse_experts(ExpertChoices()):
         states = torch.cat([_compute_probe_states(module, batch, device) for batch in batches])
@@ -292,12 +296,14 @@ def verify_model_outputs(
                     if fallback != attention and _gives_expected_states(module, fallback, batches, expected, tolerance)
                 ]
     with use_attention(model, "eager"), autocast(precision, device), torch.compiler.set_stance("force_eager"):
-        is_plain = model.get_output_embeddings() is None or _has_plain_output(model, sequences[0], tolerance / 10)
+        logits = _compute_both_logits(model, sequences[0]) if has_logits else []
     module.train(was_training)
+    if not all(output.isfinite().all() for output in (expected, *logits[:1])):
+        raise explain_non_finite(name, precision, role.fp32_setting)
     if packing and unknown:  # the comparison can miss a leak through a recurrent state in bf16
         problem = f"has layers ({unknown[0]}) that can't keep packed sequences apart."
         raise PackingError(name, problem, "Use another model.")
-    if not is_plain:
+    if has_logits and not (logits and _is_close(logits[0], logits[1], tolerance / 10)):
         raise ModelError(name, "computes its logits in an unsupported way.")
     if is_wrong:
         wrong_name = str(attention).removeprefix("raylm_")
@@ -335,16 +341,14 @@ def _gives_expected_states(
     return _is_close(states, expected, tolerance)
 
 
-def _has_plain_output(model: "PreTrainedModel", input_ids: np.ndarray, tolerance: float) -> bool:
-    """Returns whether the model's logits are those that `compute_logits` computes from the last hidden states."""
+def _compute_both_logits(model: "PreTrainedModel", input_ids: np.ndarray) -> list[Tensor]:
+    """Returns the logits from `compute_logits` and the model's own, or neither if the model bypasses its decoder."""
     states: list[Tensor] = []
     hook = _get_decoder(model).register_forward_hook(lambda *call: states.append(call[-1].last_hidden_state))
     ids = torch.from_numpy(input_ids.astype(np.int64))[None].to(next(model.parameters()).device)
     logits = model(input_ids=ids, use_cache=False).logits
     hook.remove()
-    if not states:  # the model does not call it
-        return False
-    return _is_close(compute_logits(states[0] * get_logit_scale(model), get_output_layer(model)), logits, tolerance)
+    return [compute_logits(states[0] * get_logit_scale(model), get_output_layer(model)), logits] if states else []
 
 
 def _get_decoder(model: "PreTrainedModel") -> nn.Module:

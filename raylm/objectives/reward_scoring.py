@@ -11,11 +11,14 @@ from raylm.data.batching.packing import pack_best_fit
 from raylm.data.schema import RowProblem
 from raylm.data.templates.segments import Segment
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
+from raylm.errors import explain_non_finite
+from raylm.models.load import load_model_config
+from raylm.models.precision import resolve_precision
 from raylm.models.rope import get_max_positions
 from raylm.objectives.load import freeze_model, load_checked
 from raylm.objectives.reward_model import compute_sequence_scores
 from raylm.objectives.roles import MAX_FORWARD_TOKENS, ModelUse
-from raylm.utils.device import autocast, resolve_precision
+from raylm.utils.device import autocast
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -42,10 +45,12 @@ class BoundedEncoder(Encoder):
 class RewardModel:
     """A loaded reward model. max_seq_len: its context in tokens, or None if it has no limit."""
 
-    def __init__(self, use: ModelUse, device: torch.device) -> None:
+    def __init__(self, use: ModelUse, device: torch.device, precision: str = "auto") -> None:
         """Loads and checks the model. Raises ModelError."""
         self._device = device
-        self._precision = resolve_precision("auto", device)
+        self._precision = resolve_precision(precision, load_model_config(use.config), device)
+        self.non_finite_error = explain_non_finite(use.config.path, self._precision, use.role.fp32_setting)
+        """What to report if a score is NaN or infinite."""
         frozen = load_checked(use, device, self._precision, lambda model: freeze_model(model, self._precision))
         self._module = frozen.module
         self.max_seq_len = get_max_positions(self._module.model.config)

@@ -25,18 +25,25 @@ class Role:
     Attributes:
         trust_setting: Allows remote code.
         rope_setting: Extends the context; empty if there is none.
+        fp32_setting: Avoids fp16.
     """
 
     path_setting: str
     length_setting: str
     trust_setting: str
     rope_setting: str = ""
+    fp32_setting: str = "training.precision=fp32 training.resume=auto"
 
 
 POLICY = Role("model.path", "data.max_seq_len", "model.trust_remote_code=true", "model.rope")
 TEACHER = Role("objective.teacher", "data.max_seq_len", "objective.teacher_trust_remote_code=true")
-REWARD_MODEL = Role("the reward model's path", "data.max_seq_len", "trust_remote_code=true next to its path in rewards")
-COMMAND_MODEL = Role("the model name", "max_seq_len", "trust_remote_code=true", "rope")
+REWARD_MODEL = Role(
+    "the reward model's path",
+    "data.max_seq_len",
+    "trust_remote_code=true next to its path in rewards",
+    fp32_setting="num_gpus=0 next to its path in rewards",
+)
+COMMAND_MODEL = Role("the model name", "max_seq_len", "trust_remote_code=true", "rope", "precision=fp32 overwrite=true")
 """The language model run by `raylm evaluate`."""
 COMMAND_REWARD_MODEL = replace(COMMAND_MODEL, rope_setting="")
 """The reward model run by `raylm evaluate` or by `raylm score`, which has no `rope`."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,6 +29,7 @@ from raylm.engines.vllm_engine import (
     make_model_options,
 )
 from raylm.engines.weight_transfer import init_weight_transfer, transfer_weights
+from raylm.errors import explain_non_finite
 from raylm.rollouts.agents.runner import SEED_BITS, AgentOutcome, AgentRunner, Seeds
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
@@ -259,14 +261,16 @@ class RolloutEngine:
         """
         await self.load(weights)
         try:
-            if self._runner is None:
-                return await self._sample(request)
-            return await self._converse(request, self._runner)
+            rollouts = await (self._converse(request, self._runner) if self._runner else self._sample(request))
         except Exception:  # a dead engine can cause any error; all others are raised again
             if self._engine.errored:  # Ray starts another engine, and repeats the request
                 logger.exception("the vLLM engine died")
                 os._exit(1)
             raise
+        if any(math.isnan(sum(sequence.log_probs)) for rollout in rollouts for sequence in rollout.sequences):
+            setting = "rollout.engine.dtype=float32 training.resume=auto"
+            raise explain_non_finite(self._config.model.path, self._engine.model_config.dtype, setting)
+        return rollouts
 
     @cached_property
     def _reader(self) -> CompletionReader:

@@ -14,6 +14,7 @@ import inspect
 import itertools
 import json
 import logging
+import math
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
@@ -181,10 +182,12 @@ class ModelScorer:
             rendering = self._rows.renderer.render(ParsedRow("conversation", conversation), 0)
             encoded += self._encoder.encode(rendering.sequences[-1:])
         rewards = iter(self._model.score([sequence for sequence in encoded if isinstance(sequence, TokenSequence)]))
+        diverged = Score(Status.DIVERGED, problem=str(self._model.non_finite_error).rstrip("."))
         scores = []
         for sequence in encoded:
             if isinstance(sequence, TokenSequence):
-                scores.append(read_score(next(rewards)))
+                reward = next(rewards)
+                scores.append(read_score(reward) if math.isfinite(reward) else diverged)
             else:
                 scores.append(Score(Status.FAILED, problem=str(sequence).rstrip(".")))
         return scores
@@ -205,7 +208,7 @@ class _ScorerActor:
             else:
                 self._scorer = ModelScorer(source, markers, use_gpu=source.num_gpus > 0)
         except RaylmError as error:
-            return f"failed in its process: {error.problem.rstrip('.')}"
+            return f"failed in its process: {error.problem} {error.remedy}".rstrip(". ")
         except BaseException as error:  # the user's code may raise anything
             return f"{describe_error(error)} while loading"
         return ""

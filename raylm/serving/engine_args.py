@@ -8,10 +8,9 @@ from pydantic import JsonValue
 
 from raylm.config.serving import ModelArgs
 from raylm.data.templates.resolve import AUTO, load_chat_template
-from raylm.engines.precision import needs_more_than_bf16
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.tool_parsers import make_tool_options
-from raylm.engines.vllm_engine import load_engine_tokenizer, resolve_cpu_dtype
+from raylm.engines.vllm_engine import choose_engine_dtype, load_engine_tokenizer
 from raylm.models.files.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
 from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.serving.lora.checks import make_lora_options
@@ -81,7 +80,7 @@ def build_vllm_argv(
     Args:
         folder: The model's path as returned by `resolve_model_folder`.
         on_cpu: Whether the replica runs on a CPU.
-        native_bf16: Whether its machine supports bf16 natively.
+        native_bf16: Whether its device supports bf16 natively.
         tokenizer: Folder of the tokenizer, if it is not `folder`.
 
     Raises:
@@ -89,14 +88,13 @@ def build_vllm_argv(
         ConfigError: `engine` sets an argument that speculation needs.
     """
     names = [get_served_name(args), *args.aliases]
-    settings: dict[str, Any] = {"model": folder, "served_model_name": names, "dtype": args.dtype}
+    dtype = choose_engine_dtype(args.dtype, folder, on_gpu=not on_cpu, has_bf16=native_bf16)
+    settings: dict[str, Any] = {"model": folder, "served_model_name": names, "dtype": dtype}
     if args.max_model_len is not None:
         settings["max_model_len"] = args.max_model_len
     if on_cpu:
         settings["enforce_eager"] = True
         settings["kv_cache_memory_bytes"] = int(args.kv_cache_gib * 2**30)
-        uses_bf16 = native_bf16 and args.dtype == "auto" and not needs_more_than_bf16(folder)
-        settings["dtype"] = "bfloat16" if uses_bf16 else resolve_cpu_dtype(args.dtype, folder)
     settings |= make_speculation_options(
         args.speculation, folder, use_gpu=not on_cpu, max_model_len=args.max_model_len, engine=args.engine
     )

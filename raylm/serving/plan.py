@@ -24,7 +24,7 @@ from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.precision import warn_if_change_is_lost
 from raylm.engines.speculative import check_speculation_conflicts, make_draft_path_absolute, make_speculative_config
 from raylm.engines.tool_parsers import find_tokenizer_folder
-from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, load_rope_overrides, resolve_cpu_dtype
+from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, choose_engine_dtype, load_rope_overrides
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.files.folder import find_exported_model, locate_model, resolve_model_folder
 from raylm.models.lora.files import check_cpu_lora_support
@@ -245,10 +245,10 @@ def _plan_model(
     check_placement_group(entry, num_gpus)
     check_quantization(entry.model, folder, use_gpu=num_gpus > 0)
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
-    if num_gpus == 0:
-        resolve_cpu_dtype(entry.dtype, folder)  # only for its errors; each replica resolves it for its machine
-        if entry.adapter or entry.adapters:
-            check_cpu_lora_support(folder)
+    if entry.dtype != "auto":  # only for its errors; each replica chooses for its own device
+        choose_engine_dtype(entry.dtype, folder, on_gpu=num_gpus > 0, has_bf16=True)
+    if num_gpus == 0 and (entry.adapter or entry.adapters):
+        check_cpu_lora_support(folder)
     check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
     if entry.speculation:
         max_model_len = entry.max_model_len or get_max_positions(rope_overrides)
@@ -275,7 +275,7 @@ def _build_local_argv(model: PlannedModel) -> list[str]:
 
     args = model.args
     folder = resolve_model_folder(args.model)
-    native_bf16 = has_native_bf16(torch.device("cpu"))
+    native_bf16 = model.num_gpus > 0 or has_native_bf16(torch.device("cpu"))
     tokenizer = find_tokenizer_folder(folder, args.engine)
     return build_vllm_argv(args, folder, on_cpu=model.num_gpus == 0, native_bf16=native_bf16, tokenizer=tokenizer)
 

@@ -6,6 +6,7 @@ Serve is the method `__serve_build_asgi_app__`, which Ray Serve calls after the 
 """
 
 import logging
+import math
 import os
 import re
 from argparse import Namespace
@@ -37,8 +38,8 @@ from raylm.engines.precision import find_probe
 from raylm.engines.request_parsing import list_tokenizer_arguments
 from raylm.engines.stream_merging import merge_busy_streams
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
-from raylm.engines.vllm_engine import check_vllm, import_vllm, is_cpu_platform, shorten_socket_paths
-from raylm.errors import ServingError
+from raylm.engines.vllm_engine import check_vllm, has_engine_bf16, import_vllm, is_cpu_platform, shorten_socket_paths
+from raylm.errors import ServingError, explain_non_finite
 from raylm.models.files.folder import read_config_json
 from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
@@ -114,7 +115,7 @@ class Replica:
         try:
             self._engine = await self._exit_stack.enter_async_context(open_engine(self._server_args))
             export_engine_metrics(self._engine)
-            await self._generate_one_token()
+            await self._generate_one_token(args.model)
             self._engine_check = EngineCheck(self._engine, args)
             await self._engine_check.check_model(find_probe(folder, args.engine.get("revision")))
         except Exception as error:
@@ -174,14 +175,17 @@ class Replica:
             app, self._admission, observe=make_request_counter(), on_all_interfaces=await listens_on_all_interfaces()
         )
 
-    async def _generate_one_token(self) -> None:
+    async def _generate_one_token(self, model: str) -> None:
         """Generates one token, so that a model that fails in the forward pass fails before clients send requests."""
         from vllm import SamplingParams
 
         if "generate" in await self._engine.get_supported_tasks():
             prompt = {"prompt_token_ids": [0]}
-            async for _ in self._engine.generate(prompt, SamplingParams(max_tokens=1), request_id="raylm-start"):
-                pass
+            dtype = self._engine.model_config.dtype
+            params = SamplingParams(max_tokens=1, logprobs=0 if str(dtype) == "torch.float16" else None)
+            async for output in self._engine.generate(prompt, params, request_id="raylm-start"):
+                if not math.isfinite(output.outputs[0].cumulative_logprob or 0):
+                    raise explain_non_finite(model, dtype, "dtype=float32")
 
     async def read_plan(self) -> ServePlan | None:
         """Returns the ServePlan this replica was started with (running_plan.py)."""
@@ -213,13 +217,11 @@ class ReplicaProcess:
 
 def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None = None) -> Namespace:
     """Returns vLLM's server arguments for this machine. Raises ServingError if vLLM's parser rejects one."""
-    import torch
 
     from raylm.models.files.weight_files import resolve_engine_folder
-    from raylm.utils.dtypes import has_native_bf16
 
     on_cpu = is_cpu_platform()
-    native_bf16 = has_native_bf16(torch.device("cpu"))
+    native_bf16 = has_engine_bf16(on_gpu=not on_cpu)
     arguments = {"max_model_len": args.max_model_len, "speculative_config": dict(args.speculation or {}), **args.engine}
     defaults = prepare_engine(folder, arguments, use_gpu=not on_cpu)
     args = args.model_copy(update={"engine": args.engine | defaults})

@@ -97,6 +97,8 @@ def train_step(
     if scaler and math.isfinite(loss) and not scaler.accepts(grad_norm, strategy.optimizer, step=step):
         return StepOutput(loss, metrics, math.inf, int(tokens), int(computed_tokens), int(loss_tokens))
     if not (math.isfinite(loss) and math.isfinite(grad_norm)):
+        if precision == "fp16":
+            remedy = "The model overflows in fp16: continue with training.precision=fp32 training.resume=auto."
         raise TrainingError(
             f"step {step}",
             f"the loss is {loss} and the gradient norm is {grad_norm}; the weights were not updated.",

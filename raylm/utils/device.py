@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 
 from raylm.errors import ClusterError, ConfigError
-from raylm.utils.dtypes import DTYPES, has_native_bf16
+from raylm.utils.dtypes import DTYPES
 
 _MIN_CAPABILITY = (7, 5)
 """The oldest GPUs that CUDA 13 supports."""
@@ -40,24 +40,6 @@ def check_gpu(where: str, alternative: str = "") -> None:
     else:
         remedy = "This is its CPU build: on every node, delete .venv and run `make setup DEVICE=gpu`."
     raise ClusterError(where, problem, f"{remedy} {alternative}".rstrip())
-
-
-def resolve_precision(name: str, device: torch.device, *, loss_scaling: bool = True) -> str:
-    """Resolves `training.precision=auto`: bf16 if the device supports it natively, else fp16 on GPUs, else fp32.
-
-    Args:
-        loss_scaling: False if the strategy does not support it, which rules out fp16.
-
-    Raises:
-        ConfigError: For fp16 on a CPU.
-    """
-    if name == "fp16":
-        check_fp16(on_gpu=device.type == "cuda")
-    if name != "auto":
-        return name
-    if has_native_bf16(device):
-        return "bf16"
-    return "fp16" if device.type == "cuda" and loss_scaling else "fp32"
 
 
 def check_fp16(*, on_gpu: bool) -> None:

@@ -1,4 +1,4 @@
-"""Data types of frozen weights."""
+"""The choice of precision, and the data types of frozen weights."""
 
 import copy
 from collections.abc import Callable
@@ -13,8 +13,9 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import collate
+from raylm.engines.vllm_engine import choose_engine_dtype
 from raylm.models.load import load_as_stored
-from raylm.models.precision import convert_weights
+from raylm.models.precision import choose_precision, convert_weights
 from raylm.objectives.module import LossModule
 from raylm.utils.device import autocast
 
@@ -68,3 +69,20 @@ def _assert_same_bits_as_fp32(stored: Any) -> None:
         trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
         found.append([loss, *torch.autograd.grad(loss, trained)])
     assert all(torch.equal(one, other) for one, other in zip(*found, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("family", "on_t4"),
+    [("llama", "fp16"), ("gemma", "fp16"), *((name, "fp32") for name in ("gemma3", "shieldgemma2", "gpt_oss"))],
+)
+def test_auto_avoids_fp16_for_models_that_overflow(family: str, on_t4: str, tmp_path: Path) -> None:
+    config = AutoConfig.for_model(family)
+    assert choose_precision("auto", config, on_gpu=True, has_bf16=False) == on_t4
+    assert choose_precision("auto", config, on_gpu=True, has_bf16=True) == "bf16"
+    assert choose_precision("auto", config, on_gpu=True, has_bf16=False, loss_scaling=False) == "fp32"
+    assert choose_precision("auto", config, on_gpu=False, has_bf16=False) == "fp32"
+    assert choose_precision("fp16", config, on_gpu=True, has_bf16=False) == "fp16"
+    config.save_pretrained(tmp_path)
+    engine_dtype = "float32" if on_t4 == "fp32" else "auto"
+    assert choose_engine_dtype("auto", str(tmp_path), on_gpu=True, has_bf16=False) == engine_dtype
+    assert choose_engine_dtype("auto", str(tmp_path), on_gpu=True, has_bf16=True) == "auto"

@@ -213,7 +213,7 @@ def test_evaluate_and_score_run_a_models_code_only_with_permission(
     assert custom == pytest.approx(base)
     config = load_config(ScoreConfig, {"model": str(custom_model("reward")), "data": data, "trust_remote_code": True})
     check_scoring(config)
-    ScoreStage(config, config.model, 64, [], use_gpu=False)
+    ScoreStage(config, config.model, 64, [], use_gpu=False)._load_model()
 
 
 def test_teacher_and_reward_model_have_their_own_revisions(

@@ -20,7 +20,7 @@ from raylm.training.step import train_step
 from raylm.training.strategies.base import SingleStrategy
 from raylm.training.strategies.ddp import DdpStrategy
 from raylm.training.strategies.fsdp import FsdpStrategy
-from raylm.utils.device import resolve_precision
+from raylm.utils.device import check_fp16
 from tests.support.ranks import Ranks
 from tests.training.support import make_config, whole_state
 
@@ -132,7 +132,7 @@ def test_gradients_that_are_never_finite_stop_the_run(tiny_model_dir: Path) -> N
 
 def test_fp16_is_refused_where_it_cannot_be(tiny_model_dir: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="fp16 needs a GPU"):
-        resolve_precision("fp16", CPU)
+        check_fp16(on_gpu=False)
     for setting in ("cluster.use_gpu=false", "training.strategy=deepspeed"):
         with pytest.raises(ConfigError, match=f"training.precision=fp16 can't be combined with {setting}"):
             make_config(tiny_model_dir, tmp_path, "training.precision=fp16", setting)

@@ -35,6 +35,7 @@ from raylm.models.files.folder import write_model_folder
 from raylm.models.files.weight_files import get_fp32_names
 from raylm.models.load import load_for_sharding
 from raylm.models.lora.load import read_peft_config
+from raylm.models.precision import overflows_in_fp16
 from raylm.models.vision import accepts_images
 from raylm.utils.display import details
 from raylm.utils.dtypes import DTYPES
@@ -48,8 +49,6 @@ logger = logging.getLogger(__name__)
 
 _MAX_FP16_PEAK = 2.0**15
 """Largest activation on the probe with which a model counts as safe in fp16, whose values end at 65,504."""
-_WITHOUT_FP16 = ("gemma2", "gemma3", "glm4")
-"""Beginnings of the `model_type`s that vLLM 0.32 does not run in fp16."""
 _MAX_FRACTION_ERROR = 0.25
 """Standard error above which a fraction is unknown."""
 _ADAPTER_WEIGHT = re.compile(r"\.(lora_|trainable_tokens_delta|modules_to_save\.)")
@@ -241,8 +240,8 @@ def _predict_fractions(trained: TrainedModel, dtype: str) -> dict[str, float]:
 
 
 def _avoids_fp16(hf_config: "PreTrainedConfig") -> bool:
-    """Returns whether vLLM refuses fp16, or the model has a vision tower, which can overflow and gets no prompt."""
-    return hf_config.model_type.startswith(_WITHOUT_FP16) or accepts_images(hf_config)
+    """Returns whether a model overflows in fp16, or has a vision tower, which can overflow and gets no prompt."""
+    return overflows_in_fp16(hf_config) or accepts_images(hf_config)
 
 
 def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from transformers import GenerationConfig, StoppingCriteria, StoppingCriteriaList
+from transformers import GenerationConfig, LogitsProcessorList, StoppingCriteria, StoppingCriteriaList
 
 from raylm.config.chat import ChatConfig
 from raylm.data.formats.images import load_message_images
@@ -20,7 +20,7 @@ from raylm.data.schema import RowProblem
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers, log_fallback_template, warn_about_unknown_variables
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.errors import DataError, ModelError, first_line
+from raylm.errors import DataError, ModelError, explain_non_finite, first_line
 from raylm.models.load import check_max_seq_len
 from raylm.models.rope import get_max_positions
 from raylm.models.vision import accepts_images
@@ -119,11 +119,17 @@ class LocalReplier:
                 self._network.generate(
                     **{name: tensor.to(device) for name, tensor in inputs.items()},
                     generation_config=settings,
+                    logits_processor=LogitsProcessorList([self._check_logits]),
                     stopping_criteria=StoppingCriteriaList([criterion]),
                 )
         except torch.OutOfMemoryError:
             remedy = "Shorten the conversation, or set max_tokens."
             raise ModelError(self._config.model, "ran out of GPU memory.", remedy) from None
+
+    def _check_logits(self, input_ids: Tensor, scores: Tensor) -> Tensor:
+        if not scores.max().isfinite():  # -inf alone only rules out a token
+            raise explain_non_finite(self._config.model, self._network.dtype, "dtype=float32")
+        return scores
 
     def _read_answers(self, prompt_ids: list[int], tokens: Generator[int, None, None]) -> Generator[str, None, None]:
         """Yields the answer so far, whenever further tokens can only extend it."""

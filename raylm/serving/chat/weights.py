@@ -14,7 +14,7 @@ from transformers import CONFIG_MAPPING
 from raylm.config.chat import ChatConfig
 from raylm.config.shared import ModelConfig
 from raylm.engines.installation import explain_missing_vllm
-from raylm.engines.precision import SHORT_NAMES, choose_precision, warn_if_change_is_lost
+from raylm.engines.precision import SHORT_NAMES, choose_inference_precision, warn_if_change_is_lost
 from raylm.errors import ModelError
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.files.dequantize import get_quantization, needs_conversion
@@ -175,7 +175,7 @@ class LocalModel:
     def _choose_precision(self) -> str:
         if self._dtype == "auto":
             choices = [
-                choose_precision("auto", str(folder), self.device)
+                choose_inference_precision("auto", str(folder), self.hf_config, self.device)
                 for folder in filter(None, (self._small_files, self._adapter))
             ]
             return max(choices, key=["bf16", "fp16", "fp32"].index)

@@ -15,9 +15,9 @@ from raylm.models.attention.packed import resolve_attention
 from raylm.models.attention.sparse import has_sparse_attention
 from raylm.models.experts.quantized import replace_with_nf4_experts
 from raylm.models.gradient_checkpointing import resolve_checkpointing
-from raylm.models.load import build_meta_model, read_stored_dtype
+from raylm.models.load import build_meta_model, load_model_config, read_stored_dtype
 from raylm.models.nf4 import count_original_elements, quantize_weights
-from raylm.models.precision import convert_weights
+from raylm.models.precision import convert_weights, resolve_precision
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.objectives.module import LossModule
@@ -40,7 +40,6 @@ from raylm.training.planning.lisa import convert_parked_matrices, freeze_inactiv
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.plan import Plan
 from raylm.training.resolve import ResolvedRun
-from raylm.utils.device import resolve_precision
 
 
 def plan_training(
@@ -76,7 +75,7 @@ def plan_training(
     if is_gpu_assumed and config.training.precision == "auto":
         precision = "bf16"
     else:
-        precision = resolve_precision(config.training.precision, device)
+        precision = resolve_precision(config.training.precision, load_model_config(config.model), device)
     data = estimate_dataset(config.data.train, config.data, source, where="data.train")
     data.report.check_kind("data.train", config.objective)
     requested = config

@@ -20,7 +20,7 @@ from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.sizes import list_head_dims
 from raylm.objectives.build import make_module
-from raylm.objectives.load import load_checked
+from raylm.objectives.load import choose_training_precision, load_checked
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_policy_use
 from raylm.optim.build import build_optimizer
@@ -49,8 +49,9 @@ from raylm.training.worker.data import WorkerData, receive_steps
 from raylm.training.worker.loop import train_loop
 from raylm.training.worker.memory import choose_experts_folder
 from raylm.training.worker.overview import log_overview
-from raylm.utils.device import avoid_fragmentation, resolve_precision
+from raylm.utils.device import avoid_fragmentation
 from raylm.utils.display import details
+from raylm.utils.dtypes import has_native_bf16
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -84,8 +85,7 @@ def train_worker(
     if events:
         events.write(Phase.LOADING_MODEL)
         job.run.stopped.unlink(missing_ok=True)  # left by lost workers, or by an earlier attempt on this node
-    loss_scaling = config.strategy != "deepspeed"
-    precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
+    precision = choose_training_precision(config, on_gpu=device.type == "cuda", has_bf16=has_native_bf16(device))
     start_step = job.read_start_step()
     log_overview(job, device, precision, rank=rank, world_size=world_size)
     convert_models(config, device, world_size)
