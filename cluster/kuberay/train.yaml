@@ -1,6 +1,6 @@
-# Fine-tunes a model: kubectl apply -f cluster/kuberay/storage.yaml -f cluster/kuberay/train.yaml
+# Fine-tunes with ZeRO-3 on two pods: kubectl apply -f cluster/kuberay/storage.yaml -f cluster/kuberay/train.yaml
 # If a worker pod dies, the run resumes from its latest checkpoint. If the head pod dies, KubeRay starts a new cluster
-# and the run resumes there (training.resume=auto). KubeRay deletes the cluster when the run ends.
+# and the run resumes there. KubeRay deletes the cluster when the run ends.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
@@ -9,8 +9,8 @@ metadata:
   # labels: {volcano.sh/queue-name: default} # or with Volcano, if the operator runs with batchScheduler.name=volcano
 spec:
   entrypoint: >-
-    raylm train /home/raylm/app/examples/tiny.yaml output=/shared/runs/tiny training.resume=auto
-    cluster.num_workers=2 training.global_batch_size=10
+    python /home/raylm/app/jobs/train_zero3.py --model HuggingFaceTB/SmolLM2-135M-Instruct
+    --data /home/raylm/app/examples/tickets.csv --output /shared/runs/zero3 --num-workers 2
   backoffLimit: 2 # retries, each on a new cluster
   preRunningDeadlineSeconds: 1800 # how long to wait for nodes and images
   shutdownAfterJobFinishes: true
@@ -49,7 +49,7 @@ spec:
                 env: *env
                 volumeMounts: *mounts
                 resources:
-                  # Enough for examples/methods/lisa_7b.yaml. For tiny.yaml, 16Gi is plenty.
+                  # Enough for examples/methods/lisa_7b.yaml. For this small model, 16Gi is plenty.
                   limits: {cpu: 4, memory: 48Gi} # with GPUs, add nvidia.com/gpu: 1
             securityContext: *security
             volumes: *volumes

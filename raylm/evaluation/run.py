@@ -63,7 +63,7 @@ from raylm.evaluation.settings import (
 )
 from raylm.evaluation.tasks import load_tasks
 from raylm.evaluation.training_rows import convert_questions, convert_rows
-from raylm.evaluation.verdicts import Check
+from raylm.evaluation.verdicts import Check, Verdict
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import Line, ResultLog
@@ -119,6 +119,14 @@ class EvaluationResult(ReadableResult):
     unused: Unused
     check: Check
     near_duplicates: DuplicateReport
+
+    @property
+    def verdict(self) -> Verdict:
+        """The verdict across all results: `worse` if any is, else `cannot tell` if anything wasn't compared, else
+        `better` if any is, else `within noise`."""
+        if self.check.outcome != "passes":
+            return "worse" if self.check.outcome == "fails" else "cannot tell"
+        return "better" if any(result.verdict == "better" for result in self.results) else "within noise"
 
     @property
     def rows_dataframe(self) -> "pd.DataFrame":

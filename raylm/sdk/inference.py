@@ -226,7 +226,7 @@ def evaluate(
 
     Example:
         result = raylm.evaluate("runs/mine", against="HuggingFaceTB/SmolLM2-135M-Instruct")
-        print(result.results[0].verdict, result.rows_dataframe)
+        print(result.verdict, result.rows_dataframe)
     """
     from raylm.config.evaluation import EvaluateConfig
     from raylm.data.sources.copies import copy_for_results

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the Dataset job through cluster/runtime_env.yaml on a cluster that has only Ray, then serves its model the same
+# Runs the ZeRO-3 job through cluster/runtime_env.yaml on a cluster that has only Ray, then serves its model the same
 # way. Follows docs/installation.md. `make test-runtime-env` runs it.
 #
 # The cluster's Ray isn't the locked version, so the job fails if the runtime_env replaces it. Without access to
@@ -40,7 +40,7 @@ request=(curl --silent --fail --max-time 60 --retry 150 --retry-delay 2 --retry-
 "${request[@]}" --header "Authorization: Bearer $RAY_AUTH_TOKEN" "http://127.0.0.1:$agent/api/local_raylet_healthz" >/dev/null
 
 ray job submit --address "$address" --runtime-env runtime_env.yaml --working-dir project -- \
-    python -m jobs.train_dataset tickets.csv "model.path=$work/tiny" "output=$work/tickets"
+    python jobs/train_zero3.py --data tickets.csv --model "$work/tiny" --output "$work/tickets"
 test -f tickets/export/model.safetensors
 
 serve deploy --address "$address" serve.yaml

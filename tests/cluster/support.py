@@ -7,6 +7,7 @@ from tests.cluster.hosts import Hosts
 from tests.support.conversations import PAIRS, write_conversations
 
 NO_DASHBOARD = "--include-dashboard=false"
+SUBMIT = ("ray", "job", "submit", "--address", "http://10.77.0.1:8265", "--working-dir", ".", "--")
 ASK = """
 import json, urllib.request as web
 body = json.dumps({"model": "m", "prompt": "hello", "max_tokens": 4}).encode()

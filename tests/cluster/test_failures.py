@@ -9,7 +9,7 @@ import pytest
 
 from raylm.runs.metrics import read_events, read_metrics
 from tests.cluster.hosts import Hosts
-from tests.cluster.support import share_inputs, train_command
+from tests.cluster.support import SUBMIT, share_inputs, train_command
 from tests.support.waiting import wait_until
 
 
@@ -26,10 +26,9 @@ def test_a_job_from_outside_survives_a_lost_node_and_grows_onto_a_new_one(
     assert code == 2, output
     assert "this machine is not one of its nodes. Submit the command as a job" in output
     run = four.shared / "run"
-    settings = train_command("/mnt/run", "cluster.num_workers=[1,2]", "checkpoint.interval_steps=10")[2:]
-    settings += ["training.max_steps=50000", "training.num_epochs=10000", "cluster.resize_interval_s=10"]
-    submit = ["ray", "job", "submit", "--address", "http://10.77.0.1:8265", "--working-dir", ".", "--"]
-    job = four.start("h4", *submit, "python", "-m", "jobs.train", *settings)
+    command = train_command("/mnt/run", "cluster.num_workers=[1,2]", "checkpoint.interval_steps=10")
+    command += ["training.max_steps=50000", "training.num_epochs=10000", "cluster.resize_interval_s=10"]
+    job = four.start("h4", *SUBMIT, *command)
 
     def wait_for(condition: Callable[[], bool], what: str) -> None:
         wait_until(lambda: job.poll() is not None or condition(), what, timeout_s=600, interval_s=0.5)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import runpy
 import shlex
 from pathlib import Path
 from typing import Any
@@ -10,11 +11,9 @@ import pytest
 import yaml
 
 import raylm
-from raylm.cli import parse
 from raylm.cluster.ray_jobs import STOP_WAIT_VARIABLE
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs
-from raylm.config.train import TrainConfig
 from raylm.serving.proxy import make_controller_environment
 from tests.support.model_sizes import GIB, read_lisa_needs
 
@@ -91,15 +90,16 @@ def test_versions_equal_those_of_the_project(name: str) -> None:
 
 def test_the_training_uses_valid_settings_and_the_shared_volume() -> None:
     manifest = VARIANTS["train"]
-    command, *words = shlex.split(manifest["spec"]["entrypoint"])
-    options = parse(words)
-    config = load_config(TrainConfig, options.config.replace(APP, str(ROOT)), options.overrides)
-    assert command == "raylm"
-    assert config.training.resume == "auto"  # for the cluster that follows a failed one
+    command, program, *words = shlex.split(manifest["spec"]["entrypoint"].replace(APP, shlex.quote(str(ROOT))))
+    args = runpy.run_path(program)["parser"].parse_args(words)
+    [group] = _cluster(manifest)["workerGroupSpecs"]
+    assert command == "python"
+    assert Path(args.data).is_file()
+    assert args.num_workers == group["replicas"]
     for pod in _pods(manifest):
         assert {"name": STOP_WAIT_VARIABLE, "value": "600"} in pod["containers"][0]["env"]
         [mount] = pod["containers"][0]["volumeMounts"]
-        assert config.run.output.startswith(mount["mountPath"])
+        assert args.output.startswith(mount["mountPath"])
     storage = yaml.safe_load((ROOT / "cluster/kuberay/storage.yaml").read_text())
     claims = {volume["persistentVolumeClaim"]["claimName"] for pod in _pods(manifest) for volume in pod["volumes"]}
     assert claims == {storage["metadata"]["name"]}

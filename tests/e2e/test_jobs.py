@@ -1,10 +1,12 @@
 """Each file in jobs/ by a real `ray job submit`, and other commands on the same cluster, which requires a token."""
 
+import csv
 import json
 import re
 import secrets
 import shutil
 import subprocess
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import takewhile
@@ -31,6 +33,7 @@ from tests.support.conversations import PAIRS, write_conversations
 from tests.support.ports import free_port
 from tests.support.processes import find_processes
 from tests.support.ray_head import BIN, HeadNode, head_node
+from tests.support.tiny_model import build_tiny_model
 from tests.support.waiting import wait_until
 from tests.ui.api import make_chats
 
@@ -67,7 +70,7 @@ def working_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("working-dir")
     shutil.copytree(ROOT / "jobs", folder / "jobs", ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "examples/tiny.yaml", folder)
-    shutil.copy(ROOT / "examples/tickets.csv", folder)
+    shutil.copytree(ROOT / "examples/data", folder / "examples/data")
     write_conversations(folder / "train.json", PAIRS)
     write_conversations(folder / "eval.json", PAIRS[:6])
     chats = [{"messages": [{"role": "user", "content": question}]} for question in QUESTIONS]
@@ -77,11 +80,11 @@ def working_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def submit(job_cluster: HeadNode, working_dir: Path) -> Submit:
-    """Returns a function that submits a module of jobs/ with arguments, and waits until the job has ended."""
+    """Returns a function that submits a command, and waits until the job has ended."""
 
-    def submit_job(module: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def submit_job(*entrypoint: str) -> subprocess.CompletedProcess[str]:
         command = [str(BIN / "ray"), "job", "submit", "--address", job_cluster.dashboard_url, "--working-dir", "."]
-        command += ["--", "python", "-m", f"jobs.{module}", *arguments]
+        command += ["--", *entrypoint]
         output: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
         return subprocess.run(command, cwd=working_dir, env=job_cluster.environment, **output)
 
@@ -171,21 +174,81 @@ def result_of(job: subprocess.CompletedProcess[str]) -> dict[str, Any]:
 
 
 def test_each_file_in_jobs_has_a_test() -> None:
-    for file in (ROOT / "jobs").glob("[!_]*.py"):
+    for file in (ROOT / "jobs").glob("*.py"):
         assert f"test_{file.stem}_runs_as_a_job" in globals()
 
 
-def test_train_dataset_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_train_zero3_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
+    """tests/cluster/test_job_programs.py trains on all the tickets, across two hosts."""
     run_dir = tmp_path / "run"
-    settings = [f"model.path={tiny_model_dir}", f"output={run_dir}", "training.max_steps=3"]
-    job = submit("train_dataset", "tickets.csv", *settings)
+    tickets = tmp_path / "tickets.csv"
+    tickets.write_text("\n".join((ROOT / "examples/tickets.csv").read_text().splitlines()[:13]))
+    job = submit(
+        "python", "jobs/train_zero3.py", f"--model={tiny_model_dir}", f"--data={tickets}", f"--output={run_dir}"
+    )
     assert job.returncode == 0, job.stdout[-4000:]
     assert re.search(r"workers +2 on CPU, \w+, strategy deepspeed", job.stdout), job.stdout
-    assert json.loads((run_dir / "data.json").read_text())["used"] == 340
-    assert [line["step"] for line in read_metrics(run_dir) if "train/loss" in line] == [1, 2, 3]
+    config = load_config(TrainConfig, run_dir / "config.yaml")
+    assert (config.training.method, config.deepspeed.stage) == ("full", 3)
+    assert config.training.resume == "auto"  # KubeRay's retries rely on it
     assert (run_dir / "export/model.safetensors").is_file()
     for noise in ("core_worker.cc", "Reporting training result", "untested optimizer", "Running Dataset", "pid="):
         assert noise not in job.stdout
+
+
+@pytest.mark.slow
+def test_train_lisa_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
+    model = build_tiny_model(tmp_path / "model", num_hidden_layers=4)
+    run_dir = tmp_path / "run"
+    job = submit("python", "jobs/train_lisa.py", f"--model={model}", f"--output={run_dir}")
+    assert job.returncode == 0, job.stdout[-4000:]
+    assert load_config(TrainConfig, run_dir / "config.yaml").training.method == "lisa"
+    losses = [line["eval/loss"] for line in read_metrics(run_dir) if "eval/loss" in line]
+    assert losses[-1] < losses[0]
+    assert (run_dir / "export/model.safetensors").is_file()
+
+
+@pytest.mark.slow
+def test_sweep_optimizers_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
+    folder = tmp_path / "sweep"
+    job = submit("python", "jobs/sweep_optimizers.py", f"--model={tiny_model_dir}", f"--output={folder}")
+    assert job.returncode == 0, job.stdout[-4000:]
+    trials = list(csv.DictReader((folder / "results.csv").read_text().splitlines()))
+    assert Counter(trial["optimizer.name"] for trial in trials) == {"adamw": 3, "lion": 3, "sophia": 3}
+    assert {trial["state"] for trial in trials} == {"finished"}
+    assert (folder / "best/export/model.safetensors").is_file()
+
+
+@pytest.mark.slow
+@pytest.mark.needs_vllm
+def test_train_and_deploy_runs_as_a_job(
+    submit: Submit, job_cluster: HeadNode, served_model_dir: Path, tmp_path: Path
+) -> None:
+    """The model gets worse at one test set and better at the other. The second job reuses the finished run."""
+    port = free_port()
+    url = f"http://127.0.0.1:{port}"
+    command = ["python", "jobs/train_and_deploy.py", f"--model={served_model_dir}", f"--output={tmp_path}/out"]
+    command += [f"--port={port}"]
+    unrelated = tmp_path / "unrelated.json"
+    unrelated.write_text(json.dumps([{"prompt": f"{n}?", "response": str(7**n)} for n in range(40, 60)]))
+    job = submit(*command, f"--test-data={unrelated}")
+    assert job.returncode != 0
+    assert "Not deployed: the verdict is 'worse'" in job.stdout, job.stdout[-4000:]
+    with pytest.raises(httpx.ConnectError):
+        httpx.get(url, trust_env=False)
+
+    try:
+        job = submit(*command)
+        assert job.returncode == 0, job.stdout[-4000:]
+        assert raylm.verify(url, tmp_path / "out/fine-tuned")
+        streamed = subprocess.check_output([BIN / "python", ROOT / "serve/client.py", "why", f"--url={url}/v1"])
+        request = {"model": "assistant", "messages": [{"role": "user", "content": "why"}], "temperature": 0}
+        response = httpx.post(f"{url}/v1/chat/completions", json=request, trust_env=False, timeout=120)
+        assert streamed.strip()
+        assert streamed.decode() == response.json()["choices"][0]["message"]["content"] + "\n"
+    finally:
+        delete = [str(BIN / "raylm"), "deploy", "--delete", f"cluster_address={job_cluster.address}"]
+        subprocess.run(delete, env=job_cluster.environment)
 
 
 def test_train_runs_as_a_job(
@@ -196,6 +259,7 @@ def test_train_runs_as_a_job(
     run_dir = tmp_path / "run"
     settings = [f"model.path={tiny_model_dir}", "data.train=train.json", "data.max_seq_len=64", f"output={run_dir}"]
     job = submit(
+        "raylm",
         "train",
         "tiny.yaml",
         *settings,
@@ -258,7 +322,7 @@ def test_a_stopped_training_continues(jobs: OwnFolderJobs, tiny_model_dir: Path,
 
 
 def test_a_job_with_a_relative_run_dir_fails(submit: Submit) -> None:
-    job = submit("train", "tiny.yaml", "output=relative")
+    job = submit("raylm", "train", "tiny.yaml", "output=relative")
     assert job.returncode != 0
     assert "is a relative path, but a Ray job runs in a temporary folder" in job.stdout
 
@@ -267,7 +331,7 @@ def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Pat
     """The base has no `output`, so it has the default, which is relative."""
     file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"))
     folder = tmp_path / "sweep"
-    assert result_of(submit("sweep", str(file), "budget.trials=1", "--json"))["states"] == {"finished": 1}
+    assert result_of(submit("raylm", "sweep", str(file), "budget.trials=1", "--json"))["states"] == {"finished": 1}
     assert [report.step for report in read_trials(folder)[0].reports] == [3, 6, 9, 12]
     assert load_config(TrainConfig, folder / "best.yaml").data.train[0].path == "train.json"
     assert not list_files_with_job_paths(folder)
@@ -275,7 +339,7 @@ def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Pat
 
 @pytest.mark.slow
 def test_evaluate_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
-    job = submit("evaluate", str(tiny_model_dir), "data=eval.json", f"output={tmp_path}/evals")
+    job = submit("raylm", "evaluate", str(tiny_model_dir), "data=eval.json", f"output={tmp_path}/evals")
     assert job.returncode == 0, job.stdout[-4000:]
     (file,) = (tmp_path / "evals" / "tiny-llama").glob("*.jsonl")
     losses = [json.loads(line)["nats"] for line in file.read_text().splitlines()]
@@ -299,7 +363,7 @@ def test_generate_runs_as_a_job(submit: Submit, served_model_dir: Path, two_vers
 
     output = tmp_path / "completions.jsonl"
     settings = ["data=prompts.json", f"adapter={two_versions / 'v1'}", f"output={output}", "max_tokens=12"]
-    job = submit("generate", str(served_model_dir), *settings, "dtype=float32")
+    job = submit("raylm", "generate", str(served_model_dir), *settings, "dtype=float32")
     assert job.returncode == 0, job.stdout[-4000:]
     rows = [json.loads(line) for line in output.read_text().splitlines()]
     for question, row in zip(QUESTIONS, rows, strict=True):

@@ -7,6 +7,7 @@ import functools
 import inspect
 import json
 import re
+import runpy
 import shlex
 import textwrap
 from collections.abc import Iterator
@@ -32,9 +33,7 @@ from tests.e2e.documentation import ROOT, read_commands, read_files
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 FOLDERS = ("examples", "jobs", "tune", "serve", "cluster")
 SOURCES = sorted(file for name in FOLDERS for file in (ROOT / name).rglob("*") if file.suffix in (".py", ".yaml"))
-COMMAND = re.compile(
-    r"(?:^| -- +|/)(?:raylm|python -m jobs\.(?=(?:train|sweep|evaluate|generate) )) ?(?P<words>\b[a-z].*)"
-)
+COMMAND = re.compile(r"(?:^| -- +|/)raylm ?(?P<words>\b[a-z].*)")
 STAND_INS = {
     "run.yaml": "{model: {path: m}, data: {train: d.jsonl}}",
     "config.yaml": "{model: {path: m}, data: {train: d.jsonl}}",
@@ -110,7 +109,6 @@ def check_command(line: str, page: Path, folder: Path) -> None:
         if name in line:
             (folder / name).parent.mkdir(exist_ok=True)
             (folder / name).write_text(text)
-    line = line.replace("/home/raylm/app/", "")  # the container image's copy of this project
     options = parse(shlex.split(line, comments=True)[1:])
     assert all(Path(path).exists() for path in re.findall(r"\bexamples/[\w./-]+", line))
     if "config_class" in options:
@@ -164,6 +162,14 @@ def test_a_wrong_command_fails_the_check(line: str, tmp_path: Path, monkeypatch:
         check_command(line, PAGES[0], tmp_path)
 
 
+def test_documented_programs_accept_their_arguments() -> None:
+    text = "\n".join(file.read_text() for file in (*PAGES, *SOURCES)).replace("\\\n", " ")
+    commands = re.findall(r"python ((?:jobs|serve)/\w+\.py)([^`\n]*)", text)
+    assert commands
+    for program, arguments in commands:
+        runpy.run_path(str(ROOT / program))["parser"].parse_args(shlex.split(arguments, comments=True))
+
+
 def test_documented_calls_fit_their_signatures() -> None:
     for name, call in list_calls():
         keywords = {keyword.arg: keyword.value for keyword in call.keywords if keyword.arg}
@@ -177,5 +183,5 @@ def test_documented_calls_fit_their_signatures() -> None:
 
 def test_every_kind_of_source_is_searched() -> None:
     files = {file.name for file, _ in list_commands()}
-    assert {"README.md", "troubleshooting.md", "cluster.md", "lisa_7b.yaml", "train.yaml", "sweep.py"} <= files
+    assert {"README.md", "troubleshooting.md", "cluster.md", "lisa_7b.yaml", "train.yaml"} <= files
     assert {"train", "chat", "serve", "sweep"} <= {name for name, _ in list_calls()}

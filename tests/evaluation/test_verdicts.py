@@ -59,6 +59,23 @@ def test_the_exit_code_is_one_of_three(case: str, tmp_path: Path, capsys: pytest
     assert text in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "verdict"),
+    [
+        ([2.0] * 10, [1.0] * 10, "better"),
+        ([1.0] * 10, [1.0] * 10, "within noise"),
+        ([2.0] * 10, [0.0] * 10, "worse"),
+        ([2.0] * 10, [2.0] * 9, "cannot tell"),
+    ],
+)
+def test_a_model_is_better_only_if_no_task_is_worse_or_incomplete(
+    first: list[float], second: list[float], verdict: str, tmp_path: Path
+) -> None:
+    old = TEN | {"u": TEN["t"]}
+    new = rewards(*first) | {"u": rewards(*second)["t"]}
+    assert raylm.compare(*write(tmp_path, old, new)).verdict == verdict
+
+
 def test_losses_per_token_of_different_tokenizers_have_no_verdict(tmp_path: Path) -> None:
     old, new = ({"t": rows("nats", [4.0] * 10, tokens=tokens, bytes=8)} for tokens in (2, 4))
     folders = write(tmp_path, old, new)

@@ -1,0 +1,47 @@
+"""Fine-tunes a model, compares it with its base on held-out data, and deploys it only if it's significantly better.
+
+    ray job submit --working-dir . -- python jobs/train_and_deploy.py --output /shared/runs/assistant-1
+    python serve/client.py "Who are you?"  # on the head node
+
+The server outlives the job, and a later job with a new --output upgrades it. If the model isn't better, the job fails
+and leaves the server alone. Without a cluster, Ray and the server stop when this program ends.
+"""
+
+import argparse
+import sys
+
+import raylm
+
+parser = argparse.ArgumentParser(description="Train a model, and deploy it if it beats its base.")
+parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
+parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
+parser.add_argument("--test-data", default="examples/data/identity_heldout.json", help="held-out examples")
+parser.add_argument("--output", default="~/raylm-runs/assistant", help="a folder that all nodes share")
+parser.add_argument("--num-workers", type=int, default=1, help="one per GPU")
+parser.add_argument("--port", type=int, default=8000, help="the server's port")
+
+
+def main(args: argparse.Namespace) -> None:
+    with raylm.connect():  # joins the cluster, or starts Ray on this machine
+        run = raylm.train(
+            model=args.model,
+            data=args.data,
+            num_workers=args.num_workers,
+            num_epochs=1,
+            output=f"{args.output}/fine-tuned",
+            resume="auto",
+        )
+        if run.stopped:
+            sys.exit("Not deployed: training was stopped. Submit the job again to resume.")
+
+        comparison = raylm.evaluate(run, against=args.model, data=args.test_data, output=f"{args.output}/evals")
+        print(comparison)
+        if comparison.verdict != "better":
+            sys.exit(f"Not deployed: the verdict is '{comparison.verdict}'.")
+
+        deployment = raylm.deploy(run, name="assistant", port=args.port)
+        print(f"Serving at {deployment.url}/v1 until Ray stops.")
+
+
+if __name__ == "__main__":
+    main(parser.parse_args())

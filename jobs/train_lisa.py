@@ -1,0 +1,35 @@
+"""Fine-tunes a model with LISA, which trains a few randomly chosen layers at a time (arXiv:2403.17919).
+
+    ray job submit --working-dir . -- python jobs/train_lisa.py --output /shared/runs/lisa
+
+The frozen layers need no memory for gradients or optimizer state. If the job is interrupted, submit it again to resume.
+"""
+
+import argparse
+
+import raylm
+
+parser = argparse.ArgumentParser(description="Memory-efficient fine-tuning with LISA.")
+parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
+parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
+parser.add_argument("--output", default="~/raylm-runs/lisa", help="a folder that all nodes share")
+parser.add_argument("--num-workers", type=int, default=1, help="one per GPU")
+
+
+def main(args: argparse.Namespace) -> None:
+    run = raylm.train(
+        model=args.model,
+        data=args.data,
+        eval_ratio=0.1,
+        method="lisa",
+        lisa={"num_active_layers": 2, "interval_steps": 5},  # switch often in a short run, so more layers get a turn
+        num_workers=args.num_workers,
+        num_epochs=1,
+        output=args.output,
+        resume="auto",
+    )
+    print(run)
+
+
+if __name__ == "__main__":
+    main(parser.parse_args())

@@ -1,0 +1,48 @@
+"""Prepares support tickets with Ray Data, then fine-tunes all of a model's weights on them with DeepSpeed ZeRO-3.
+
+    ray job submit --working-dir . -- python jobs/train_zero3.py --output /shared/runs/zero3
+
+ZeRO-3 shards the weights, gradients and optimizer state across the Ray Train workers, so add workers for a larger
+model. If the job is interrupted, submit it again to resume.
+"""
+
+import argparse
+
+import ray
+
+import raylm
+
+parser = argparse.ArgumentParser(description="Full fine-tuning on a Ray Dataset, with DeepSpeed ZeRO-3.")
+parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
+parser.add_argument("--data", default="examples/tickets.csv", help="CSV file, folder or URI")
+parser.add_argument("--output", default="~/raylm-runs/zero3", help="a folder that all nodes share")
+parser.add_argument("--num-workers", type=int, default=2, help="one per GPU")
+
+
+def to_conversation(ticket: dict[str, str]) -> dict[str, list[dict[str, str]]]:
+    """Turns a support ticket into a conversation. Only the reply is trained on."""
+    question = {"role": "user", "content": ticket["customer_message"]}
+    reply = {"role": "assistant", "content": ticket["agent_reply"]}
+    return {"messages": [question, reply]}
+
+
+def main(args: argparse.Namespace) -> None:
+    with raylm.connect():  # joins the cluster, or starts Ray on this machine
+        conversations = ray.data.read_csv(args.data).map(to_conversation)
+        run = raylm.train(
+            model=args.model,
+            data=conversations,
+            eval_ratio=0.1,
+            method="full",
+            strategy="deepspeed",
+            deepspeed={"stage": 3},
+            num_workers=args.num_workers,
+            num_epochs=1,
+            output=args.output,
+            resume="auto",
+        )
+    print(run)
+
+
+if __name__ == "__main__":
+    main(parser.parse_args())

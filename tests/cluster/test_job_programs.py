@@ -1,0 +1,28 @@
+"""The README's job on a cluster like KubeRay's template: a head without CPUs, and a host for each worker."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raylm.runs.metrics import read_metrics
+from tests.cluster.hosts import Hosts
+from tests.cluster.support import SUBMIT, share_inputs
+
+
+@pytest.mark.slow
+def test_train_zero3_shards_a_model_across_two_hosts(hosts: Callable[..., Hosts], tiny_model_dir: Path) -> None:
+    """The tickets aren't on shared storage, so they reach the other hosts with the job's working directory."""
+    three = hosts(3)
+    share_inputs(three, tiny_model_dir)
+    three.start_ray(0, 1, 1)
+    program = ["python", "jobs/train_zero3.py", "--model=/mnt/model", "--output=/mnt/run"]
+    code, output = three.run("h1", *SUBMIT, *program, timeout_s=900)
+    assert code == 0, output
+    run = three.shared / "run"
+    assert {json.loads(file.read_text())["host"] for file in run.glob("ranks/*.json")} == {"h2", "h3"}
+    assert json.loads((run / "data.json").read_text())["used"] == 340
+    losses = [line["eval/loss"] for line in read_metrics(run) if "eval/loss" in line]
+    assert losses[-1] < losses[0]
+    assert (run / "export/model.safetensors").is_file()
