@@ -16,7 +16,7 @@ def test_train_zero3_shards_a_model_across_two_hosts(hosts: Callable[..., Hosts]
     """The tickets aren't on shared storage, so they reach the other hosts with the job's working directory."""
     three = hosts(3)
     share_inputs(three, tiny_model_dir)
-    three.start_ray(0, 1, 1)
+    three.start_ray(0, 3, 3)  # a worker takes two CPUs
     program = ["python", "jobs/train_zero3.py", "--model=/mnt/model", "--output=/mnt/run"]
     code, output = three.run("h1", *SUBMIT, *program, timeout_s=900)
     assert code == 0, output
@@ -26,3 +26,8 @@ def test_train_zero3_shards_a_model_across_two_hosts(hosts: Callable[..., Hosts]
     losses = [line["eval/loss"] for line in read_metrics(run) if "eval/loss" in line]
     assert losses[-1] < losses[0]
     assert (run / "export/model.safetensors").is_file()
+
+    metrics = read_metrics(run)
+    code, output = three.run("h1", *SUBMIT, *program)  # as when KubeRay retries
+    assert code == 0, output
+    assert read_metrics(run) == metrics

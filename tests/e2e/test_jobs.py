@@ -190,7 +190,6 @@ def test_train_zero3_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_pat
     assert re.search(r"workers +2 on CPU, \w+, strategy deepspeed", job.stdout), job.stdout
     config = load_config(TrainConfig, run_dir / "config.yaml")
     assert (config.training.method, config.deepspeed.stage) == ("full", 3)
-    assert config.training.resume == "auto"  # KubeRay's retries rely on it
     assert (run_dir / "export/model.safetensors").is_file()
     for noise in ("core_worker.cc", "Reporting training result", "untested optimizer", "Running Dataset", "pid="):
         assert noise not in job.stdout

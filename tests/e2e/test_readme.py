@@ -183,5 +183,5 @@ def test_documented_calls_fit_their_signatures() -> None:
 
 def test_every_kind_of_source_is_searched() -> None:
     files = {file.name for file, _ in list_commands()}
-    assert {"README.md", "troubleshooting.md", "cluster.md", "lisa_7b.yaml", "train.yaml"} <= files
+    assert {"README.md", "troubleshooting.md", "cluster.md", "lisa_7b.yaml", "runtime_env.yaml"} <= files
     assert {"train", "chat", "serve", "sweep"} <= {name for name, _ in list_calls()}
