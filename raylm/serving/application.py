@@ -37,8 +37,8 @@ GRPC_ENVIRONMENT = {
 def plan_for_serve(args: ServeArgs) -> ServePlan:
     """Returns the plan for `serve run` and `serve deploy`. Raises the errors of `plan_server`.
 
-    The cluster may have no node for the replicas yet: `serve run` connects after this call, KubeRay deploys as soon as
-    the head node runs, and an autoscaler starts nodes for the replicas.
+    The cluster may have no node for the replicas yet: KubeRay deploys as soon as the head node runs, and an
+    autoscaler starts nodes for the replicas.
     """
     plan = plan_server(ServeConfig.model_validate(args.model_dump(exclude_unset=True)), may_grow=True)
     warn_if_open(plan.admission, "http_options.host")  # which is not known here

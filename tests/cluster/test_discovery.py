@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 from ray._private.utils import write_ray_address
 
 from raylm.cluster.discovery import find_cluster
 from raylm.errors import ClusterError
+from tests.support.conversations import PAIRS, write_conversations
 from tests.support.ports import free_port
 from tests.support.ray_head import BIN, HeadNode, head_node
 
@@ -106,3 +108,18 @@ def test_serve_run_spares_other_applications(head: HeadNode, served_model_dir: P
     command = [str(BIN / "serve"), "run", "serve.chat:app", f"model={served_model_dir}"]
     program = [sys.executable, "-c", SERVE_RUN, str(free_port()), *command]
     subprocess.run(program, cwd=ROOT, env=head.environment, check=True)
+
+
+@pytest.mark.slow
+def test_relative_paths_work_in_another_folder_than_the_clusters(
+    head: HeadNode, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    (tmp_path / "model").symlink_to(tiny_model_dir)
+    write_conversations(tmp_path / "data.json", PAIRS[:4])
+    presets = yaml.safe_load((ROOT / "raylm/data/templates/presets.yaml").read_text())
+    (tmp_path / "template.yaml").write_text(yaml.safe_dump(presets["chatml"]))
+    settings = ["data=data.json", "template=template.yaml", "sample_completions=0", "use_gpu=false"]
+    command = [str(BIN / "raylm"), "evaluate", "model", *settings]
+    done = subprocess.run(command, cwd=tmp_path, env=head.environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert "connected to the Ray cluster" in done.stderr
