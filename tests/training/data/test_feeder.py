@@ -15,6 +15,7 @@ from raylm.runs.run_dir import REJECTED_FILE, RunDir
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.feeder import Feeder, FeederJob, WindowChecker, collect_reports
 from raylm.training.resolve import resolve
+from tests.data.support import write_rows
 from tests.training.support import make_config
 
 NUM_ROWS = 200
@@ -49,13 +50,26 @@ def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
     ],
 )
 def test_a_row_that_stops_a_run_stops_it_at_its_window(start: Start, row: object, message: str) -> None:
-    _, checker = start({130: row})
+    _, checker = start({130: row}, "data.on_bad_row=error")
     checker.prepare(1)
     checker.prepare(2)
     with pytest.raises(DataError, match=message):
         checker.prepare(3)
     _, checker = start({130: row}, "data.on_bad_row=quarantine")
     assert len(checker.prepare(3).lengths) == 39
+
+
+def test_by_default_a_malformed_row_stops_a_run_only_before_training(
+    start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(DataError, match="line 40:"):
+        start({40: {"messages": []}})
+    data, checker = start({line: {"messages": []} for line in [41, *range(81, 111)]})
+    assert [len(checker.prepare(1).lengths) for _epoch in range(2)] == [39, 39]
+    assert caplog.text.count("line 41:") == 1
+    assert collect_reports(RunDir(tmp_path), data.report).rejected_by_reason == {"malformed": 1}
+    with pytest.raises(DataError, match="max_bad_ratio"):
+        checker.prepare(2)
 
 
 def test_unused_content_of_a_later_window_is_reported_once(
@@ -183,3 +197,19 @@ def test_a_window_must_have_the_tokens_that_were_counted(start: Start, tmp_path:
     checker = WindowChecker(FeederJob(data.config, RunDir(tmp_path), data.dataset, None, None, ("other",) * 5))
     with pytest.raises(DataError, match=r"window 2: produced different tokens.*counts\.json"):
         checker.prepare(1)
+
+
+def test_data_at_the_limit_of_bad_rows_is_not_stopped_by_an_unlucky_window(
+    tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    is_bad = np.random.default_rng(0).permutation(1000) < 200
+    file = write_rows(tmp_path / "rows.jsonl", [TOO_LONG if bad else {"text": "fine"} for bad in is_bad])
+    config = make_config(tiny_model_dir, tmp_path, f"data={file}", "window_bytes=2000", "max_seq_len=32")
+    data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
+    checker = WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, None, data.report))
+    ratios = []
+    for number in range(1, len(data.dataset.windows)):
+        checker.prepare(number)
+        total = collect_reports(RunDir(tmp_path), data.report)
+        ratios.append(total.rejected_by_reason["too_long"] / total.rows)
+    assert max(ratios) > ratios[-1] == config.data.max_bad_ratio
