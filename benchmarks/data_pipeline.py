@@ -165,7 +165,7 @@ def write_chats(folder: Path, num_words: np.ndarray) -> np.ndarray:
 
 def train_one_step(model: Path, data: Path, run: Path, cache: Path) -> ProcessUsage:
     """Starts `raylm train`, kills it and its Ray after step 1, and returns what the driver has used."""
-    command = [Path(sys.executable).with_name("raylm"), "train", model, f"data={data}", f"output={run}"]
+    command = [str(Path(sys.executable).with_name("raylm")), "train", str(model), f"data={data}", f"output={run}"]
     with watch_processes() as usages, psutil.Popen([*command, f"cache={cache}", "address=local"]) as driver:
         while not read_metrics(run):
             if driver.poll() is not None:
