@@ -67,6 +67,7 @@ class WorkerJob:
     config: TrainConfig
     run: RunDir
     num_steps: int
+    """The planned steps, which the learning rate schedule spans. `Run.num_steps` says where the run ends."""
     steps_per_epoch: tuple[int, ...]
     start_from: AnyPath | None
     """The checkpoint to resume from."""
@@ -103,6 +104,17 @@ class WorkerJob:
         from raylm.data.batching.sampler import WindowStart
 
         return WindowStart(*retry(read_meta, self.start_from).window_start) if self.start_from else WindowStart()
+
+
+@dataclass(frozen=True, slots=True)
+class Launcher:
+    """What started a worker, for the run's header. `node_id` is the worker's Ray node, if Ray placed it."""
+
+    name: str
+    node_id: str | None = None
+
+
+THIS_PROCESS = Launcher("this process")
 
 
 @dataclass(frozen=True, slots=True)

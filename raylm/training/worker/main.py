@@ -31,6 +31,7 @@ from raylm.runs.metrics import EventsWriter, Phase
 from raylm.storage.files import write_atomically
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.checkpoints import Checkpoints
+from raylm.training.callbacks.data_end import DataEnd
 from raylm.training.callbacks.ema import MovingAverage
 from raylm.training.callbacks.evaluation import Evaluation, evaluate
 from raylm.training.callbacks.heartbeat import Heartbeat
@@ -40,7 +41,7 @@ from raylm.training.callbacks.prefix_sharing import PrefixSharingLog
 from raylm.training.callbacks.reports import Reports
 from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
-from raylm.training.job import Report, WorkerJob, WorkerResult
+from raylm.training.job import THIS_PROCESS, Launcher, Report, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.build import build_strategy
 from raylm.training.worker.conversion import convert_models
@@ -62,6 +63,7 @@ def train_worker(
     *,
     rank: int,
     world_size: int,
+    launcher: Launcher = THIS_PROCESS,
     is_node_preempted: Callable[[], bool] = lambda: False,
     host_share: float = 1.0,
     report: Report = lambda metrics, checkpoint: None,
@@ -86,7 +88,7 @@ def train_worker(
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
     start_step = job.read_start_step()
-    log_overview(job, device, precision, rank=rank, world_size=world_size)
+    log_overview(job, device, precision, launcher, rank=rank, world_size=world_size)
     convert_models(config, device, world_size)
     config = resolve_checkpointing(config, device)
     job = replace(job, config=config)
@@ -145,7 +147,9 @@ def build_callbacks(
     measures: list[Callable[[Run], dict[str, float]]] = []
     if data.evaluation:
         measures.append(lambda run: evaluate(run, data.read_evaluation(run), config.data.eval_names))
-    if config.rollout:  # first, so that a step whose rewards fail has changed nothing
+    if data.order.has_open_end:
+        yield DataEnd(data.open_steps(run))
+    if config.rollout:  # early, so that a step whose rewards fail has changed nothing
         from raylm.training.callbacks.rollouts import RolloutEvaluation, Rollouts
 
         start_collector = partial(data.start_collector, run) if run.strategy.rank == 0 else None
@@ -179,7 +183,7 @@ def build_callbacks(
         from raylm.training.callbacks.online_reference import OnlineReference
 
         yield OnlineReference()
-    yield Checkpoints(data.find_window_start, store_history)  # from here on, the weights are the checkpoint's
+    yield Checkpoints(data, store_history)  # from here on, the weights are the checkpoint's
     yield RowLog()
     yield Heartbeat()
     yield StopRequests(is_node_preempted)

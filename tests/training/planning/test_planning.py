@@ -23,7 +23,8 @@ from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.training.checks.run import check_run
-from raylm.training.planning.estimate import PROCESS_BYTES, Plan
+from raylm.training.planning.estimate import Plan
+from raylm.training.planning.hardware import PROCESS_BYTES
 from raylm.training.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
 from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.planning.plan import _format_parts, _format_totals, format_plan
@@ -266,7 +267,7 @@ def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_pat
     assert plan.flops == pytest.approx(sum(line["train/flops"] for line in lines), rel=0.01)
     cached = make_plan(*options, f"data.cache={tmp_path / 'cache'}")
     assert (cached.data_source, cached.steps, cached.tokens) == ("cache", plan.steps, plan.tokens)
-    for shard in (tmp_path / "cache").glob("tokens/*"):
+    for shard in (tmp_path / "cache").glob("tokens/[!.]*"):
         shard.write_bytes(b"")
     assert make_plan(*options, f"data.cache={tmp_path / 'cache'}").data_source == "tokenized"
 
@@ -475,3 +476,9 @@ def test_copies_of_a_sharded_model_need_more_memory(make_plan: Any) -> None:
     copies = make_plan(*fsdp, "cluster.num_workers=4", "fsdp.shard_size=2").chosen
     two = make_plan(*fsdp, "cluster.num_workers=2").chosen
     assert (copies.weights, copies.gradients, copies.optimizer) == (two.weights, two.gradients, two.optimizer)
+
+
+@pytest.mark.parametrize("output", ["auto", "runs/mine"])
+def test_a_plan_in_a_job_needs_no_shared_output(make_plan: Any, output: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
+    assert make_plan(f"run.output={output}").fits
