@@ -4,6 +4,7 @@ import contextlib
 import secrets
 import time
 from collections.abc import Callable
+from typing import Protocol
 
 import torch
 
@@ -18,7 +19,6 @@ from raylm.runs.storage import check_ownership
 from raylm.storage.remote_path import retry
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.training.worker.data import WorkerData
 
 DEFAULT_INTERVAL_S = 600.0
 MAX_WRITING_RATIO = 0.05
@@ -26,10 +26,20 @@ MAX_WRITING_RATIO = 0.05
 _POLL_S = 0.2
 
 
+class DataPosition(Protocol):
+    """Knows a run's place in its data (worker/data.py)."""
+
+    def find_window_start(self, run: Run) -> tuple[int, ...]:
+        """Returns `CheckpointMeta.window_start`."""
+
+    def count_epochs(self, run: Run) -> int:
+        """Returns `CheckpointMeta.epoch`."""
+
+
 class Checkpoints(Callback):
     """Schedules periodic checkpoints, and writes one whenever a callback requests it."""
 
-    def __init__(self, data: WorkerData, store_history: Callable[[], None]) -> None:
+    def __init__(self, data: DataPosition, store_history: Callable[[], None]) -> None:
         self._store_history = store_history
         self._data = data
 
