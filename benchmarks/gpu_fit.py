@@ -28,9 +28,9 @@ from benchmarks.gpu_estimate import GPUS, NUM_TOKENS, Cost, count_raylm
 from raylm.config.train import TrainConfig
 from raylm.data.batching.passes import PassOptions, count_computed_tokens, plan_passes
 from raylm.data.tokenization.table import gather_examples
+from raylm.training.data.workload import Workload
 from raylm.training.planning.advice import advise_settings, list_overrides
 from raylm.training.planning.fit import Fit, choose_fit
-from raylm.training.planning.workload import Workload
 from tests.support.machines import (
     H100,
     MODELS,

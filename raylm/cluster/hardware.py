@@ -3,7 +3,7 @@
 import logging
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from raylm.cluster.connection import call_on_nodes, is_connected
 from raylm.cluster.discovery import LOCAL
@@ -23,11 +23,13 @@ class Gpu:
     Attributes:
         memory_bytes: The VRAM that a new process can use.
         capability: CUDA's compute capability, such as (7, 5) for a T4.
+        is_busy: Whether a program that Ray doesn't know about is using it.
     """
 
     name: str
     memory_bytes: int
     capability: tuple[int, int] = (8, 0)
+    is_busy: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +76,9 @@ def find_hardware(placement: Placement, *, use_gpu: bool) -> Hardware:
     """
     nodes = find_nodes(None if is_connected() else LOCAL)
     hosts = [node for node in placement.select(nodes) if node.resources.get("GPU" if use_gpu else "CPU")]
+    if not use_gpu:  # CPU workers are sized for the largest nodes, so a small head doesn't count
+        most_cpus = max((node.resources["CPU"] for node in hosts), default=0)
+        hosts = [node for node in hosts if node.resources["CPU"] == most_cpus]
     if is_connected():
         statuses = _ask_nodes(hosts, use_gpu)
     else:
@@ -95,7 +100,7 @@ def summarize_nodes(nodes: Sequence[NodeStatus]) -> Hardware:
             continue
         gpus = sorted(node.gpus[: node.num_gpus], key=lambda gpu: gpu.total_bytes - gpu.free_bytes)
         unreserved = gpus[: node.num_unreserved]
-        candidates += [Gpu(gpu.name, gpu.free_bytes, gpu.capability) for gpu in unreserved]
+        candidates += [Gpu(gpu.name, gpu.free_bytes, gpu.capability, gpu.is_busy) for gpu in unreserved]
         candidates += [Gpu(gpu.name, gpu.total_bytes, gpu.capability) for gpu in gpus[node.num_unreserved :]]
         num_busy = sum(gpu.is_busy for gpu in unreserved)
         free_gpus.append(node.num_unreserved - num_busy)

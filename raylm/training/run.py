@@ -80,10 +80,12 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
             return report_finished_run(run)
 
         # Choose the workers, the strategy and the pass size, before any weights are downloaded.
-        from raylm.training.checks.memory import advise_when_out_of_memory, fit_run  # imports PyTorch
+        from raylm.training.planning.shortage import advise_when_out_of_memory, check_disks, fit_run  # imports PyTorch
 
-        fit = fit_run(config, data.workload, find_machines(config, use_gpu=resources.use_gpu))
-        job = begin_attempt(resolved, run, resume_point, data, resources, fit)
+        fit = fit_run(config, data.workload, find_machines(config, resources), resumes=bool(resume_point.step))
+        if fit and not replay:
+            check_disks(fit, run, data.order.num_steps)
+        job = begin_attempt(resolved, run, resume_point, data, resources, fit.config if fit else None)
         if not resume_point.checkpoint and not replay:
             note_small_dataset(config, round(sum(data.table.count_examples()) * data.scale))
         job = replace(job, start_time=start_time, replay=replay)

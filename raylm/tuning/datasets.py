@@ -47,7 +47,7 @@ class SweepData:
             key = compute_data_key(resolved.config)
             (scratch / key).mkdir(exist_ok=True)
             data = self._datasets.get(key)
-            if data is None:
+            if data is None or replace(data, config=resolved.config).needs_counts:
                 with watch_run(scratch / key):
                     data = prepare_data(resolved, scratch / key, scratch)
             if resolved.config.training.global_batch_size == "auto":

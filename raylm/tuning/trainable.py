@@ -146,7 +146,7 @@ class RunningTrial:
         import_model_code(config, owns_process=True)
         resolved = configs.check_trial(config, trial.settings)
         check_device(config, on_gpu=resources.use_gpu)
-        from raylm.training.checks.memory import fit_run  # imports PyTorch
+        from raylm.training.planning.shortage import fit_run  # imports PyTorch
 
         with ExitStack() as stack:
             run = stack.enter_context(open_run_dir(resolved.config, wait_s=_LOCK_TIMEOUT_S))
@@ -154,7 +154,7 @@ class RunningTrial:
             resume_point = check_resume(resolved, run)
             self._data = data.load(trial.settings, resolved, run.start, stack.enter_context(work_folder(run.scratch)))
             fit = fit_run(self._data.config, self._data.workload, machines)
-            job = begin_attempt(resolved, run, resume_point, self._data, resources, fit)
+            job = begin_attempt(resolved, run, resume_point, self._data, resources, fit.config if fit else None)
             self._job = replace(job, is_trial=True)
             pause_at_step(run.path, self._step + 1)
             self._training = _TRAINING_THREAD.submit(self._train, stack.pop_all())

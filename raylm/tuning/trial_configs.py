@@ -332,11 +332,13 @@ def _name_size(config: TrainConfig) -> str:
 
 
 def _cover_values(points: Sequence[Settings]) -> Iterator[int]:
-    """Yields the indices of points that together contain each value of each setting, and each way to tokenize."""
+    """Yields the indices of points that together contain each value of each setting, each way to tokenize, and each
+    model with each method."""
     seen: set[tuple[str, str]] = set()
     for index, settings in enumerate(points):
         data = {key: value for key, value in settings.items() if key.startswith(("data.", "model.path"))}
-        new = {(key, repr(value)) for key, value in (*settings.items(), ("data", data))} - seen
+        size = (settings.get("model.path"), settings.get("training.method"))
+        new = {(key, repr(value)) for key, value in (*settings.items(), ("data", data), ("size", size))} - seen
         if new or not index:
             seen |= new
             yield index

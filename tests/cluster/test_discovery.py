@@ -22,13 +22,13 @@ ASK_FOR_NODES = """
 import sys
 import ray
 from raylm.config.serving import ServeArgs
-from raylm.config.shared import ClusterConfig
+from raylm.config.train import TrainConfig
 from raylm.serving.application import plan_for_serve
-from raylm.training.planning.hardware import find_hardware
+from raylm.training.planning.hardware import find_planned_machines
 
 assert plan_for_serve(ServeArgs(model=sys.argv[1])).models[0].num_gpus == 1
-hardware = find_hardware(ClusterConfig(num_workers=16), 80)
-assert (hardware.device.type, hardware.node_workers) == ("cuda", 8)
+machines = find_planned_machines(TrainConfig(model={"path": "m"}, data={"train": "d"}), 80)
+assert machines.use_gpu and machines.total_gpus
 assert not ray.is_initialized()
 """
 ASK_FOR_HARDWARE = """

@@ -1,6 +1,7 @@
 """Runs whose layout `auto` chooses. Their machines claim to be small, so that a tiny model doesn't fit."""
 
 import shlex
+import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -12,9 +13,10 @@ import yaml
 
 import raylm
 from raylm.cli.entry import main
-from raylm.errors import HostMemoryError
+from raylm.errors import HostMemoryError, RunDirError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.run_dir import RunDir
+from raylm.training.job import Resources
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_machines
 from tests.data.support import write_rows
 from tests.support import in_process
@@ -36,9 +38,9 @@ def limit_memory(monkeypatch: pytest.MonkeyPatch) -> LimitMemory:
     """Leaves each of some workers this many bytes."""
 
     def limit_memory(num_workers: int, num_bytes: float) -> None:
-        def find_small_machines(config: raylm.TrainConfig, *, use_gpu: bool) -> Machines:
-            machines = find_machines(config, use_gpu=use_gpu)
-            if use_gpu:
+        def find_small_machines(config: raylm.TrainConfig, resources: Resources) -> Machines:
+            machines = find_machines(config, resources)
+            if resources.use_gpu:
                 gpu = replace(machines.gpu, memory_bytes=round(num_bytes))
                 return replace(machines, gpu=gpu, free_gpus=(num_workers,), total_gpus=(num_workers,))
             return replace(machines, host_bytes=num_workers * (PROCESS_BYTES + round(num_bytes)))
@@ -94,6 +96,20 @@ def test_a_refused_command_prints_one_that_trains(
     assert (training["method"], training["strategy"], training["micro_batch_tokens"]) == ("lora", "auto", "auto")
 
 
+def test_the_disk_must_have_room_for_what_the_run_writes(
+    settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings |= {"method": "full", "use_gpu": False, "max_steps": 1, "export.dtype": "fp32", "overwrite": True}
+    usage = shutil.disk_usage(tmp_path)
+    in_process.train(settings)
+    written = sum(file.stat().st_size for file in (tmp_path / "run").rglob("*.safetensors"))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=0.95 * written))
+    with pytest.raises(RunDirError, match="on_shortage=warn"):
+        in_process.train(settings, {"output": str(tmp_path / "second")})
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=1.05 * written))
+    assert in_process.train(settings, {"output": str(tmp_path / "second")}).export_dir
+
+
 class Allocate(raylm.Callback):
     def before_step(self, run: raylm.Run) -> None:
         torch.empty(10**15)
@@ -102,5 +118,5 @@ class Allocate(raylm.Callback):
 def test_running_out_of_memory_names_settings_that_need_less(settings: dict[str, Any], tmp_path: Path) -> None:
     with pytest.raises(HostMemoryError) as caught:
         in_process.train(settings | {"method": "full", "use_gpu": False}, callbacks=[Allocate()])
-    assert "training.method=lora" in caught.value.remedy
-    assert "training.method=lora" in RunDir(tmp_path / "run").failure.read_text()
+    assert "training.gradient_checkpointing=true" in caught.value.remedy
+    assert "training.gradient_checkpointing=true" in RunDir(tmp_path / "run").failure.read_text()

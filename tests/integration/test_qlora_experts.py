@@ -17,10 +17,10 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
+from raylm.training.host_memory import RankMemory, choose_experts_folder
 from raylm.training.job import WorkerJob
 from raylm.training.planning.footprint import build_meta_module
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
-from raylm.training.worker.memory import RankMemory, choose_experts_folder
 from tests.support.gradient_faults import AGREE, record_messages, scale_gradient
 from tests.support.published_models import build_published, read_tensors
 from tests.support.ranks import Ranks, train_rank
@@ -132,7 +132,7 @@ def test_experts_wait_in_files_if_the_host_lacks_memory(
     curves = []
     for name, kib in (("memory", 500), ("files", 450)):
         memory = RankMemory("node", 1024 * kib, 1024 * kib)
-        monkeypatch.setattr("raylm.training.worker.memory.measure_rank_memory", lambda *_, memory=memory: memory)
+        monkeypatch.setattr("raylm.training.host_memory.measure_rank_memory", lambda *_, memory=memory: memory)
         config = make_config(model, tmp_path / name, *QLORA, "training.gradient_checkpointing=false")
         with caplog.at_level(logging.INFO, "raylm"):
             curves.append(read_curve(run_in_process(config, Rows())))
@@ -145,7 +145,7 @@ def _choose_with_memory(rank: int, world_size: int, config: TrainConfig, kib: in
     job = WorkerJob(config, RunDir(Path(config.run.output)), 1, 1, None)
     memory = RankMemory(f"node {rank}", 1024 * kib, 1024 * kib)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raylm.training.worker.memory.measure_rank_memory", lambda *_: memory)
+        patch.setattr("raylm.training.host_memory.measure_rank_memory", lambda *_: memory)
         return choose_experts_folder(job, 1.0, rank=rank, world_size=world_size)
 
 

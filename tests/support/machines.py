@@ -20,10 +20,10 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.training.data.auto_steps import choose_steps
 from raylm.training.data.run_length import plan_order
+from raylm.training.data.workload import Workload
 from raylm.training.planning.fit import Fit
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
-from raylm.training.planning.workload import Workload
 from tests.support.model_sizes import CONFIGS, GIB, Settings, describe_text
 
 T4 = Gpu("T4", round(14.6 * GIB), (7, 5))
@@ -57,7 +57,7 @@ def describe_run(model: Settings, folder: Path, *overrides: str) -> TrainConfig:
     """Writes a model's config.json, and returns a run with default settings."""
     folder.mkdir(exist_ok=True)
     (folder / "config.json").write_text(json.dumps({"max_position_embeddings": 131072, **model}))
-    settings = {"model.path": str(folder), "data.train": "unused.jsonl", "optimizer.learning_rate": 1e-4}
+    settings = {"model.path": str(folder), "data.train": "unused.jsonl"}
     return load_config(TrainConfig, settings, overrides)
 
 

@@ -11,6 +11,7 @@ from raylm.errors import TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.control import NO_IMPROVEMENT, TIME_LIMIT
 from raylm.training.job import Resources
+from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.trainable import RunningTrial
 from raylm.tuning.trials import Trial, write_trial
@@ -24,7 +25,13 @@ def start(sweep: dict[str, Any], tmp_path: Path) -> Iterator[Start]:
     def start_trial(trial: Trial, overrides: dict[str, object]) -> RunningTrial:
         configs = load_sweep(sweep, overrides)
         write_trial(configs.sweep_dir, trial)
-        running = RunningTrial(trial, configs, SweepData(configs.check(), tmp_path), Resources(threads=1))
+        running = RunningTrial(
+            trial,
+            configs,
+            SweepData(configs.check(), tmp_path),
+            Resources(threads=1),
+            Machines(host_bytes=2**34, use_gpu=False),
+        )
         stack.callback(running.stop)
         return running
 

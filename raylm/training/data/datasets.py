@@ -44,7 +44,7 @@ from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import format_path
 from raylm.training.data.auto_steps import choose_steps
 from raylm.training.data.run_length import build_order, estimate_order, plan_order
-from raylm.training.planning.workload import Workload
+from raylm.training.data.workload import Workload
 from raylm.training.resolve import ResolvedRun
 from raylm.utils.formatting import format_count, format_labeled
 

@@ -75,6 +75,8 @@ def explain_nccl_error(error: Exception, job: WorkerJob) -> Exception:
     if not reason or job.config.cluster.max_workers == 1 or isinstance(error, OutOfMemoryError):
         return error
     remedy = "NCCL_DEBUG=INFO shows why. To train on one GPU, continue with cluster.num_workers=1 training.resume=auto."
+    if job.config.shards_weights:
+        remedy += " If the model doesn't fit there, start a new run with training.method=qlora too."
     return ClusterError("cluster.num_workers", f"the GPUs can't communicate: {reason[0].strip(' .')}.", remedy)
 
 

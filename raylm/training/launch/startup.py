@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from importlib import import_module
 
 from raylm.cluster.connection import connect_when_needed, require_ray
+from raylm.cluster.gpus import read_visible_gpus
 from raylm.config.train import TrainConfig
 from raylm.utils.cores import count_cores
 
@@ -20,7 +21,8 @@ def start_ray_and_import(config: TrainConfig, *, in_process: bool, owns_process:
     A run that trains in this process starts Ray only for rollouts, or once its data turns out to need Ray Data.
     """
     cluster = config.cluster
-    needed_cpus = cluster.max_workers * (cluster.cpus_per_worker or 1) + 1
+    num_workers = max(1, len(read_visible_gpus())) if cluster.num_workers == "auto" else cluster.max_workers
+    needed_cpus = num_workers * (cluster.cpus_per_worker or 1) + 1
     with connect_when_needed(cluster.address, num_cpus=max(count_cores(), needed_cpus)):
         if in_process and not config.rollout:
             import_model_code(config, owns_process=owns_process)

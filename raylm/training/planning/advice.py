@@ -8,10 +8,11 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import MIN_AUTO_PASS_TOKENS
 from raylm.errors import RaylmError
 from raylm.optim.checks import check_optimizer_use
+from raylm.optim.registry import get_optimizer_spec
+from raylm.training.data.workload import Workload
 from raylm.training.planning.fit import Fit, choose_fit
 from raylm.training.planning.gradient_checkpointing import MARGIN
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
-from raylm.training.planning.workload import Workload
 
 Settings = dict[str, str]
 """Command-line overrides."""
@@ -23,14 +24,21 @@ _MAX_NODES = 8
 
 
 def advise_settings(config: TrainConfig, workload: Workload, machines: Machines) -> Settings:
-    """Returns the overrides with which a run fits on these machines, or nothing if there are none."""
-    found = _find_alternative(config, workload, machines)
-    return found[0] if found else {}
+    """Returns the first overrides that leave some memory free, else the first that fit at all, or else nothing."""
+    tight: list[Settings] = []
+    for settings, fit in _list_fitting(config, workload, machines):
+        if fit.has_room():
+            return settings
+        tight.append(settings)
+    return tight[0] if tight else {}
 
 
 def advise_after_failure(config: TrainConfig, workload: Workload, failed: Fit, *, on_host: bool) -> Settings:
-    """Returns overrides that need clearly less memory than a choice that has run out of it, whatever its plan said."""
+    """Returns overrides that need less memory than a choice that has run out of it, whatever its plan said."""
     machines = failed.machines
+    fewest_tokens = max(MIN_AUTO_PASS_TOKENS, workload.find_longest(config))
+    if workload.count_pass_tokens(failed.config) > fewest_tokens and on_host != machines.use_gpu:
+        return {"training.micro_batch_tokens": str(fewest_tokens)}
     failed = choose_fit(failed.config, workload, machines, traces_cpu=True)
     if machines.gpu and not on_host:
         num_bytes = min(failed.limit_bytes, round((1 - MARGIN) * failed.peak_bytes))
@@ -41,7 +49,7 @@ def advise_after_failure(config: TrainConfig, workload: Workload, failed: Fit, *
             return {}
         num_bytes = min(machines.host_bytes, failed.node_bytes - round(MARGIN * tensor_bytes))
         machines = replace(machines, host_bytes=num_bytes)
-    found = _find_alternative(config, workload, machines)
+    found = next(_list_fitting(config, workload, machines), None)
     if not found:
         return {}
     settings, fit = found
@@ -58,9 +66,7 @@ def list_overrides(settings: Settings) -> list[str]:
     return [f"{key}={value}" for key, value in settings.items()]
 
 
-def _find_alternative(config: TrainConfig, workload: Workload, machines: Machines) -> tuple[Settings, Fit] | None:
-    """Returns the first alternative that leaves some memory free, or else the first that fits at all."""
-    tight = None
+def _list_fitting(config: TrainConfig, workload: Workload, machines: Machines) -> Iterator[tuple[Settings, Fit]]:
     for settings in _list_alternatives(config, workload, machines):
         try:
             changed = load_config(TrainConfig, config, list_overrides(settings))
@@ -68,20 +74,16 @@ def _find_alternative(config: TrainConfig, workload: Workload, machines: Machine
             fit = choose_fit(changed, workload, machines, traces_cpu=True)
         except RaylmError:  # it conflicts with another setting, or with the model
             continue
-        if fit.has_room():
-            return settings, fit
         if fit.has_room(share=1):
-            tight = tight or (settings, fit)
-    return tight
+            yield settings, fit
 
 
 def _list_alternatives(config: TrainConfig, workload: Workload, machines: Machines) -> Iterator[Settings]:
     """Yields changes that keep the results, then leaner methods, and finally those with shorter rows too."""
     freed = _free_layout(config)
     savings: list[Settings] = [{}]
-    if config.training.checkpointing_interval != 1 and (
-        config.training.gradient_checkpointing != "auto" or not machines.use_gpu
-    ):
+    checkpointing = config.training.gradient_checkpointing
+    if checkpointing is not True and not (checkpointing == "auto" and machines.use_gpu):
         savings.append({"training.gradient_checkpointing": "true"})
     if machines.use_gpu:
         savings.append({"training.gradient_checkpointing": "offload"})
@@ -113,6 +115,10 @@ def _free_layout(config: TrainConfig) -> Settings:
 
 def _list_leaner_methods(config: TrainConfig) -> Iterator[Settings]:
     removed = {"lisa": "null"} if "lisa" in config.model_fields_set else {}
+    if "rank" in get_optimizer_spec(config.optimizer.name).options:  # an alternative to adapters
+        removed |= {"optimizer.name": "adamw", "optimizer.options": "{}"}
+    if not config.method.adapter and config.optimizer.learning_rate != "auto":  # adapters need a much higher one
+        removed["optimizer.learning_rate"] = "auto"
     if config.training.freeze:
         removed["training.freeze"] = "[]"
     if config.training.method in ("full", "lisa"):

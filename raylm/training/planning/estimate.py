@@ -17,6 +17,7 @@ from raylm.training.checks.cluster import check_device
 from raylm.training.data.auto_steps import choose_steps, describe_choice
 from raylm.training.data.datasets import check_validation_sets
 from raylm.training.data.run_length import plan_order, warn_about_run_length
+from raylm.training.data.workload import Workload
 from raylm.training.passes import (
     estimate_passes,
     find_obstacle,
@@ -33,7 +34,6 @@ from raylm.training.planning.gradient_checkpointing import Setting, advise_check
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.plan import Plan
-from raylm.training.planning.workload import Workload
 from raylm.training.resolve import ResolvedRun
 
 

@@ -18,16 +18,16 @@ from raylm.errors import ConfigError
 from raylm.models.attention.packed import MASKED
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.load import load_model_config, select_attention
-from raylm.models.precision import choose_precision
+from raylm.objectives.load import choose_training_precision
 from raylm.objectives.roles import find_setting_obstacle
 from raylm.optim.checks import check_optimizer_use
 from raylm.training.data.auto_steps import choose_pass_tokens
+from raylm.training.data.workload import Workload
 from raylm.training.passes import MAX_QUIET_IDLING, estimate_passes, make_pass_options
 from raylm.training.planning.footprint import Footprint, load_footprint
 from raylm.training.planning.gradient_checkpointing import MARGIN
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.memory import Memory
-from raylm.training.planning.workload import Workload
 from raylm.utils.dtypes import has_native_bf16
 
 _WORKER_STEP_TOKENS = 2048
@@ -92,6 +92,8 @@ def choose_fit(
 ) -> Fit:
     """Returns the fastest choice that leaves some memory free, or else the one that needs the least.
 
+    GPUs that Ray has given to others count only if the run doesn't fit without them. It then waits for the fewest.
+
     Args:
         config: Explicit values are kept.
         machines: Their size must be known.
@@ -102,11 +104,23 @@ def choose_fit(
         ModelError: The model can't be built from its configuration.
     """
     search = _Search(config, workload, machines)
-    tiers = search.list_worker_counts(fewest=fewest)
+    traces = machines.use_gpu or traces_cpu
+    fit = _choose_among(search, search.list_worker_counts(machines.free_gpus, fewest=fewest), traces=traces)
+    if fit.has_room(share=1):
+        return fit
+    if config.cluster.is_elastic:  # it may never be as small as its minimum, so that's no reason to refuse it
+        largest = _choose_among(search, [[config.cluster.max_workers]], traces=traces)
+        smallest = search.estimate(largest.config.training.strategy, config.cluster.min_workers, traces=traces)
+        return replace(smallest, required_bytes=largest.required_bytes)
+    if machines.total_gpus == machines.free_gpus:
+        return fit
+    return _choose_among(search, search.list_worker_counts(machines.total_gpus, fewest=True), traces=traces)
+
+
+def _choose_among(search: "_Search", tiers: Sequence[Sequence[int]], *, traces: bool) -> Fit:
     unsharded, sharded = search.list_strategies()
     candidates = [(strategy, tiers[0][:1]) for strategy in unsharded]
     candidates += [(strategy, counts) for counts in tiers for strategy in sharded if counts[-1] > 1 or not unsharded]
-    traces = machines.use_gpu or traces_cpu
 
     @cache
     def estimate(strategy: str, count: int) -> Fit:
@@ -136,27 +150,19 @@ class _Search:
         self._workload = workload
         self._machines = machines
         self._model_config = load_model_config(config.model)
-        precision = choose_precision(
-            config.training.precision,
-            self._model_config,
-            on_gpu=machines.use_gpu,
-            has_bf16=machines.gpu.capability >= _BF16_CAPABILITY if machines.gpu else has_native_bf16(_CPU),
-            loss_scaling=config.strategy != "deepspeed",
-        )
+        has_bf16 = machines.gpu.capability >= _BF16_CAPABILITY if machines.gpu else has_native_bf16(_CPU)
+        precision = choose_training_precision(config, on_gpu=machines.use_gpu, has_bf16=has_bf16)
         self._planned = resolve_checkpointing(self._config, torch.device("cuda") if machines.use_gpu else _CPU)
         self._footprint = load_footprint(self._planned, precision)
 
-    def list_worker_counts(self, *, fewest: bool) -> list[Sequence[int]]:
-        """Returns tiers of ascending counts, in order of preference: one node's free GPUs, whole further nodes, and
-        then GPUs that the run would have to wait for."""
+    def list_worker_counts(self, gpus_by_node: Sequence[int], *, fewest: bool) -> list[Sequence[int]]:
+        """Returns tiers of ascending counts, in order of preference: one node's GPUs, then whole further nodes."""
         cluster = self._config.cluster
-        machines = self._machines
-        if cluster.num_workers != "auto" or not machines.use_gpu or self._config.training.strategy == "single":
-            return [[count] for count in sorted({cluster.min_workers, cluster.max_workers})]
-        first = 1 if fewest else self._count_busy_workers(max(machines.free_gpus, default=1))
-        tiers: list[Sequence[int]] = []
-        for gpus in filter(None, (machines.free_gpus or (1,), machines.total_gpus)):
-            tiers += [range(first, gpus[0] + 1), *([count] for count in list(accumulate(gpus))[1:])]
+        if cluster.num_workers != "auto" or not gpus_by_node or self._config.training.strategy == "single":
+            return [[cluster.min_workers]]
+        one_node, *more_nodes = accumulate(gpus_by_node)
+        first = 1 if fewest else self._count_busy_workers(one_node)
+        tiers: list[Sequence[int]] = [range(first, one_node + 1), *([count] for count in more_nodes)]
         return [[count] for counts in tiers for count in counts] if fewest else tiers
 
     def list_strategies(self) -> tuple[list[str], list[str]]:

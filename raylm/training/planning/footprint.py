@@ -20,10 +20,10 @@ from raylm.models.precision import convert_weights
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
+from raylm.training.data.workload import PassShape
 from raylm.training.planning.lisa import convert_parked_matrices, freeze_inactive_blocks
 from raylm.training.planning.memory import Memory, estimate_memory
 from raylm.training.planning.trace import TracedMemory, trace_micro_batch
-from raylm.training.planning.workload import PassShape
 
 _BACKWARD_FACTOR = 4
 """A block's backward pass needs up to this many times the temporary memory of its forward pass."""

@@ -48,10 +48,14 @@ class Machines(Hardware):
         return bool(self.gpu if self.use_gpu else self.host_bytes)
 
 
-def find_machines(config: TrainConfig, *, use_gpu: bool) -> Machines:
-    """Asks the connected cluster, or this machine if Ray isn't running."""
-    hardware = find_hardware(config.cluster.placement, use_gpu=use_gpu)
-    return select_machines(config, hardware, find_nodes(None if is_connected() else LOCAL), use_gpu=use_gpu)
+def find_machines(config: TrainConfig, resources: Resources) -> Machines:
+    """Asks the connected cluster, or this machine if Ray isn't running. A worker may get only a share of its GPU."""
+    hardware = find_hardware(config.cluster.placement, use_gpu=resources.use_gpu)
+    takes_turns = resources.engine_gpu_share < 1 and config.rollout and not config.rollout.max_staleness
+    if hardware.gpu and not takes_turns:
+        num_bytes = round(hardware.gpu.memory_bytes * resources.gpus_per_worker)
+        hardware = replace(hardware, gpu=replace(hardware.gpu, memory_bytes=num_bytes))
+    return select_machines(config, hardware, find_nodes(None if is_connected() else LOCAL), use_gpu=resources.use_gpu)
 
 
 def select_machines(config: TrainConfig, hardware: Hardware, nodes: Sequence[Node], *, use_gpu: bool) -> Machines:
@@ -87,7 +91,7 @@ def find_planned_machines(config: TrainConfig, memory_gib: float | None) -> Mach
     """
     cluster = config.cluster
     with nullcontext() if is_local(cluster.address) else connect_to_ray(cluster.address):
-        machines = find_machines(config, use_gpu=resolve_use_gpu(cluster, find_nodes(cluster.address)))
+        machines = find_machines(config, Resources(use_gpu=resolve_use_gpu(cluster, find_nodes(cluster.address))))
     if memory_gib is None:
         if not machines.has_known_size:
             problem = (
@@ -98,7 +102,9 @@ def find_planned_machines(config: TrainConfig, memory_gib: float | None) -> Mach
         return machines
     num_bytes = round(memory_gib * 2**30)
     if machines.use_gpu:
-        return replace(machines, gpu=Gpu("GPU", num_bytes), host_bytes=0)
+        if not machines.total_gpus:
+            machines = replace(machines, free_gpus=(cluster.max_workers,), total_gpus=(cluster.max_workers,))
+        return replace(machines, gpu=replace(machines.gpu or Gpu("GPU", 0), memory_bytes=num_bytes), host_bytes=0)
     return replace(machines, host_bytes=num_bytes * machines.count_node_workers(cluster.max_workers))
 
 

@@ -186,13 +186,13 @@ def estimate_memory_by_strategy(
 
 
 def estimate_file_bytes(config: TrainConfig, module: LossModule) -> tuple[int, int]:
-    """Returns the size of a checkpoint and of the export, which is 0 if there's none."""
+    """Returns the size of a checkpoint and of the export."""
     trained = {name: parameter.shape for name, parameter in module.named_parameters() if parameter.requires_grad}
     state = estimate_state_bytes(config.optimizer, list(trained.values()), names=list(trained))
     weights = _count_bytes((parameter for _, parameter in module.named_trainable_parameters()), FP32)
     checkpoint = state + weights * (2 if config.training.ema_decay else 1)
     export = sum(count_original_elements(module).values()) * (FP32 if config.export.dtype == "fp32" else 2)
-    return checkpoint, export if config.export.enabled else 0
+    return checkpoint, export
 
 
 def _replace_strategy(config: TrainConfig, strategy: str, settings: dict[str, Any]) -> TrainConfig:

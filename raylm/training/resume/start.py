@@ -9,9 +9,9 @@ import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from raylm.config.data import DataConfig
+from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.resolve import name_files
 from raylm.data.templates.resolve import log_fallback_template
@@ -54,9 +54,6 @@ from raylm.training.resume.fingerprint import (
 from raylm.training.resume.point import ResumePoint, describe_resume, find_resume_point
 from raylm.training.resume.score_name import name_score
 from raylm.utils.formatting import format_labeled
-
-if TYPE_CHECKING:
-    from raylm.training.planning.fit import Fit
 
 logger = logging.getLogger(__name__)
 
@@ -103,28 +100,25 @@ def begin_attempt(
     point: ResumePoint,
     data: PreparedData,
     resources: Resources,
-    fit: "Fit | None" = None,
+    layout: TrainConfig | None = None,
 ) -> WorkerJob:
     """Records a new attempt in the locked run directory, and returns the workers' job.
 
     Args:
-        fit: The chosen workers, strategy and pass size. config.yaml keeps `auto`, so a resumed run chooses again.
+        layout: Has the chosen workers, strategy and pass size. config.yaml keeps `auto`, so resuming chooses again.
 
     Raises:
         CheckpointError: The data doesn't match the attempt that it continues.
     """
-    from raylm.training.checks.memory import describe_memory
     from raylm.training.passes import warn_about_idle_workers
 
-    config = data.resolve_auto(data.config.copy_layout(fit.config) if fit else data.config)
+    config = data.resolve_auto(data.config.copy_layout(layout or data.config))
     if not config.cluster.is_elastic:
         resources = replace(resources, num_workers=config.cluster.max_workers)
     if choice := describe_choice(resolved.config, config, has_auto_rate=resolved.has_auto_rate, short_names=True):
         logger.info("%s", format_labeled([("auto", choice)]))
     resolved = replace(resolved, config=config)
     logger.info("%s", format_labeled([("steps", describe_steps(data.order))]))
-    if fit and resources.use_gpu:
-        logger.info("%s", format_labeled([("memory", describe_memory(fit))]))
     warn_about_run_length(config, data.order.num_steps)
     warn_about_idle_workers(config, data.table, data.order)
     earlier = read_attempts(run.path) if config.training.resume else []

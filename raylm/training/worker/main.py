@@ -41,12 +41,12 @@ from raylm.training.callbacks.prefix_sharing import PrefixSharingLog
 from raylm.training.callbacks.reports import Reports
 from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
+from raylm.training.host_memory import choose_experts_folder
 from raylm.training.job import THIS_PROCESS, Launcher, Report, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.build import build_strategy
 from raylm.training.worker.data import WorkerData, receive_steps
 from raylm.training.worker.loop import train_loop
-from raylm.training.worker.memory import choose_experts_folder
 from raylm.training.worker.model_files import fetch_models
 from raylm.training.worker.overview import log_overview
 from raylm.utils.device import avoid_fragmentation

@@ -130,7 +130,7 @@ def _measure_resources(spec: CommandSpec) -> ChatResources:
     import ray
     import torch
 
-    from raylm.training.worker.memory import measure_rank_memory
+    from raylm.training.host_memory import measure_rank_memory
 
     nodes = find_nodes(spec.cluster_address)
     num_gpus = 0 if spec.use_gpu is False else int(sum_resource(nodes, "GPU"))

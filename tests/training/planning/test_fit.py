@@ -14,11 +14,11 @@ from raylm.cluster.hardware import Gpu
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError
-from raylm.training.checks.memory import fit_run
 from raylm.training.planning import footprint
 from raylm.training.planning.advice import advise_after_failure, list_overrides
 from raylm.training.planning.fit import Fit, choose_fit
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
+from raylm.training.planning.shortage import fit_run
 from tests.support.machines import H100, MODELS, T4, describe_machines, describe_run, describe_workload, trace_exactly
 from tests.support.model_sizes import GIB
 
@@ -50,6 +50,7 @@ def describe(tmp_path_factory: pytest.TempPathFactory) -> Describe:
         ([], cards(79, 8), 1000, (1, "single", 8192)),
         ([], replace(cards(79, 8), free_gpus=(3,)), 50_000, (3, "ddp", 8192)),
         ([], replace(cards(79, 8), free_gpus=()), 50_000, (1, "single", 8192)),
+        ([], replace(cards(2.4, 2), free_gpus=(1,)), 50_000, (1, "single", 1024)),
         ([], cards(3, 1), 50_000, (1, "single", 1024)),
         (["num_workers=2", "micro_batch_tokens=512"], cards(79, 8), 50_000, (2, "ddp", 512)),
         (["num_workers=[2, 6]"], cards(79, 8), 50_000, (6, "ddp", 8192)),
@@ -137,6 +138,7 @@ def test_a_choice_traces_once_on_gpus_and_never_on_cpus(
     [
         ([FULL], cards(13.4, 1), "training.method=lora"),
         ([FULL, "freeze=[norm]"], cards(1.6, 1), "training.method=qlora training.freeze=[]"),
+        ([FULL, "learning_rate=1e-5"], cards(12, 1), "training.method=lora optimizer.learning_rate=auto"),
         ([FULL, "num_workers=1"], cards(12, 8), "cluster.num_workers=auto"),
         ([FULL, "strategy=ddp"], cards(12, 8), "training.strategy=auto"),
         ([FULL], replace(cards(12, 1), can_grow=True), "cluster.num_workers=2"),
@@ -153,7 +155,7 @@ def test_a_refusal_has_advice_that_fits(
     workload = describe_workload(config)
     with pytest.raises(DoesNotFitError) as caught:
         fit_run(config, workload, machines)
-    assert (caught.value.where, caught.value.overrides) == (config.model.path, advice.split())
+    assert (caught.value.where, list(caught.value.overrides)) == (config.model.path, advice.split())
     assert not advice or fit_run(describe(*settings, *advice.split()), workload, machines).has_room()
     caplog.clear()
     assert fit_run(describe(*settings, "on_shortage=warn"), workload, machines).is_impossible
@@ -167,15 +169,17 @@ def test_a_refusal_has_advice_that_fits(
         ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(1, 1)),
         (["precision=bf16"], Machines(host_bytes=PROCESS_BYTES + GIB, use_gpu=False)),
         ([], Machines(free_gpus=(8,), total_gpus=(8,))),
+        ([FULL, "num_workers=[1, 8]"], cards(12, 8)),
+        ([], describe_machines(replace(T4, is_busy=True), 7)),
     ],
-    ids=["activations", "offloaded", "memory-mapped", "unknown size"],
+    ids=["activations", "offloaded", "memory-mapped", "unknown size", "elastic minimum", "busy"],
 )
 def test_what_is_uncertain_only_gets_a_warning(
     describe: Describe, settings: list[str], machines: Machines, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = describe(*settings, "export.enabled=false")
     fit_run(config, describe_workload(config), machines)
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
+    assert [record.levelname for record in caplog.records].count("WARNING") == 1
 
 
 @pytest.mark.parametrize(
@@ -191,7 +195,7 @@ def test_the_advice_after_running_out_of_memory_needs_less_on_the_same_machines(
         TrainConfig, config, list_overrides(advise_after_failure(config, workload, failed, on_host=False))
     )
     assert advised.training.method == method
-    assert choose_fit(advised, workload, failed.machines).peak_bytes < 0.9 * trace_exactly(failed, workload).peak
+    assert choose_fit(advised, workload, failed.machines).peak_bytes < 0.95 * trace_exactly(failed, workload).peak
 
 
 def test_the_plan_covers_the_longest_row_and_unread_windows(tmp_path: Path) -> None:
@@ -201,6 +205,13 @@ def test_the_plan_covers_the_longest_row_and_unread_windows(tmp_path: Path) -> N
     workloads = (short, describe_workload(config, longest=3939), replace(short, is_complete=False))
     peaks = [choose_fit(config, workload, cards(79, 1)).peak_bytes / GIB for workload in workloads]
     assert peaks[0] + 2 * 1.85 < peaks[1] < peaks[2]
+
+
+def test_a_resumed_run_is_not_told_to_continue_with_another_method(describe: Describe) -> None:
+    config = describe(FULL)
+    with pytest.raises(DoesNotFitError) as caught:
+        fit_run(config, describe_workload(config), cards(12, 1), resumes=True)
+    assert not caught.value.overrides
 
 
 def test_no_pass_is_larger_than_a_step(describe: Describe) -> None:

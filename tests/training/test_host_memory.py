@@ -8,7 +8,7 @@ import pytest
 from raylm.runs.checkpoints.layout import find_checkpoint, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.writer import CheckpointWriter
-from raylm.training.worker.memory import RankMemory, find_host_limit, fits_in_host_memory, measure_rank_memory
+from raylm.training.host_memory import RankMemory, find_host_limit, fits_in_host_memory, measure_rank_memory
 from tests.support.ranks import Ranks
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -20,7 +20,7 @@ def test_the_fullest_node_counts() -> None:
 
 def test_the_limit_of_a_container_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "memory.max"
-    monkeypatch.setattr("raylm.training.worker.memory._CGROUP_LIMITS", (tmp_path / "absent", file))
+    monkeypatch.setattr("raylm.training.host_memory._CGROUP_LIMITS", (tmp_path / "absent", file))
     file.write_text("max\n")
     assert measure_rank_memory(1.0).node_free > 1000
     file.write_text("1000\n")
@@ -39,7 +39,7 @@ def _try_nodes(rank: int, world_size: int) -> list[bool]:
     answers = []
     for nodes, sizes in (("aa", (90, 10)), ("aa", (90, 11)), ("ab", (100, 100)), ("ab", (0, 101))):
         memory = RankMemory(nodes[rank], 250, 1000)
-        with mock.patch("raylm.training.worker.memory.measure_rank_memory", return_value=memory):
+        with mock.patch("raylm.training.host_memory.measure_rank_memory", return_value=memory):
             answers.append(fits_in_host_memory(sizes[rank], world_size=world_size))
     return answers
 
@@ -48,7 +48,7 @@ def test_a_run_only_copies_its_state_while_there_is_room(tiny_model_dir: Path, t
     config = make_config(tiny_model_dir, tmp_path, "training.max_steps=3", "checkpoint.interval_steps=1")
     memories = [RankMemory("a", 2**40, 0), RankMemory("a", 1000, 0)]
     with (
-        mock.patch("raylm.training.worker.memory.measure_rank_memory", side_effect=memories),
+        mock.patch("raylm.training.host_memory.measure_rank_memory", side_effect=memories),
         mock.patch.object(CheckpointWriter, "save", autospec=True, side_effect=CheckpointWriter.save) as save,
     ):
         run_in_process(config, Rows())

@@ -5,27 +5,34 @@ The planner has never met a GPU. So it refuses a run only for what's certain: we
 
 import logging
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError, HostMemoryError, OutOfMemoryError, RaylmError, first_line
 from raylm.runs.changes import MAY_CHANGE, matches
 from raylm.runs.run_dir import RunDir
+from raylm.training.checks.disk import find_disk_shortage
 from raylm.training.data.datasets import PreparedData
+from raylm.training.data.workload import Workload
 from raylm.training.launch.failures import record_failure
-from raylm.training.planning.advice import advise_after_failure, advise_settings, list_overrides
+from raylm.training.planning.advice import Settings, advise_after_failure, advise_settings, list_overrides
 from raylm.training.planning.fit import Fit, choose_fit
 from raylm.training.planning.hardware import Machines
-from raylm.training.planning.workload import Workload
-from raylm.utils.formatting import format_count, format_gib
+from raylm.training.planning.memory import FP32, estimate_file_bytes
+from raylm.utils.formatting import format_count, format_gib, format_labeled
 
 logger = logging.getLogger(__name__)
 
 _TRY_ANYWAY = "To try anyway, set cluster.on_shortage=warn."
 
 
-def fit_run(config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool = False) -> Fit | None:
+def fit_run(
+    config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool = False, resumes: bool = False
+) -> Fit | None:
     """Returns `choose_fit`'s choice, and warns if memory is tight. Returns None if the run can't be planned.
+
+    Args:
+        resumes: Whether the run continues from a checkpoint, which limits the settings that can change.
 
     Raises:
         DoesNotFitError: The weights, gradients and optimizer state alone are too large.
@@ -34,6 +41,12 @@ def fit_run(config: TrainConfig, workload: Workload, machines: Machines, *, fewe
         if machines.use_gpu and config.cluster.num_workers == "auto":
             logger.warning("The GPUs' size is unknown, so the run uses one GPU. For more, set cluster.num_workers.")
         return None
+    if machines.gpu and machines.gpu.is_busy:
+        logger.warning(
+            "Another program leaves only %s GiB on a GPU that Ray may assign, so the run is planned for that. Stop the "
+            "program, or start Ray with a CUDA_VISIBLE_DEVICES that leaves its GPU out.",
+            format_gib(machines.gpu.memory_bytes),
+        )
     try:
         fit = choose_fit(config, workload, machines, fewest=fewest)
     except Exception as error:  # a model's own code may train, but not run without weights
@@ -43,9 +56,11 @@ def fit_run(config: TrainConfig, workload: Workload, machines: Machines, *, fewe
         )
         return None
     if fit.is_impossible:
-        refuse_or_warn(_make_refusal(config, workload, fit), config)
+        refuse_or_warn(_make_refusal(config, workload, fit, resumes=resumes), config)
     elif not fit.has_room():
         logger.warning("The run may run out of memory: %s. `raylm plan` shows what would help.", describe_memory(fit))
+    elif machines.use_gpu:
+        logger.info("%s", format_labeled([("memory", describe_memory(fit))]))
     if config.export.enabled and 0 < machines.host_bytes < fit.memory.exporting:
         logger.warning(
             "The export needs %s GiB of host memory, but a node has %s GiB. If it fails, run `raylm export` elsewhere.",
@@ -53,6 +68,18 @@ def fit_run(config: TrainConfig, workload: Workload, machines: Machines, *, fewe
             format_gib(machines.host_bytes),
         )
     return fit
+
+
+def check_disks(fit: Fit, run: RunDir, num_steps: int) -> None:
+    """Raises RunDirError if the download, the checkpoints and the export don't fit on the workers' disks."""
+    checkpoint_bytes, export_bytes = estimate_file_bytes(fit.config, fit.footprint.module)
+    if run.uri:  # the export downloads the checkpoint's weights
+        export_bytes += FP32 * fit.footprint.num_trainable
+    shortage = find_disk_shortage(
+        fit.config, run, checkpoint_bytes=checkpoint_bytes, export_bytes=export_bytes, num_steps=num_steps
+    )
+    if shortage:
+        refuse_or_warn(shortage, fit.config)
 
 
 def refuse_or_warn(shortage: RaylmError, config: TrainConfig) -> None:
@@ -68,7 +95,11 @@ def describe_memory(fit: Fit) -> str:
     if fit.fills_host:
         return f"{format_gib(fit.node_bytes)} of {format_gib(fit.machines.host_bytes)} GiB of host memory planned"
     amounts = f"{format_gib(fit.peak_bytes)} of {format_gib(fit.limit_bytes)} GiB planned"
-    return f"{amounts} per GPU" if fit.machines.use_gpu else f"{amounts} per worker, without activations"
+    return (
+        f"{amounts} per GPU, on {format_count(fit.memory.workers, 'GPU')}"
+        if fit.machines.use_gpu
+        else f"{amounts} per worker, without activations"
+    )
 
 
 @contextmanager
@@ -78,9 +109,11 @@ def advise_when_out_of_memory(data: PreparedData, fit: Fit | None, run: RunDir) 
         yield
     except OutOfMemoryError as error:
         on_host = isinstance(error, HostMemoryError)
-        settings = advise_after_failure(data.config, data.workload, fit, on_host=on_host) if fit else {}
+        settings: Settings = {}
+        with suppress(Exception):  # as in `fit_run`
+            settings = advise_after_failure(data.config, data.workload, fit, on_host=on_host) if fit else {}
         overrides = " ".join(list_overrides(settings))
-        if not all(matches(key, MAY_CHANGE) for key in settings):
+        if _needs_new_run(settings):
             error.replace_remedy(f"To need less, start a new run with {overrides}.")
         elif settings:
             error.replace_remedy(f"To need less, continue with {overrides} training.resume=auto.")
@@ -88,7 +121,7 @@ def advise_when_out_of_memory(data: PreparedData, fit: Fit | None, run: RunDir) 
             raise
 
 
-def _make_refusal(config: TrainConfig, workload: Workload, fit: Fit) -> DoesNotFitError:
+def _make_refusal(config: TrainConfig, workload: Workload, fit: Fit, *, resumes: bool) -> DoesNotFitError:
     machines = fit.machines
     device = machines.gpu.name if machines.gpu else "CPU worker"
     place = f"on each {device}"
@@ -103,8 +136,19 @@ def _make_refusal(config: TrainConfig, workload: Workload, fit: Fit) -> DoesNotF
         f"its weights, gradients and optimizer state alone need {format_gib(needed)} GiB {place}, where "
         f"{format_gib(available)} GiB are available."
     )
-    overrides = list_overrides(advise_settings(config, workload, machines))
-    remedy = f"It fits with {' '.join(overrides)}." if overrides else "Use a smaller model, or more or larger GPUs."
-    error = DoesNotFitError(config.model.path, problem, remedy)
+    settings: Settings = {}
+    with suppress(Exception):  # as in `fit_run`
+        settings = advise_settings(config, workload, machines)
+    overrides = list_overrides(settings)
+    if not overrides:
+        return DoesNotFitError(config.model.path, problem, "Use a smaller model, or more or larger GPUs.")
+    if resumes and _needs_new_run(settings):
+        remedy = f"Resume it on larger machines, or start a new run with {' '.join(overrides)}."
+        return DoesNotFitError(config.model.path, problem, remedy)
+    error = DoesNotFitError(config.model.path, problem, f"It fits with {' '.join(overrides)}.")
     error.overrides = overrides
     return error
+
+
+def _needs_new_run(settings: Settings) -> bool:
+    return not all(matches(key, MAY_CHANGE) for key in settings)
