@@ -84,7 +84,8 @@ def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.dev
         router_aux_loss_coef=config.loss.router_aux_loss_coef,
     )
     if not (config.shards_weights or config.parks_blocks(precision)):
-        for block in track(get_decoder_blocks(model), "quantizing"):
-            quantize_weights(block, device)
+        if config.method.quantized:
+            for block in track(get_decoder_blocks(model), "quantizing"):
+                quantize_weights(block, device)
         convert_weights(model.to(device), precision)
     return module

@@ -16,6 +16,7 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.inference.score import ScoreStage, check_scoring
 from raylm.models.load import load_model
+from raylm.objectives.build import make_module
 from raylm.objectives.load import freeze_model, load_checked
 from raylm.objectives.roles import make_policy_use
 from raylm.rollouts.rewards import ModelScorer, RolloutGroup
@@ -234,3 +235,9 @@ def test_teacher_and_reward_model_have_their_own_revisions(
         check("teacher", "team/teacher")
     with pytest.raises(ConfigError, match=r"teacher_revision needs objective\.teacher"):
         check("policy", tiny_model_dir, revision)
+
+
+def test_a_model_may_mix_classes_of_blocks(tmp_path: Path) -> None:
+    folder = build_family(tmp_path / "model", "jamba", attn_layer_period=2, attn_layer_offset=1)
+    config = make_config(folder, tmp_path)
+    assert make_module(load_model(config.model, CPU), config, CPU, "fp32").named_trainable_parameters()
