@@ -4,29 +4,23 @@ The workers decide, because a restart can bring different nodes or a different n
 """
 
 import logging
-import math
 import socket
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
 import torch.distributed as dist
 
 from raylm.config.train import TrainConfig
 from raylm.models.experts.quantized import list_expert_matrices
 from raylm.models.load import build_meta_model, read_stored_dtype
 from raylm.training.job import WorkerJob
+from raylm.utils.cores import read_free_host_bytes, read_host_bytes
 from raylm.utils.formatting import format_gib
 
 logger = logging.getLogger(__name__)
 
-_CGROUP_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
-"""Files with the memory limit of a container, in versions 2 and 1 of cgroups."""
-_CGROUP_USAGE = ("anon", "shmem", "rss")
-"""The entries in either version's memory.stat that the kernel can't reclaim, unlike cached files."""
 _RAY_RESERVE_RATIO = 0.05
 """Ray kills workers when less than this fraction of a node's memory is free."""
 _HOST_SHARE_OF_EXPERTS = 0.8
@@ -91,31 +85,13 @@ def fits_in_host_memory(num_bytes: int, *, world_size: int) -> bool:
 
 def measure_rank_memory(host_share: float) -> RankMemory:
     """Returns the memory that this process can use now."""
-    host = psutil.virtual_memory()
-    container = _read_container_limit()
-    reserved = min(host.total, container) * host_share
-    return RankMemory(socket.gethostname(), min(host.available, container - _read_container_usage()), reserved)
+    return RankMemory(socket.gethostname(), read_free_host_bytes(), read_host_bytes() * host_share)
 
 
 def find_host_limit(ranks: Sequence[RankMemory]) -> float:
     """Returns the bytes of host memory that every rank has."""
     ranks_by_node = Counter(rank.node for rank in ranks)
     return min(min(rank.node_free / ranks_by_node[rank.node], rank.host_reserved) for rank in ranks)
-
-
-def _read_container_limit() -> float:
-    for file in _CGROUP_LIMITS:
-        with suppress(OSError, ValueError):  # no such file, or `max`
-            return int(file.read_text())
-    return math.inf
-
-
-def _read_container_usage() -> int:
-    for file in _CGROUP_LIMITS:
-        with suppress(OSError):
-            entries = map(str.split, file.with_name("memory.stat").read_text().splitlines())
-            return sum(int(entry[1]) for entry in entries if entry[0] in _CGROUP_USAGE)
-    return 0
 
 
 def _count_quantized_expert_weights(config: TrainConfig) -> int:

@@ -28,12 +28,22 @@ def count_cores() -> int:
 
 def read_host_bytes() -> int:
     """Returns this machine's total memory, or this process's cgroup limit if that's lower."""
-    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
-    for folder in _list_cgroups("memory", _MEMBERSHIP_FILE, _CGROUP_MOUNT):
-        for file in ("memory.max", "memory.limit_in_bytes"):  # cgroup v2 and v1
-            with suppress(OSError, ValueError):  # no such file, or `max`
-                limits.append(int((folder / file).read_text()))
-    return min(limits)
+    return min([os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *_read_memory_limits().values()])
+
+
+def read_free_host_bytes() -> int:
+    """Returns how much more memory this process can take. Cached files count as free."""
+    import psutil
+
+    free = psutil.virtual_memory().available
+    for folder, limit in _read_memory_limits().items():
+        used = 0
+        with suppress(OSError, ValueError):
+            stat = dict(map(str.split, (folder / "memory.stat").read_text().splitlines()))
+            keys = ("anon", "shmem") if "anon" in stat else ("total_rss", "total_shmem")  # cgroup v2 and v1
+            used = sum(int(stat.get(key, 0)) for key in keys)
+        free = min(free, limit - used)
+    return free
 
 
 def read_requested_threads() -> int | None:
@@ -65,6 +75,15 @@ def _read_quotas(membership_file: Path, mount: Path) -> Iterator[int]:
                 quota, period = " ".join((folder / file).read_text() for file in files).split()
                 if quota.isdigit():  # `max` and -1 mean no limit
                     yield max(1, int(quota) // int(period))
+
+
+def _read_memory_limits() -> dict[Path, int]:
+    limits = {}
+    for folder in _list_cgroups("memory", _MEMBERSHIP_FILE, _CGROUP_MOUNT):
+        for file in ("memory.max", "memory.limit_in_bytes"):  # cgroup v2 and v1
+            with suppress(OSError, ValueError):  # no such file, or `max`
+                limits[folder] = int((folder / file).read_text())
+    return limits
 
 
 def _list_cgroups(controller: str, membership_file: Path, mount: Path) -> Iterator[Path]:

@@ -18,16 +18,20 @@ def test_the_fullest_node_counts() -> None:
     assert find_host_limit([RankMemory("a", 100, 30)]) == 30
 
 
-def test_the_limit_of_a_container_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    file = tmp_path / "memory.max"
-    monkeypatch.setattr("raylm.training.host_memory._CGROUP_LIMITS", (tmp_path / "absent", file))
+@pytest.mark.parametrize("group", ["", "slurm/job"])
+def test_the_limit_of_a_cgroup_counts(group: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = tmp_path / group / "memory.max"
+    file.parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / "self").write_text(f"0::/{group}/step")
+    monkeypatch.setattr("raylm.utils.cores._MEMBERSHIP_FILE", tmp_path / "self")
+    monkeypatch.setattr("raylm.utils.cores._CGROUP_MOUNT", tmp_path)
     file.write_text("max\n")
     assert measure_rank_memory(1.0).node_free > 1000
     file.write_text("1000\n")
     memory = measure_rank_memory(0.25)
     assert (memory.node_free, memory.host_reserved) == (1000, 250)
-    for stat in ("anon 300\nfile 650\nshmem 100\n", "cache 650\nrss 300\nshmem 100\ntotal_rss 300\n"):
-        (tmp_path / "memory.stat").write_text(stat)
+    for stat in ("anon 300\nfile 650\nshmem 100\n", "cache 650\nrss 7\nshmem 9\ntotal_rss 300\ntotal_shmem 100\n"):
+        file.with_name("memory.stat").write_text(stat)
         assert measure_rank_memory(1.0).node_free == 600
 
 
