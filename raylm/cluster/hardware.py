@@ -24,12 +24,14 @@ class Gpu:
         memory_bytes: The VRAM that a new process can use.
         capability: CUDA's compute capability, such as (7, 5) for a T4.
         is_busy: Whether a program that Ray doesn't know about is using it.
+        idle_bytes: The VRAM without that program, if known.
     """
 
     name: str
     memory_bytes: int
     capability: tuple[int, int] = (8, 0)
     is_busy: bool = field(default=False, compare=False)
+    idle_bytes: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +102,9 @@ def summarize_nodes(nodes: Sequence[NodeStatus]) -> Hardware:
             continue
         gpus = sorted(node.gpus[: node.num_gpus], key=lambda gpu: gpu.total_bytes - gpu.free_bytes)
         unreserved = gpus[: node.num_unreserved]
-        candidates += [Gpu(gpu.name, gpu.free_bytes, gpu.capability, gpu.is_busy) for gpu in unreserved]
+        candidates += [
+            Gpu(gpu.name, gpu.free_bytes, gpu.capability, gpu.is_busy, gpu.total_bytes) for gpu in unreserved
+        ]
         candidates += [Gpu(gpu.name, gpu.total_bytes, gpu.capability) for gpu in gpus[node.num_unreserved :]]
         num_busy = sum(gpu.is_busy for gpu in unreserved)
         free_gpus.append(node.num_unreserved - num_busy)

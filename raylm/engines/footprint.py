@@ -3,16 +3,12 @@
 import logging
 import math
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.models.files.folder import INDEX_FILE, fetch_model_files, read_config_json, read_json
+from raylm.models.files.folder import read_config_json
+from raylm.models.files.weight_sizes import read_weight_sizes
 from raylm.models.sizes import list_layer_configs
-from raylm.storage.filesystem import get_scheme
-from raylm.storage.remote_path import parse_path, read_file_size
-from raylm.storage.urls import HUB_TIMEOUT_S
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -58,22 +54,11 @@ def read_footprint(folder: str, arguments: Mapping[str, Any], *, has_bf16: bool 
     """
     revision = arguments.get("revision")
     try:
-        file_bytes = count_weight_bytes(folder, revision)
+        file_bytes = sum(read_weight_sizes(folder, revision).values())
         return estimate_footprint(read_config_json(folder, revision), file_bytes, arguments, has_bf16=has_bf16)
     except Exception as error:  # the Hub's errors have no common class, and vLLM knows more configs than we do
         logger.debug("%s: could not estimate its size (%s)", folder, type(error).__name__)
         return None
-
-
-def count_weight_bytes(folder: str, revision: str | None = None) -> int:
-    """Returns the size of a model's weight files, without other copies of them, such as Mistral's consolidated file."""
-    is_on_hub = not (get_scheme(folder) or Path(folder).is_dir())
-    root = parse_path(fetch_model_files([INDEX_FILE], folder, revision) if is_on_hub else folder)
-    names = set(read_json(root / INDEX_FILE).get("weight_map", {}).values()) or {"model.safetensors"}
-    if not is_on_hub:
-        return sum(read_file_size(root / name) for name in names)
-    with ThreadPoolExecutor() as pool:
-        return sum(pool.map(lambda name: _read_hub_file_size(folder, name, revision), names))
 
 
 def estimate_footprint(
@@ -82,6 +67,7 @@ def estimate_footprint(
     """Returns the footprint of a model with this config.json and this many bytes of weight files."""
     from transformers import CONFIG_MAPPING, PreTrainedConfig
 
+    from raylm.models.files.dequantize import get_quantization
     from raylm.models.precision import choose_precision
 
     text = config_json.get("text_config") or config_json.get("transformer_layer_config") or config_json
@@ -90,7 +76,11 @@ def estimate_footprint(
     layers = list_layer_configs(config)
     precision = choose_precision(arguments.get("dtype") or "auto", config, on_gpu=True, has_bf16=has_bf16)
     value_bytes = 4 if precision in ("fp32", "float32") else 2
-    quantization = config_json.get("quantization_config") or text.get("quantization_config") or {}
+    quantization = get_quantization(config_json)
+    if quantization.get("load_in_4bit"):  # vLLM gets its bf16 form, in which all but the embeddings grow fourfold
+        num_tables = 1 if getattr(config, "tie_word_embeddings", False) else 2
+        file_bytes += 3 * (file_bytes - 2 * num_tables * config.vocab_size * config.hidden_size)
+        quantization = {}
     weight_bytes = file_bytes
     if not quantization:
         stored_bytes = 4 if "float32" in (config_json.get("dtype"), config_json.get("torch_dtype")) else 2
@@ -106,15 +96,6 @@ def estimate_footprint(
         if kind not in _LAYERS_WITHOUT_CACHE
     )
     return ModelFootprint(weight_bytes, caches, math.gcd(*(_count_parts(layer, quantization) for layer in layers)))
-
-
-def _read_hub_file_size(model: str, name: str, revision: str | None) -> int:
-    """Asks for the file's headers, because a mirror's file list may have no sizes."""
-    from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
-
-    if isinstance(cached := try_to_load_from_cache(model, name, revision=revision), str):
-        return Path(cached).stat().st_size
-    return get_hf_file_metadata(hf_hub_url(model, name, revision=revision), timeout=HUB_TIMEOUT_S).size or 0
 
 
 def _estimate_cache(layer: "PreTrainedConfig", kind: str, num_tokens: int, value_bytes: int) -> tuple[int, int]:

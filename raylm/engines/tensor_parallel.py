@@ -88,8 +88,11 @@ def plan_split(
         return Split(1, needs)
     nodes = [sum(hardware.total_gpus)] if spans_nodes(arguments) else hardware.total_gpus
     sizes = _list_sizes(needs, nodes, 1 if hardware.can_grow else num_replicas, max_gpus)
-    room = max(0, hardware.gpu.memory_bytes * (needs.gpu_memory_utilization - _ACTIVATION_SHARE) - CUDA_BYTES)
-    size = next((size for size in sizes if needs.count_gpu_bytes(size) <= room), sizes[-1])
+    share = needs.gpu_memory_utilization - _ACTIVATION_SHARE
+    room = max(0, hardware.gpu.memory_bytes * share - CUDA_BYTES)
+    # If another program has filled one GPU, taking more of them only makes it likelier to get that one.
+    limits = (room, hardware.gpu.idle_bytes * share - CUDA_BYTES)
+    size = next((size for limit in limits for size in sizes if needs.count_gpu_bytes(size) <= limit), sizes[-1])
     amounts = (
         f"its weights and KV cache need {format_gib(needs.count_gpu_bytes(size))} GiB per GPU, "
         f"and each {hardware.gpu.name} has room for {format_gib(room)} GiB"

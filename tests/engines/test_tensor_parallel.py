@@ -14,9 +14,10 @@ from raylm.cluster.hardware import Gpu, Hardware
 from raylm.cluster.placement import Node
 from raylm.config.generate import GenerateConfig
 from raylm.config.serving import ServeConfig
-from raylm.engines.footprint import count_weight_bytes, estimate_footprint, read_footprint
+from raylm.engines.footprint import estimate_footprint, read_footprint
 from raylm.engines.tensor_parallel import plan_split
 from raylm.inference.generate import _fit_to_cluster
+from raylm.models.files.weight_sizes import read_weight_sizes
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.upgrade import check_upgrade
 from raylm.storage.safetensors_header import encode_header
@@ -34,6 +35,7 @@ LLAMA_8B = {
 LLAMA_70B = LLAMA_8B | {"hidden_size": 8192, "num_attention_heads": 64, "num_hidden_layers": 80}
 QWEN_7B = LLAMA_8B | {"hidden_size": 3584, "num_attention_heads": 28, "num_key_value_heads": 4}
 AWQ = {"quantization_config": {"quant_method": "awq", "group_size": 128}}
+BNB = {"quantization_config": {"quant_method": "bitsandbytes", "load_in_4bit": True}, "vocab_size": 128256}
 
 
 def write_model(folder: Path, config: dict[str, Any], gib: int) -> str:
@@ -58,6 +60,8 @@ def write_model(folder: Path, config: dict[str, Any], gib: int) -> str:
         (LLAMA_8B | {"dtype": "float32"}, 30, {}, L4, 1, True),
         (LLAMA_70B, 132, {}, H100, 4, True),
         (LLAMA_70B, 132, {"quantization": "fp8"}, H100, 2, True),
+        (LLAMA_8B | BNB, 5, {}, L4, 1, True),
+        (LLAMA_70B | BNB, 37, {}, H100, 4, True),
         (LLAMA_70B | AWQ, 37, {"quantization": "awq"}, L4, 4, True),
         (LLAMA_70B | AWQ | {"intermediate_size": 29568}, 37, {}, L4, 1, False),
         (LLAMA_70B, 132, {}, replace(H100, free_gpus=(0,)), 4, True),
@@ -65,6 +69,7 @@ def write_model(folder: Path, config: dict[str, Any], gib: int) -> str:
         (LLAMA_70B, 132, {"distributed_executor_backend": "ray"}, replace(L4, total_gpus=(4, 4)), 8, True),
         ({"model_type": "gemma3_text"}, 10, {}, L4, 1, True),
         ({"model_type": "gemma3_text"}, 10, {}, replace(L4, gpu=Gpu("no bf16", 22 * GIB, (7, 5))), 2, True),
+        (LLAMA_8B, 15, {}, replace(H100, gpu=Gpu("H100", GIB, idle_bytes=80 * GIB)), 1, False),
         (QWEN_7B, 100, {}, L4, 4, False),
         (LLAMA_70B, 132, {}, replace(H100, gpu=None), 1, True),
         ({"model_type": "unheard_of"}, 132, {}, H100, 1, True),
@@ -121,7 +126,8 @@ def test_a_cached_hub_model_is_measured_offline(tmp_path: Path, monkeypatch: pyt
     snapshot = tmp_path / "models--org--m" / "snapshots" / ("a" * 40)
     snapshot.mkdir(parents=True)
     (snapshot / "model.safetensors").write_bytes(bytes(7))
-    assert count_weight_bytes("org/m", snapshot.name) == 7
+    (snapshot / "config.json").write_text("{}")
+    assert read_weight_sizes("org/m", snapshot.name) == {snapshot / "model.safetensors": 7}
 
 
 def plan(model: str, hardware: Hardware, running: ServePlan | None = None, **settings: Any) -> ServePlan:

@@ -12,12 +12,11 @@ from raylm.cluster.connection import call_on_nodes, is_on_cluster
 from raylm.cluster.placement import list_nodes
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError, RunDirError
-from raylm.models.files.download import open_model_uri
-from raylm.models.files.folder import INDEX_FILE, fetch_model_files, list_model_files, read_json
+from raylm.models.files.folder import fetch_model_files, list_model_files
+from raylm.models.files.weight_sizes import read_weight_sizes
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, list_checkpoints, parse_checkpoint_step
 from raylm.runs.run_dir import RunDir
 from raylm.storage.filesystem import get_scheme
-from raylm.storage.urls import HUB_TIMEOUT_S
 from raylm.utils.formatting import format_count, format_gib, join_names
 
 
@@ -122,31 +121,19 @@ def _list_downloads(config: TrainConfig) -> Iterator[_Need]:
         if not model or Path(model).exists():
             continue
         folder = Path(fetch_model_files(["config.json"], model, revision))
-        if not folder.is_dir() or (folder / "model.safetensors").is_file():
+        num_bytes = 0
+        with suppress(Exception):  # the download will report it
+            num_bytes = sum(size for file, size in read_weight_sizes(model, revision).items() if not file.exists())
+        if not num_bytes or _has_bf16_copy(folder):
             continue
-        fetch_model_files([INDEX_FILE], model, revision)
-        names = set(read_json(folder / INDEX_FILE).get("weight_map", {}).values()) or {"model.safetensors"}
-        missing = [name for name in names if not (folder / name).is_file()]
-        if get_scheme(model):
-            num_bytes = sum(size for name, size in open_model_uri(model).list_sizes().items() if name in missing)
-        else:
-            num_bytes = _measure_hub_files(model, folder, missing) if missing else 0
         setting = "XDG_CACHE_HOME" if get_scheme(model) else "HF_HUB_CACHE"
         yield _Need(f"the {format_gib(num_bytes)} GiB download of {model}", folder, setting, num_bytes, num_bytes)
 
 
-def _measure_hub_files(model: str, snapshot: Path, names: Iterable[str]) -> int:
-    """Returns the bytes to download. Commits share unchanged files, and a model's bf16 copy replaces all of them."""
-    from huggingface_hub import get_hf_file_metadata, hf_hub_url
+def _has_bf16_copy(snapshot: Path) -> bool:
+    from raylm.models.files.dequantize import find_converted_snapshot  # imports PyTorch
 
-    from raylm.models.files.dequantize import find_converted_snapshot
-
-    if not find_converted_snapshot(snapshot):
-        with suppress(Exception):  # the Hub's errors have no common class, and the download will report them
-            urls = [hf_hub_url(model, name, revision=snapshot.name) for name in names]
-            files = [get_hf_file_metadata(url, timeout=HUB_TIMEOUT_S) for url in urls]
-            return sum(file.size or 0 for file in files if not (snapshot.parents[1] / f"blobs/{file.etag}").exists())
-    return 0
+    return find_converted_snapshot(snapshot) is not None
 
 
 def _find_existing(folder: Path) -> Path:

@@ -1,0 +1,34 @@
+"""Measures a model's weight files without downloading them."""
+
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+from raylm.models.files.download import open_model_uri
+from raylm.models.files.folder import INDEX_FILE, fetch_model_files, read_json
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.urls import HUB_TIMEOUT_S
+
+
+def read_weight_sizes(model: str, revision: str | None = None) -> dict[Path, int]:
+    """Returns the size of each weight file, by the path where this node has it or would download it.
+
+    Leaves out other copies of the weights, such as Mistral's consolidated file. Passes on the Hub's errors, which have
+    no common class.
+    """
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url
+
+    folder = Path(fetch_model_files(["config.json"], model, revision))
+    names = {"model.safetensors"}
+    if not (folder / "model.safetensors").is_file():
+        fetch_model_files([INDEX_FILE], model, revision)
+        names = set(read_json(folder / INDEX_FILE).get("weight_map", {}).values()) or names
+    if get_scheme(model):
+        source = open_model_uri(model)
+        return {folder / name: (source / name).read_size() for name in names}
+    if folder == Path(model) or all((folder / name).is_file() for name in names):
+        return {folder / name: (folder / name).stat().st_size for name in names}
+    urls = [hf_hub_url(model, name, revision=folder.name) for name in names]  # a mirror's file list may have no sizes
+    with ThreadPoolExecutor() as pool:
+        files = pool.map(partial(get_hf_file_metadata, timeout=HUB_TIMEOUT_S), urls)
+        return {folder.parents[1] / f"blobs/{file.etag}": file.size or 0 for file in files}  # commits share blobs
