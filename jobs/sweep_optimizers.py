@@ -16,6 +16,7 @@ parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", he
 parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
 parser.add_argument("--output", default="~/raylm-runs/optimizers", help="a folder that all nodes share")
 parser.add_argument("--optimizers", nargs="+", default=["adamw", "lion", "sophia"], help="see docs/optimizers.md")
+parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
 
 def main(args: argparse.Namespace) -> None:
@@ -23,6 +24,7 @@ def main(args: argparse.Namespace) -> None:
         model=args.model,
         data=args.data,
         eval_ratio=0.1,
+        use_gpu=args.use_gpu,
         num_epochs=1,
         space={
             "optimizer.name": {"choice": args.optimizers},

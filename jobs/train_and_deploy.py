@@ -3,8 +3,9 @@
     ray job submit --working-dir . -- python jobs/train_and_deploy.py --output /shared/runs/assistant-1
     python serve/client.py "Who are you?"  # on the head node
 
-The server outlives the job, and a later job with a new --output upgrades it. If the model isn't better, the job fails
-and leaves the server alone. Without a cluster, Ray and the server stop when this program ends.
+The server outlives the job, and a later job with a new --output upgrades it. With GPUs, that job needs a spare one,
+because the server keeps its own. If the model isn't better, the job fails and leaves the server alone. Without a
+cluster, Ray and the server stop when this program ends.
 """
 
 import argparse
@@ -19,6 +20,7 @@ parser.add_argument("--test-data", default="examples/data/identity_heldout.json"
 parser.add_argument("--output", default="~/raylm-runs/assistant", help="a folder that all nodes share")
 parser.add_argument("--num-workers", type=int, default=1, help="one per GPU")
 parser.add_argument("--port", type=int, default=8000, help="the server's port")
+parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
 
 def main(args: argparse.Namespace) -> None:
@@ -27,6 +29,7 @@ def main(args: argparse.Namespace) -> None:
             model=args.model,
             data=args.data,
             num_workers=args.num_workers,
+            use_gpu=args.use_gpu,
             num_epochs=1,
             output=f"{args.output}/fine-tuned",
             resume="auto",
@@ -34,12 +37,15 @@ def main(args: argparse.Namespace) -> None:
         if run.stopped:
             sys.exit("Not deployed: training was stopped. Submit the job again to resume.")
 
-        comparison = raylm.evaluate(run, against=args.model, data=args.test_data, output=f"{args.output}/evals")
+        comparison = raylm.evaluate(
+            run, against=args.model, data=args.test_data, use_gpu=args.use_gpu, output=f"{args.output}/evals"
+        )
         print(comparison)
         if comparison.verdict != "better":
             sys.exit(f"Not deployed: the verdict is '{comparison.verdict}'.")
 
-        deployment = raylm.deploy(run, name="assistant", port=args.port)
+        num_gpus = {"auto": "auto", "true": 1, "false": 0}[args.use_gpu]
+        deployment = raylm.deploy(run, name="assistant", num_gpus=num_gpus, port=args.port)
         print(f"Serving at {deployment.url}/v1 until Ray stops.")
 
 

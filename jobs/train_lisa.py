@@ -14,6 +14,7 @@ parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", he
 parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
 parser.add_argument("--output", default="~/raylm-runs/lisa", help="a folder that all nodes share")
 parser.add_argument("--num-workers", type=int, default=1, help="one per GPU")
+parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
 
 def main(args: argparse.Namespace) -> None:
@@ -24,6 +25,7 @@ def main(args: argparse.Namespace) -> None:
         method="lisa",
         lisa={"num_active_layers": 2, "interval_steps": 5},  # switch often in a short run, so more layers get a turn
         num_workers=args.num_workers,
+        use_gpu=args.use_gpu,
         num_epochs=1,
         output=args.output,
         resume="auto",

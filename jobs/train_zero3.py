@@ -3,7 +3,7 @@
     ray job submit --working-dir . -- python jobs/train_zero3.py --output /shared/runs/zero3
 
 ZeRO-3 shards the weights, gradients and optimizer state across the Ray Train workers, so add workers for a larger
-model. If the job is interrupted, submit it again to resume.
+model. With a single GPU, pass --num-workers 1. If the job is interrupted, submit it again to resume.
 """
 
 import argparse
@@ -17,6 +17,7 @@ parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", he
 parser.add_argument("--data", default="examples/tickets.csv", help="CSV file, folder or URI")
 parser.add_argument("--output", default="~/raylm-runs/zero3", help="a folder that all nodes share")
 parser.add_argument("--num-workers", type=int, default=2, help="one per GPU")
+parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
 
 def to_conversation(ticket: dict[str, str]) -> dict[str, list[dict[str, str]]]:
@@ -37,6 +38,7 @@ def main(args: argparse.Namespace) -> None:
             strategy="deepspeed",
             deepspeed={"stage": 3},
             num_workers=args.num_workers,
+            use_gpu=args.use_gpu,
             num_epochs=1,
             output=args.output,
             resume="auto",

@@ -15,7 +15,8 @@ applications:
       max_model_len: 8192
       num_replicas: [1, 4] # autoscaling: minimum and maximum
       target_ongoing_requests: 32 # per replica
+      num_gpus: 2 # per replica, on one node
       engine:
-        tensor_parallel_size: 2 # GPUs per replica, on one node
+        tensor_parallel_size: 2 # splits the model across them
       limits:
         request_timeout_s: 300

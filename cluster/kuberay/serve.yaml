@@ -19,7 +19,7 @@ spec:
           model: HuggingFaceTB/SmolLM2-135M-Instruct # or an export, such as /shared/runs/tiny/export
           num_replicas: [1, 4] # autoscaling: minimum and maximum
           num_cpus: 4
-          num_gpus: 0 # per replica
+          num_gpus: 0 # per replica; set to 1 with GPUs, or they stay idle
   rayClusterConfig:
     rayVersion: 2.61.0
     authOptions: {mode: token} # protects Ray's ports; the server's API key is set below

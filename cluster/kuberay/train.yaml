@@ -10,7 +10,7 @@ metadata:
 spec:
   entrypoint: >-
     python /home/raylm/app/jobs/train_zero3.py --model HuggingFaceTB/SmolLM2-135M-Instruct
-    --data /home/raylm/app/examples/tickets.csv --output /shared/runs/zero3 --num-workers 2
+    --data /home/raylm/app/examples/tickets.csv --output /shared/runs/zero3 --num-workers 2 --use-gpu false
   backoffLimit: 2 # retries, each on a new cluster
   preRunningDeadlineSeconds: 1800 # how long to wait for nodes and images
   shutdownAfterJobFinishes: true
@@ -50,6 +50,6 @@ spec:
                 volumeMounts: *mounts
                 resources:
                   # Enough for examples/methods/lisa_7b.yaml. For this small model, 16Gi is plenty.
-                  limits: {cpu: 4, memory: 48Gi} # with GPUs, add nvidia.com/gpu: 1
+                  limits: {cpu: 4, memory: 48Gi} # with GPUs, add nvidia.com/gpu: 1, and set --use-gpu true above
             securityContext: *security
             volumes: *volumes

@@ -156,6 +156,11 @@ def _connect(
             raise make_connection_error(remote, error) from None
         origin = "" if address or os.environ.get(ADDRESS_VARIABLE) else " (from ray start; RAY_ADDRESS=local opts out)"
         logger.info("connected to the Ray cluster at %s%s", remote, origin)
+        if origin and "CUDA_VISIBLE_DEVICES" in os.environ:
+            logger.warning(
+                "The cluster's workers ignore this shell's CUDA_VISIBLE_DEVICES, and may use any GPU that ray start "
+                "could see. To run without the cluster, set RAY_ADDRESS=local."
+            )
     else:
         logger.info("starting a local Ray instance")
         with set_default_variables({**LOCAL_ENVIRONMENT, **(environment or {})}):

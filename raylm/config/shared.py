@@ -91,7 +91,7 @@ class ClusterConfig(WorkerPlacementConfig):
     """Minimum seconds between checks on whether an elastic run can grow."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
     """CPUs per worker. Without a GPU, also sets the thread count. Default: 1 with a GPU, otherwise an equal share of
-    the cluster's CPUs."""
+    the cluster's free CPUs."""
     use_gpu: bool | Literal["auto"] = "auto"
     """Reserve one GPU per worker. `auto` does so if the matching nodes have any GPU, or if `accelerator_type` is set.
     With too few GPUs, the run fails, or waits if the cluster can autoscale. If such a cluster has no GPU yet, you must

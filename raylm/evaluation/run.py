@@ -79,7 +79,7 @@ from raylm.runs.fingerprint import digest_rewards, fingerprint_template
 from raylm.runs.storage import find_run, open_existing_run
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.filesystem import format_path, get_scheme
-from raylm.utils.cores import count_cores
+from raylm.utils.cores import count_cores, read_requested_threads
 from raylm.utils.display import ReadableResult, shorten_paths
 from raylm.utils.formatting import format_count, join_names
 
@@ -418,10 +418,15 @@ def _score_locally(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) 
             placement, list_nodes(), noun="replica", count=config.num_replicas, cpus=1, gpus=1, use_gpu=config.use_gpu
         )
         nodes = placement.select(list_nodes())
-        cpus = 1
+        threads = 1
         if nodes and not use_gpu:
-            cpus = max(1, int(sum_resource(nodes, "CPU")) // len(nodes) // config.num_replicas)
-        replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu), **placement.to_options())(LocalScorer)
+            threads = max(1, int(sum_resource(nodes, "CPU")) // len(nodes) // config.num_replicas)
+        # Reserving a CPU for each thread would wait forever beside a server.
+        environment = {"env_vars": {"OMP_NUM_THREADS": str(read_requested_threads() or threads)}}
+        options = {"num_cpus": 1, "num_gpus": int(use_gpu), "runtime_env": environment, **placement.to_options()}
+        if ray.available_resources().get("CPU", 0) < config.num_replicas:
+            logger.info("waiting for %s", format_count(config.num_replicas, "free CPU"))
+        replica = ray.remote(**options)(LocalScorer)
         scorers = [replica.remote(config, files, needs_gpu=use_gpu) for _ in range(config.num_replicas)]
         pool = ray.util.ActorPool(scorers)
         try:

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from raylm.cluster.connection import connect_to_ray, is_local
-from raylm.cluster.discovery import make_no_cluster_error
+from raylm.cluster.connection import connect_to_ray, is_local, is_on_cluster
+from raylm.cluster.discovery import LOCAL, make_no_cluster_error
 from raylm.cluster.ray_internals import list_route_prefixes
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
-from raylm.errors import ServingError
+from raylm.errors import ClusterError, ServingError
 from raylm.runs.progress import show_phases
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application, make_surge_options
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock
@@ -265,6 +265,9 @@ def _connect_to_cluster(address: str | None) -> Iterator[None]:
     """Like `connect_to_ray`, but never starts a local Ray, which would end with this process."""
     if is_local(address):
         raise make_no_cluster_error("raylm deploy")
+    if address == LOCAL and is_on_cluster():
+        problem = "is local, but this process is connected to a cluster."
+        raise ClusterError("cluster_address", problem, "Remove it to use that cluster, or disconnect first.")
     with connect_to_ray(address):
         hide_serve_log()
         yield

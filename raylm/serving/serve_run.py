@@ -1,5 +1,6 @@
-"""Makes Ray's `serve run IMPORT_PATH` choose its cluster as raylm's commands do, and spare other applications."""
+"""Makes Ray's `serve run IMPORT_PATH` choose its cluster as raylm's commands do, and spare existing applications."""
 
+import logging
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,6 +12,8 @@ from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL, LOCAL_REMEDY, find_
 from raylm.errors import ServingError
 from raylm.serving.other_applications import describe_application
 from raylm.serving.status import list_applications
+
+logger = logging.getLogger(__name__)
 
 
 @contextmanager
@@ -36,4 +39,8 @@ def connect_for_serve_run() -> Iterator[None]:
             problem = f"would delete the {describe_application(names[0])} when it stops."
             remedy = f"Use raylm serve or raylm deploy, which can share a cluster. {LOCAL_REMEDY}"
             raise ServingError("serve run", problem, remedy)
+        logger.warning(
+            "When serve run stops, it also deletes any application deployed to this cluster in the meantime. "
+            "On a shared cluster, use raylm serve or raylm deploy."
+        )
         yield

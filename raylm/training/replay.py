@@ -8,16 +8,18 @@ import logging
 import math
 import os
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from raylm.cluster.discovery import LOCAL_REMEDY
 from raylm.config.load import Overrides, load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import strip_time
 from raylm.data.sources.objects import load_with_objects
-from raylm.errors import ConfigError, RunDirError
+from raylm.errors import ClusterError, ConfigError, RunDirError
 from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
 from raylm.runs.changes import list_changes
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
@@ -28,6 +30,7 @@ from raylm.runs.row_log import Stage, list_stages
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import check_names_no_code
+from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath, to_location
 from raylm.training.job import ReplaySpan
 from raylm.training.run import run_training
@@ -100,9 +103,9 @@ def _replay_run(run: RunDir, step: int, overrides: Overrides, trust_remote_code:
     start = max(start, stages[0].first_step)
     origin = f"step {start}" if start else "the beginning"
     logger.info("repeating %s from %s", format_count(step - start, "step"), origin)
-    with tempfile.TemporaryDirectory(prefix="raylm-replay-") as folder:
+    with _open_work_folder(run) as folder:
         for stage in stages:
-            original = _redirect_output(run.find_copies(stage.attempt.load_config()), run, Path(folder) / "run", resume)
+            original = _redirect_output(run.find_copies(stage.attempt.load_config()), run, folder / "run", resume)
             if not trust_remote_code:
                 check_names_no_code(original, run)
             if stage is stages[-1]:
@@ -122,6 +125,23 @@ def _replay_run(run: RunDir, step: int, overrides: Overrides, trust_remote_code:
     return Replay(
         step, start, before, now, max(gaps), changes + _describe_environment_changes(run, stages[-1].attempt, repeated)
     )
+
+
+@contextmanager
+def _open_work_folder(run: RunDir) -> Iterator[Path]:
+    """Yields a temporary folder. If possible, it's next to the run, where a cluster's other nodes can see it."""
+    with ExitStack() as stack:
+        parent = run.path.resolve().parent
+        if run.uri or not os.access(parent, os.W_OK):
+            parent = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        try:
+            yield stack.enter_context(work_folder(parent / "raylm-replay"))
+        except ClusterError as error:
+            if error.where != "output":
+                raise
+            # The usual advice is to change `output`, which a replay refuses.
+            remedy = f"Copy the run into a writable folder that all nodes share. {LOCAL_REMEDY}"
+            raise ClusterError(str(run.store), error.problem, remedy) from None
 
 
 def _read_step(run_dir: AnyPath, step: int) -> dict[str, float]:

@@ -31,6 +31,28 @@ hardware = find_hardware(ClusterConfig(num_workers=16), 80)
 assert (hardware.device.type, hardware.node_workers) == ("cuda", 8)
 assert not ray.is_initialized()
 """
+SHARE_CLUSTER = """
+import sys
+import click
+import pytest
+import raylm
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import ClusterError
+from raylm.serving.serve_run import connect_for_serve_run
+from raylm.training.launch.nodes import find_resources
+
+model, data, output = sys.argv[1:]
+with click.Context(click.Command("run"), info_name="serve run") as context:
+    context.params["address"] = None
+    with connect_for_serve_run(), raylm.connect() as ray:
+        with pytest.raises(ClusterError, match="^cluster_address"):
+            raylm.deploy(model, cluster_address="local")
+        ray.get(ray.util.placement_group([{"CPU": 2}]).ready())  # like a server's replica
+        raylm.evaluate(model, data=data, output=output, sample_completions=0, use_gpu="false")
+        config = load_config(TrainConfig, None, {"model": model, "data": data, "use_gpu": False})
+        assert find_resources(config).cpus_per_worker == 1
+"""
 SERVE_RUN = """
 import subprocess
 import sys
@@ -48,7 +70,7 @@ with raylm.connect():
 
 @pytest.fixture(scope="module")
 def head() -> Iterator[HeadNode]:
-    with head_node(num_cpus=1, num_gpus=8) as node:
+    with head_node(num_cpus=4, num_gpus=8) as node:
         yield node
 
 
@@ -101,6 +123,17 @@ def test_only_this_users_recorded_cluster_is_found(
 @pytest.mark.integration
 def test_plans_use_the_gpus_of_the_found_cluster(head: HeadNode, served_model_dir: Path) -> None:
     subprocess.run([sys.executable, "-c", ASK_FOR_NODES, served_model_dir], env=head.environment, check=True)
+
+
+@pytest.mark.slow
+def test_commands_share_a_found_cluster(head: HeadNode, served_model_dir: Path, tmp_path: Path) -> None:
+    write_conversations(tmp_path / "data.json", PAIRS[:4])
+    program = [sys.executable, "-c", SHARE_CLUSTER, str(served_model_dir), f"{tmp_path}/data.json", f"{tmp_path}/evals"]
+    environment = head.environment | {"CUDA_VISIBLE_DEVICES": "3"}
+    done = subprocess.run(program, env=environment, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    assert "RAY_ADDRESS=local" in done.stderr.partition("CUDA_VISIBLE_DEVICES")[2]
+    assert "serve run" in done.stderr
 
 
 @pytest.mark.slow

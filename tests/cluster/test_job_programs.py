@@ -1,14 +1,29 @@
 """The README's job on a cluster like KubeRay's template: a head without CPUs, and a host for each worker."""
 
 import json
+import re
+import runpy
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from raylm.cluster.placement import Node
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
 from raylm.runs.metrics import read_metrics
+from raylm.training.launch.nodes import plan_resources
 from tests.cluster.hosts import Hosts
 from tests.cluster.support import SUBMIT, share_inputs
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_the_readmes_job_fits_the_readmes_cluster() -> None:
+    [num_cpus] = re.findall(r"ray start --head --num-cpus (\d+)", (ROOT / "README.md").read_text())
+    args = runpy.run_path(str(ROOT / "jobs/train_zero3.py"))["parser"].parse_args([])
+    config = load_config(TrainConfig, None, {"model": args.model, "data": args.data, "num_workers": args.num_workers})
+    assert plan_resources(config, [Node({"CPU": int(num_cpus)})]).num_workers == 2
 
 
 @pytest.mark.slow
@@ -17,7 +32,7 @@ def test_train_zero3_shards_a_model_across_two_hosts(hosts: Callable[..., Hosts]
     three = hosts(3)
     share_inputs(three, tiny_model_dir)
     three.start_ray(0, 3, 3)  # a worker takes two CPUs
-    program = ["python", "jobs/train_zero3.py", "--model=/mnt/model", "--output=/mnt/run"]
+    program = ["python", "jobs/train_zero3.py", "--model=/mnt/model", "--output=/mnt/run", "--use-gpu=false"]
     code, output = three.run("h1", *SUBMIT, *program, timeout_s=900)
     assert code == 0, output
     run = three.shared / "run"

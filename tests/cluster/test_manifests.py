@@ -11,10 +11,14 @@ import pytest
 import yaml
 
 import raylm
+from raylm.cluster.placement import NODE_GROUP, Node
 from raylm.cluster.ray_jobs import STOP_WAIT_VARIABLE
 from raylm.config.load import load_config
-from raylm.config.serving import ServeArgs
+from raylm.config.serving import ServeArgs, ServeConfig
+from raylm.config.train import TrainConfig
+from raylm.serving.plan import plan_server
 from raylm.serving.proxy import make_controller_environment
+from raylm.training.launch.nodes import plan_resources
 from tests.support.model_sizes import GIB, read_lisa_needs
 
 ROOT = Path(__file__).parents[2]
@@ -96,6 +100,9 @@ def test_the_training_uses_valid_settings_and_the_shared_volume() -> None:
     assert command == "python"
     assert Path(args.data).is_file()
     assert args.num_workers == group["replicas"]
+    settings = {"model": args.model, "data": args.data, "num_workers": args.num_workers, "use_gpu": args.use_gpu}
+    nodes = [Node({"CPU": 4}, {NODE_GROUP: group["groupName"]}) for _ in range(group["replicas"])]
+    assert not plan_resources(load_config(TrainConfig, None, settings), nodes).use_gpu
     for pod in _pods(manifest):
         assert {"name": STOP_WAIT_VARIABLE, "value": "600"} in pod["containers"][0]["env"]
         [mount] = pod["containers"][0]["volumeMounts"]
@@ -118,6 +125,12 @@ def test_the_server_uses_valid_settings_and_fits_into_a_pod_also_during_an_upgra
     [group] = _cluster(manifest)["workerGroupSpecs"]
     assert args.num_cpus <= group["template"]["spec"]["containers"][0]["resources"]["limits"]["cpu"]
     assert args.max_replicas < group["maxReplicas"]
+
+
+def test_the_production_server_asks_for_gpus_on_a_cluster_scaled_to_zero(served_model_dir: Path) -> None:
+    [application] = yaml.safe_load((ROOT / "serve/production.yaml").read_text())["applications"]
+    config = load_config(ServeConfig, application["args"], {"model": str(served_model_dir), "api_key_file": None})
+    assert plan_server(config, [Node({"CPU": 4}, {NODE_GROUP: "head"})]).models[0].num_gpus == 2
 
 
 def test_every_serving_pod_has_the_variables_that_raylm_sets_itself() -> None:

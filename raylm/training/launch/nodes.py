@@ -51,7 +51,7 @@ def find_resources(config: TrainConfig) -> Resources:
     if not is_connected():
         return Resources(threads=threads)
     nodes = list_nodes()
-    resources = replace(plan_resources(config, nodes), threads=threads)
+    resources = replace(plan_resources(config, nodes, _list_free_nodes(nodes)), threads=threads)
     if uses_local_ray() and config.cluster.cpus_per_worker is None:
         # Its threads still use all cores. A worker that reserved them would make a concurrent run wait.
         resources = replace(resources, cpus_per_worker=1)
@@ -62,8 +62,12 @@ def find_resources(config: TrainConfig) -> Resources:
     return resources
 
 
-def plan_resources(config: TrainConfig, nodes: Sequence[Node]) -> Resources:
+def plan_resources(config: TrainConfig, nodes: Sequence[Node], free_nodes: Sequence[Node] = ()) -> Resources:
     """Plans the workers' resources on the selected nodes, leaving one cluster CPU free for data loading.
+
+    Args:
+        free_nodes: What other programs have left of the nodes (default: everything). Workers share these CPUs, since a
+            server never releases its own.
 
     Raises:
         ClusterError: There is no space for the minimum number of workers, or for engines and reward sources. On a
@@ -71,7 +75,7 @@ def plan_resources(config: TrainConfig, nodes: Sequence[Node]) -> Resources:
     """
     cluster = config.cluster
     use_gpu = resolve_use_gpu(cluster, nodes)
-    per_worker = cluster.cpus_per_worker or (1 if use_gpu else _divide_cpus(cluster, nodes))
+    per_worker = cluster.cpus_per_worker or (1 if use_gpu else _divide_cpus(cluster, free_nodes or nodes))
     num_workers = (cluster.min_workers, cluster.max_workers) if cluster.is_elastic else cluster.max_workers
     resources = Resources(num_workers, per_worker, use_gpu)
     shortage = _find_worker_shortage(cluster, resources, nodes)
@@ -119,9 +123,13 @@ def limit_workers(placement: Placement, resources: Resources, maximum: int, num_
     nodes = list_nodes()
     if not placement.selects_nodes:
         return count_workers(nodes)
+    return min(count_workers(nodes), num_running + count_workers(_list_free_nodes(nodes)))
+
+
+def _list_free_nodes(nodes: Sequence[Node]) -> list[Node]:
+    """Returns the nodes with only their unreserved resources."""
     free = read_free_resources()
-    free_nodes = [replace(node, resources=free.get(node.id, {})) for node in nodes]
-    return min(count_workers(nodes), num_running + count_workers(free_nodes))
+    return [replace(node, resources=free.get(node.id, {})) for node in nodes]
 
 
 def _make_worker_demand(cluster: ClusterConfig, resources: Resources) -> Demand:
@@ -144,7 +152,8 @@ def _find_worker_shortage(cluster: ClusterConfig, resources: Resources, nodes: S
         "cluster.num_workers",
         f"{format_count(cluster.min_workers, 'worker')} of {format_count(resources.cpus_per_worker, 'CPU')} and "
         f"one CPU for data loading need {needed} CPUs, but the cluster has {total:g}.",
-        "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster.",
+        "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster. "
+        f"On a single machine, ray start --head --num-cpus {needed} also works with fewer cores.",
     )
 
 

@@ -37,6 +37,11 @@ def test_cpus_are_shared_out_and_one_is_left_for_the_data() -> None:
     assert plan_resources(_config(num_workers=2, cpus_per_worker=3), [Node({"CPU": 16.0})]) == Resources(2, 3, False)
 
 
+@pytest.mark.parametrize(("free", "expected"), [({"CPU": 4}, 3), ({"CPU": 1}, 1), ({}, 1)])
+def test_workers_share_the_cpus_that_a_server_leaves(free: dict[str, float], expected: int) -> None:
+    assert plan_resources(_config(), [Node({"CPU": 8})], [Node(free)]).cpus_per_worker == expected
+
+
 def test_a_worker_gets_no_more_cpus_than_a_node_has() -> None:
     nodes = [Node({"CPU": 4.0}), Node({"CPU": 4.0})]
     assert plan_resources(_config(), nodes) == Resources(1, 4, False)
