@@ -15,5 +15,8 @@ applications:
       max_model_len: 8192
       num_replicas: [1, 4] # autoscaling: minimum and maximum
       target_ongoing_requests: 32 # per replica
+      num_gpus: 2 # per replica, on one node
+      engine:
+        tensor_parallel_size: 2 # automatic if a GPU node is running, but this cluster may scale to zero
       limits:
         request_timeout_s: 300
