@@ -141,7 +141,7 @@ def _open_work_folder(run: RunDir) -> Iterator[Path]:
                 raise
             # The usual advice is to change `output`, which a replay refuses.
             remedy = f"Copy the run into a writable folder that all nodes share. {LOCAL_REMEDY}"
-            raise ClusterError(str(run.store), error.problem, remedy) from None
+            raise ClusterError(run.uri or str(run.path), error.problem, remedy) from None
 
 
 def _read_step(run_dir: AnyPath, step: int) -> dict[str, float]:

@@ -9,7 +9,9 @@ from pathlib import Path
 import pytest
 
 from raylm.cluster.placement import Node
+from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import load_config
+from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.runs.metrics import read_metrics
 from raylm.training.launch.nodes import plan_resources
@@ -24,6 +26,16 @@ def test_the_readmes_job_fits_the_readmes_cluster() -> None:
     args = runpy.run_path(str(ROOT / "jobs/train_zero3.py"))["parser"].parse_args([])
     config = load_config(TrainConfig, None, {"model": args.model, "data": args.data, "num_workers": args.num_workers})
     assert plan_resources(config, [Node({"CPU": int(num_cpus)})]).num_workers == 2
+
+
+@pytest.mark.parametrize(("text", "expected"), [("auto", "auto"), ("true", True), ("false", False)])
+def test_every_program_can_choose_its_device(text: str, expected: str | bool) -> None:
+    for program in ROOT.glob("jobs/*.py"):
+        assert runpy.run_path(str(program))["parser"].parse_args(["--use-gpu", text]).use_gpu == text
+    settings = {"model": "m", "data": "d.jsonl", "use_gpu": text}
+    assert load_config(EvaluateConfig, None, settings).use_gpu == expected
+    sweep = load_config(SweepConfig, None, {**settings, "space": {"learning_rate": "suggested"}, "trials": 1})
+    assert load_config(TrainConfig, None, sweep.set).cluster.use_gpu == expected
 
 
 @pytest.mark.slow

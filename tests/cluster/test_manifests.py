@@ -129,7 +129,8 @@ def test_the_server_uses_valid_settings_and_fits_into_a_pod_also_during_an_upgra
 
 def test_the_production_server_asks_for_gpus_on_a_cluster_scaled_to_zero(served_model_dir: Path) -> None:
     [application] = yaml.safe_load((ROOT / "serve/production.yaml").read_text())["applications"]
-    config = load_config(ServeConfig, application["args"], {"model": str(served_model_dir), "api_key_file": None})
+    tiny = {"model": str(served_model_dir), "max_model_len": None, "api_key_file": None}
+    config = load_config(ServeConfig, application["args"], tiny)
     assert plan_server(config, [Node({"CPU": 4}, {NODE_GROUP: "head"})]).models[0].num_gpus == 2
 
 

@@ -6,7 +6,9 @@ import pytest
 
 from raylm.cluster.discovery import LOCAL_REMEDY
 from raylm.errors import ClusterError
-from raylm.runs.run_dir import RunDir
+from raylm.runs.metrics import EVENTS_FILE
+from raylm.runs.reports.listing import _find_runs
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.training.launch.nodes import make_unshared_error
 from raylm.training.replay import _open_work_folder
 
@@ -14,6 +16,10 @@ from raylm.training.replay import _open_work_folder
 def test_a_replay_works_next_to_the_run_and_leaves_nothing(tmp_path: Path) -> None:
     with _open_work_folder(RunDir(tmp_path / "run")) as folder:
         assert folder.parent == tmp_path
+        (folder / CONFIG_FILE).touch()
+        (folder / EVENTS_FILE).touch()
+        assert _find_runs(folder) == [folder]
+        assert not _find_runs(tmp_path)
     assert not list(tmp_path.iterdir())
 
 
