@@ -18,7 +18,6 @@ parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", he
 parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
 parser.add_argument("--test-data", default="examples/data/identity_heldout.json", help="held-out examples")
 parser.add_argument("--output", default="~/raylm-runs/assistant", help="a folder that all nodes share")
-parser.add_argument("--num-workers", type=int, default=1, help="one per GPU")
 parser.add_argument("--port", type=int, default=8000, help="the server's port")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
@@ -28,7 +27,6 @@ def main(args: argparse.Namespace) -> None:
         run = raylm.train(
             model=args.model,
             data=args.data,
-            num_workers=args.num_workers,
             use_gpu=args.use_gpu,
             num_epochs=1,
             output=f"{args.output}/fine-tuned",

@@ -13,7 +13,6 @@ parser = argparse.ArgumentParser(description="Memory-efficient fine-tuning with 
 parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
 parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
 parser.add_argument("--output", default="~/raylm-runs/lisa", help="a folder that all nodes share")
-parser.add_argument("--num-workers", type=int, default=1, help="one per GPU")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
 
@@ -24,7 +23,6 @@ def main(args: argparse.Namespace) -> None:
         eval_ratio=0.1,
         method="lisa",
         lisa={"num_active_layers": 2, "interval_steps": 5},  # switch often in a short run, so more layers get a turn
-        num_workers=args.num_workers,
         use_gpu=args.use_gpu,
         num_epochs=1,
         output=args.output,
