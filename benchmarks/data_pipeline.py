@@ -210,7 +210,6 @@ def compare_start(model: Path, chat_counts: Sequence[float]) -> dict[str, object
             "tokenized by step 1, MiB": round(start.tokenized_mib),
             "error of the estimated steps, %": round(100 * start.step_error, 2),
             "driver's peak, MiB": round(start.driver_mib),
-            "seconds to step 1": round(start.seconds),
         }
     return results
 

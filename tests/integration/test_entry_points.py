@@ -18,7 +18,7 @@ import torch
 
 import raylm
 from examples.vision.tiny import write_data
-from raylm.config.load import load_config, read_yaml
+from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.models.files.folder import list_model_files
 from raylm.runs.attempts import read_attempts
@@ -216,7 +216,7 @@ def check_train(case: Case, folder: Path) -> None:
     for path in list_model_files(case.run / "export"):  # which --push uploads
         assert str(Path(case.data).parent).encode() not in path.read_bytes(), path
     (folder / "run.yaml").write_text(card.partition("```yaml\n")[2].partition("```")[0])
-    settings = hide_folders(read_yaml(case.run / "config.yaml"))
+    settings = hide_folders(read_attempts(case.run)[-1].settings)
     assert load_config(TrainConfig, folder / "run.yaml") == load_config(TrainConfig, settings)
 
 

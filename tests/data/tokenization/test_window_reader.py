@@ -270,7 +270,7 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
         tokens = tokenizer.tokenize(PiecePart(piece, 0, 1), content)
         assert dataset.cache.read(reader._get_name(piece)) == tokens.encoded
     background = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=True)
-    assert _describe([reader.read(0), background.read(1)]) == expected
+    assert _describe([reader.read(0), background.read(1), *reader.read_all(first=2)]) == expected
     (tmp_path / "in" / "c.parquet").rename(tmp_path / "c.parquet")
     with pytest.raises(DataError, match=r"c\.parquet: cannot be read") as caught:
         background.read(1)

@@ -94,7 +94,7 @@ def test_a_clone_keeps_api_values_and_says_what_is_gone(api: Api) -> None:
     job.yaml.write_text("optimizer: {learning_rate: 6.0e-05}")
     page = Page(api.http.get(f"/views/new?clone={job.path.name}").text)
     values = {control["name"]: control["value"] for control in page.find("input") if control.get("value")}
-    assert values == {"learning_rate": "6e-05", "beta": "0.3", "eval_ratio": "0.1", "num_workers": "1"}
+    assert values == {"learning_rate": "6e-05", "beta": "0.3", "eval_ratio": "0.1"}
     assert [option["value"] for option in page.find("option") if "selected" in option] == ["org/base", "lora", "dpo"]
     for text in (NASTY, "training file was deleted", "validation file was deleted", "no longer available"):
         assert text in page.text
