@@ -58,7 +58,8 @@ def test_all_groups_get_work_although_one_pass_could_hold_the_step(
 def test_models_and_settings_that_cannot_be_split_are_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
     two = ("cluster.num_workers=2", "training.sequence_parallel_size=2")
     for settings, problem in (
-        (("training.sequence_parallel_size=2",), "does not divide cluster.num_workers"),
+        (("training.sequence_parallel_size=2",), "needs a fixed number of workers"),
+        (("training.sequence_parallel_size=2", "num_workers=3"), "does not divide cluster.num_workers"),
         (two, "needs model.attention=segments"),
         ((*two, "model.attention=segments", "loss.neftune_alpha=1"), "can't be combined with .*neftune_alpha"),
     ):
