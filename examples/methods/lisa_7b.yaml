@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# LISA on Llama-2-7B with one 24 GB GPU, as in LMFlow's README. Planned VRAM is 18.8 GiB with one active block and up to
+# LISA on Llama-2-7B with one 24 GB GPU, as in LMFlow's README. Planned VRAM is up to 18.8 GiB with one active block and
 # 21.4 GiB with two, plus up to 35 GiB of host memory (docs/methods.md). You can check this on any machine:
 #   raylm plan examples/methods/lisa_7b.yaml --memory-gib 22.5
 # The download, the checkpoints and the export need up to 160 GiB of disk space.

@@ -29,12 +29,14 @@ def connect_for_serve_run() -> Iterator[None]:
     if context is None or context.command_path != "serve run" or is_connected():
         yield
         return
-    cluster = find_cluster(context.params["address"])
-    os.environ[ADDRESS_VARIABLE] = cluster or LOCAL  # for the command's own `ray.init`, which trusts any record
+    address = context.params["address"]
+    cluster = find_cluster(address)
     if cluster is None:
+        os.environ[ADDRESS_VARIABLE] = LOCAL  # for the command's own `ray.init`, which trusts any record
         yield
         return
-    with connect_to_ray(cluster):
+    with connect_to_ray(address):
+        os.environ[ADDRESS_VARIABLE] = cluster
         if names := list(list_applications()):
             problem = f"would delete the {describe_application(names[0])} when it stops."
             remedy = f"Use raylm serve or raylm deploy, which can share a cluster. {LOCAL_REMEDY}"

@@ -74,7 +74,7 @@ def test_each_automatic_strategy_exports_and_a_resumed_run_chooses_again(
     settings |= {"method": method, "use_gpu": use_gpu, "num_workers": "auto" if use_gpu and share < 2 else 2}
     limit_memory(2, share * raylm.plan(settings).chosen.required)
     result = raylm.train(settings)
-    assert Path(result.export_dir, "model.safetensors").is_file()
+    assert list(Path(result.export_dir).glob("model*.safetensors"))
     run = tmp_path / "run"
     assert strategy in (run / "report.html").read_text()
     limit_memory(1, 2**30)

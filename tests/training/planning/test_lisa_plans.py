@@ -8,6 +8,7 @@ from transformers import LlamaConfig
 import raylm
 from raylm.config.trainer import CheckpointConfig
 from raylm.training.planning.plan import Plan
+from tests.data.support import write_rows
 from tests.support.model_sizes import read_lisa_needs
 from tests.support.tiny_model import build_tokenizer
 
@@ -52,7 +53,8 @@ def test_parked_blocks_need_two_bytes_on_the_device_and_four_on_the_host(tmp_pat
     ids=["one block", "two blocks", "gradient accumulation"],
 )
 def test_llama_2_7b_has_the_documented_peak(tmp_path: Path, settings: tuple[str, ...], peak_gib: float) -> None:
-    plan = _plan(tmp_path, SMALL, "data.loss_on=all", *settings)
+    rows = write_rows(tmp_path / "rows.jsonl", [{"input_ids": [token] * 1024} for token in range(5, 45)])
+    plan = _plan(tmp_path, SMALL, f"data.train={rows}", *settings)
     assert plan.fits or ACCUMULATION in settings
     assert plan.parameters == 6_738_415_616
     assert round(plan.chosen.peak / GIB, 1) == peak_gib
