@@ -1,4 +1,4 @@
-"""Shows what the default command chooses for popular models, methods and machines. Nothing here has run on a GPU.
+"""Plans default runs without a GPU. Cells show workers, strategy, pass size, peak per GPU and estimated busy share.
 
     python benchmarks/gpu_fit.py ["Qwen3 8B" ...]
 

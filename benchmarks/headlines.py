@@ -139,7 +139,8 @@ HEADLINES = (
         measured="`raylm serve`, with an API key and its access log, and vLLM's own server stream chat completions "
         "from a model so small that the front end is the limit, as it can be with a fast GPU. The details add "
         "the gateway, the longer waits for raylm's first token and merged chunks, and SmolLM2-135M, where raylm is "
-        "slower than vLLM.",
+        "slower than vLLM. These results are from when raylm lowered the priority of Ray's processes. Without that, "
+        "it serves about 18% fewer tokens per second on two cores.",
         depends_on_cpu="partly",
         reason="Both have the same engine. raylm adds a proxy and admission control, but sends fewer, longer chunks "
         "under load. Here they share the cores with the model and the client.",
