@@ -124,7 +124,7 @@ def test_an_explicit_value_replaces_the_running_one() -> None:
 
 @pytest.mark.parametrize(
     ("file", "overrides", "num_gpus"),
-    [("production", ["api_key_file=key"], 1), ("speculative", ["speculation.model=b"], 1)],
+    [("production", ["api_key_file=key"], 2), ("speculative", ["speculation.model=b"], 1)],
 )
 def test_the_shipped_files_build_an_application(file: str, overrides: list[str], num_gpus: int) -> None:
     [application] = yaml.safe_load((Path(__file__).parents[2] / f"serve/{file}.yaml").read_text())["applications"]
