@@ -22,7 +22,9 @@ Families in which only gradients overflow aren't listed, because loss scaling ha
 def choose_precision(
     setting: str, model_config: "PreTrainedConfig", *, on_gpu: bool, has_bf16: bool, loss_scaling: bool = True
 ) -> str:
-    """Returns bf16, fp16 or fp32. `auto` is bf16 if possible, else fp16 on GPUs if the model allows it, else fp32.
+    """Returns bf16, fp16 or fp32.
+
+    `auto` is bf16 if possible, else fp16 on GPUs if the model allows it, else fp32.
 
     Args:
         setting: `auto`, or a precision, which is returned unchanged.

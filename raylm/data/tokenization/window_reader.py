@@ -323,7 +323,7 @@ class WindowReader:
         )
 
     def _list_sampled_parts(self, number: int) -> set[PiecePart]:
-        """Returns the parts that are tokenized without the rest of their piece: those of the first window, if it has
+        """Returns the parts that are tokenized without the rest of their piece: the first window's parts, if it has
         enough rows of their dataset to check for unused content."""
         if number:
             return set()
