@@ -17,6 +17,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
 from raylm.evaluation.folder_loss import measure_loss
 from raylm.evaluation.tasks import read_source_rows
+from raylm.runs.resolve import resolve_model
 from raylm.weights.quantization import quantize
 from raylm.weights.source import resolve_source_folder
 
@@ -43,7 +44,9 @@ def main() -> None:
             losses[f"loss with {name}"] = measure_loss(Path(scratch, name), config).nll
             print(losses, flush=True)
 
-        losses = {"loss before quantizing": measure_loss(resolve_source_folder(options.model), config).nll}
+        losses = {
+            "loss before quantizing": measure_loss(resolve_source_folder(resolve_model(options.model)), config).nll
+        }
         with mock.patch.object(quantize, "calibrate"):  # layers without a calibration are rounded
             for kind in filter(None, options.rounded.split(",")):
                 measure(kind, "plain rounding")

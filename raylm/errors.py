@@ -118,6 +118,10 @@ class ModelError(RaylmError):
     """A model, tokenizer or adapter can't be loaded, or doesn't match the configuration."""
 
 
+class NotExportedError(ModelError):
+    """A run has checkpoints, but no exported model."""
+
+
 class MissingVllmError(ModelError):
     """The model needs vLLM, which isn't installed."""
 

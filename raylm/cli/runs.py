@@ -5,12 +5,13 @@ import dataclasses
 import json
 import shlex
 from argparse import Namespace
+from contextlib import suppress
 from typing import Any
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.cluster.connection import WORKER_ENVIRONMENT, set_default_variables
-from raylm.errors import ConfigError, suggest_name
+from raylm.errors import ConfigError, NotExportedError, suggest_name
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import copy_file, parse_path
 from raylm.storage.urls import to_local_path
@@ -85,19 +86,23 @@ def _parse_step(text: str) -> int | str:
 def _export(options: Namespace) -> None:
     publishes = options.gguf or options.push or options.quantize
     result: dict[str, Any] = {}
-    if not publishes or options.step or options.dtype:
-        result = dataclasses.asdict(
-            raylm.export(options.model, options.step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
-        )
-    elif options.trust_remote_code:
-        from raylm.weights.source import export_if_outdated
+    model = options.model
+    exports = True
+    step = options.step
+    if publishes and step is None:
+        from raylm.runs.resolve import resolve_model
 
-        export_if_outdated(options.model, trust_remote_code=True)
+        with suppress(NotExportedError):
+            step = resolve_model(model, for_publishing=True).step
+            exports = options.dtype is not None
+    if exports:
+        result = dataclasses.asdict(
+            raylm.export(model, step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
+        )
+        model = result["export_dir"]  # this very step, even if training goes on
     if options.gguf:
         file, *settings = options.gguf
-        result["gguf"] = dataclasses.asdict(
-            raylm.export_gguf(options.model, file, **_parse_gguf_settings(file, settings))
-        )
+        result["gguf"] = dataclasses.asdict(raylm.export_gguf(model, file, **_parse_gguf_settings(file, settings)))
     if options.quantize:
         folder, *settings = options.quantize
         if "=" in folder or not all(setting.startswith(("type=", "data=")) for setting in settings):
@@ -105,9 +110,9 @@ def _export(options: Namespace) -> None:
             remedy = "Write --quantize FOLDER type=int4 data=FILE."
             raise ConfigError(where, "is missing a folder or has an unknown setting.", remedy)
         arguments = dict(setting.split("=", 1) for setting in settings)
-        result["quantized"] = dataclasses.asdict(raylm.quantize(options.model, folder, **arguments))
+        result["quantized"] = dataclasses.asdict(raylm.quantize(model, folder, **arguments))
     if options.push:
-        result["repository"] = raylm.push_to_hub(options.model, options.push)
+        result["repository"] = raylm.push_to_hub(model, options.push)
     if options.json:
         print(json.dumps(result))
         return

@@ -32,7 +32,7 @@ STORED = "stored"
 
 
 class Mark(Flag):
-    """What a training setting refers to, as in `Annotated[Location, Mark.MODEL]`. See `list_marked` in names.py."""
+    """What a setting refers to, as in `Annotated[Location, Mark.MODEL]`. See `list_marked` in names.py."""
 
     CODE = auto()
     """A function, class or command. Use `NamesCode`."""
@@ -44,6 +44,8 @@ class Mark(Flag):
     """A file or folder that workers read."""
     MODEL = auto()
     """A model, or a run that has exported one."""
+    ADAPTER = auto()
+    """A LoRA adapter, or a run that has exported one."""
     DATASET = auto()
     """A dataset's file, folder, pattern, URL or Hub ID."""
     CHECKPOINT = auto()

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import Location
+from raylm.config.base import Location, Mark
 from raylm.config.data import wrap_in_list
 from raylm.config.serving import AbsolutePath, Count, ModelArgs
 
@@ -27,9 +27,9 @@ class ChatConfig(ModelArgs):
         config = raylm.ChatConfig(model="runs/mine", system="Be brief.", temperature=0)
     """
 
-    model: Location = Field(min_length=1)
+    model: Annotated[Location, Mark.MODEL] = Field(min_length=1)
     """Run directory, Hub ID, folder, URI, GGUF file, or the URL of an OpenAI-compatible server."""
-    adapter: Annotated[Location, Field(min_length=1)] | None = None
+    adapter: Annotated[Location, Field(min_length=1), Mark.ADAPTER] | None = None
     """PEFT folder or URI of a LoRA adapter to apply. With a server's URL, the adapter's name on that server."""
     system: str | None = None
     """System prompt. Default: the `data.system` exported with the model or adapter."""

@@ -179,7 +179,7 @@ class EvaluateConfig(ActorPlacementConfig):
     OPENAI_BASE_URL, VLLM_API_KEY for localhost, and no key for other servers."""
     against_api_key_env: str | None = None
     """The same for `against`. It falls back to `api_key_env` only if the comparison has a single server."""
-    tokenizer: Annotated[Location, Field(min_length=1)] | None = None
+    tokenizer: Annotated[Location, Field(min_length=1), Mark.MODEL] | None = None
     """Run directory, folder or Hub ID with the tokenizer and chat template of a served model or adapter, for losses and
     tasks with choices. The weights aren't needed. Default: the path or Hub ID that the server has loaded."""
     request_options: dict[str, Any] = {"temperature": 0}

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import Location
+from raylm.config.base import Location, Mark
 from raylm.config.data import Sources, wrap_in_list
 from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
@@ -28,9 +28,9 @@ class GenerateConfig(ActorPlacementConfig):
         "overrides": "Pass them as keywords: **overrides.",
     }
 
-    model: Location = Field(min_length=1)
+    model: Annotated[Location, Mark.MODEL] = Field(min_length=1)
     """Model: run directory, Hub ID, folder or GGUF file."""
-    adapter: Annotated[Location, Field(min_length=1)] | None = None
+    adapter: Annotated[Location, Field(min_length=1), Mark.ADAPTER] | None = None
     """PEFT folder of a LoRA adapter to apply."""
     prompts: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
     """Prompts to complete, each sent as a single user message."""

@@ -129,34 +129,35 @@ def read_marked(config: BaseConfig, marks: Mark) -> dict[str, list[str]]:
     """Returns the non-empty values of the marked settings by key. The items of a list share the list's key."""
     values: dict[str, list[str]] = {}
     for key in list_marked(type(config), marks):
-        _map_setting(config, key, values.setdefault(key.partition(".*")[0], []).append)
+        map_setting(config, key, values.setdefault(key.partition(".*")[0], []).append)
     return {key: items for key, items in values.items() if items}
 
 
 def map_marked(config: ConfigT, marks: Mark, change: Callable[[ValueT], ValueT]) -> ConfigT:
     """Returns the configuration with `change` applied to each non-empty value of the marked settings."""
     for key in list_marked(type(config), marks):
-        config = _map_setting(config, key, change)
+        config = map_setting(config, key, change)
     return config
+
+
+def map_setting(value: Any, key: str, change: Callable[[Any], object]) -> Any:
+    """Returns a section with `change` applied to each non-empty value of the setting with this dotted key."""
+    if not value:
+        return value
+    if isinstance(value, list | tuple):
+        return tuple(map_setting(item, key.removeprefix("*."), change) for item in value)
+    if not key:
+        return change(value)
+    name, _, inner_key = key.partition(".")
+    old = getattr(value, name)
+    new = map_setting(old, inner_key, change)
+    return value if new == old else value.model_copy(update={name: new})  # an update would count as set by the user
 
 
 def _has_mark(annotation: object, marks: Mark) -> bool:
     if isinstance(annotation, Mark):
         return bool(annotation & marks)
     return any(_has_mark(argument, marks) for argument in typing.get_args(annotation))
-
-
-def _map_setting(value: Any, key: str, change: Callable[[Any], object]) -> Any:
-    if not value:
-        return value
-    if isinstance(value, list | tuple):
-        return tuple(_map_setting(item, key.removeprefix("*."), change) for item in value)
-    if not key:
-        return change(value)
-    name, _, inner_key = key.partition(".")
-    old = getattr(value, name)
-    new = _map_setting(old, inner_key, change)
-    return value if new == old else value.model_copy(update={name: new})  # an update would count as set by the user
 
 
 def _find_key(config_class: type[BaseConfig], name: str) -> str | None:

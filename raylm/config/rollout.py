@@ -27,7 +27,7 @@ _RESERVED_ENGINE_ARGS = {
 class RewardConfig(ActorPlacementConfig):
     """A source of rewards. By default, it runs on the same nodes as the workers or the evaluated model."""
 
-    path: Annotated[NamesCode[Location], Mark.OWN_CHECK, Mark.PATH] = Field(min_length=1)
+    path: Annotated[NamesCode[Location], Mark.OWN_CHECK, Mark.PATH, Mark.MODEL] = Field(min_length=1)
     """A reward function (`file.py:name` or `package.module:name`) or a reward model (run, model folder or URI). In
     Python, you can pass the function directly."""
     weight: float = 1.0

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from raylm.config.base import Location
+from raylm.config.base import Location, Mark
 from raylm.config.data import Sources
 from raylm.config.generate import BATCH_HINTS
 from raylm.config.placement import ActorPlacementConfig
@@ -20,7 +20,7 @@ class ScoreConfig(ActorPlacementConfig):
 
     HINTS = BATCH_HINTS
 
-    model: Location = Field(min_length=1)
+    model: Annotated[Location, Mark.MODEL] = Field(min_length=1)
     """Reward model: run directory, exported folder, or Hub ID."""
     data: Sources = Field(min_length=1)
     """Datasets to score, specified like `data.train`. Output from `raylm generate` works too."""

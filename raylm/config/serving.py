@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
 from raylm.cluster.placement import Placement, PlacementStrategy
-from raylm.config.base import BaseConfig, LocalPath, Location, ValueT
+from raylm.config.base import BaseConfig, LocalPath, Location, Mark, ValueT
 from raylm.config.data import wrap_in_list
 from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
@@ -84,7 +84,7 @@ class ModelArgs(ActorPlacementConfig):
 
     SHORT_NAMES = ENGINE_NAMES
 
-    model: Location = ""
+    model: Annotated[Location, Mark.MODEL] = ""
     """Hub ID, folder, GGUF file or run directory."""
     name: Annotated[str, Field(min_length=1)] | None = None
     """Model name for clients. Default: the last part of `model`, or the name of the run that exported it."""
@@ -129,7 +129,7 @@ class ModelArgs(ActorPlacementConfig):
     (docs/serving.md#tool-calling)."""
     speculation: SpeculationConfig | None = None
     """Speculative decoding: the method, and a draft model if the method needs one (docs/speculative-decoding.md)."""
-    adapter: AbsoluteLocation | None = None
+    adapter: Annotated[AbsoluteLocation | None, Mark.ADAPTER] = None
     """One LoRA adapter to serve in addition to the model: a PEFT adapter folder or its URI (s3://, gs://, …).
     Clients request it as MODEL:NAME or NAME, where NAME is the last part of the path."""
     adapters: AbsoluteLocation | None = None

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import BaseConfig, Location, Mark
 from raylm.errors import suggest_name
 
 MAX_SPECULATIVE_TOKENS = 128
@@ -51,7 +51,7 @@ class SpeculationConfig(BaseConfig):
 
     method: str
     """`ngram`, `draft_model`, `eagle`, `eagle3` or `mtp`."""
-    model: Annotated[Location, Field(min_length=1)] | None = None
+    model: Annotated[Location, Field(min_length=1), Mark.MODEL] | None = None
     """Draft model or head: Hub ID, folder, GGUF file or run directory."""
     num_speculative_tokens: Annotated[int, Field(ge=1, le=MAX_SPECULATIVE_TOKENS)] | None = None
     """Number of tokens proposed per step. Default: depends on the method, such as 6 for `ngram` and 4 for

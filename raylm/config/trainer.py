@@ -266,7 +266,7 @@ class ScheduleConfig(BaseConfig):
 class LoraConfig(BaseConfig):
     """Low-rank adapters (arXiv:2106.09685), implemented by PEFT. Used if `training.method` is `lora` or `qlora`."""
 
-    adapter: Annotated[Location | None, Mark.PATH] = None
+    adapter: Annotated[Location | None, Mark.PATH, Mark.ADAPTER] = None
     """Folder of a raylm or PEFT adapter to continue training. It determines every other LoRA setting except
     `dropout`."""
     rank: int = Field(default=16, ge=1)

@@ -4,7 +4,7 @@ from typing import Annotated, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, LocalPath, Location
+from raylm.config.base import BaseConfig, LocalPath, Location, Mark
 from raylm.config.data import Sources, wrap_in_list
 from raylm.config.shared import ModelConfig
 
@@ -16,7 +16,7 @@ class VocabularyConfig(BaseConfig):
         config = raylm.VocabularyConfig(model="openai-community/gpt2", tokens=("raylm",), output="extended")
     """
 
-    model: Location = Field(min_length=1)
+    model: Annotated[Location, Mark.MODEL] = Field(min_length=1)
     """Model to extend: Hub ID, folder, GGUF file or run."""
     output: LocalPath = Field(min_length=1)
     """Folder for the extended model. It must be new or empty."""

@@ -15,7 +15,6 @@ from raylm.errors import ConfigError, ModelError
 from raylm.models.export.mtp import MTP_KEYS
 from raylm.models.files.folder import (
     fetch_model_files,
-    find_exported_model,
     is_adapter,
     locate_model,
     read_config_json,
@@ -126,11 +125,10 @@ def make_speculative_config(
 
 
 def make_draft_path_absolute(config: SpeculationConfig) -> SpeculationConfig:
-    """Returns the config with an absolute draft path, for processes in a different working directory. A run directory
-    resolves to its exported model."""
+    """Returns the config with an absolute draft path, for processes in a different working directory."""
     if config.model is None:
         return config
-    return config.model_copy(update={"model": locate_model(find_exported_model(config.model)).path})
+    return config.model_copy(update={"model": locate_model(config.model).path})
 
 
 def _has_mtp_layers(model_config: Mapping[str, Any]) -> bool:

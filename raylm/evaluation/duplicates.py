@@ -17,8 +17,9 @@ from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.report import Results, TaskResult, summarize_results
 from raylm.evaluation.statistics import MIN_ROWS
 from raylm.evaluation.training_rows import EvaluatedRows, search_training_rows
-from raylm.runs.run_dir import RunDir
+from raylm.models.resolved import Ancestor
 from raylm.storage.files import write_atomically
+from raylm.storage.filesystem import format_path
 
 DUPLICATES_FILE = "near-duplicates.json"
 
@@ -30,7 +31,7 @@ class DuplicateReport:
     """The near duplicates in an evaluation, and its results without them.
 
     Attributes:
-        rows: Task -> model -> the rows that nearly repeat one of its training rows. Only training runs are listed.
+        rows: Task -> model or earlier stage -> the rows that nearly repeat one of its training rows.
         results: Results on the remaining rows, for tasks where either model has near duplicates.
         too_few: Task -> number of remaining rows, if too few for a result.
     """
@@ -70,25 +71,35 @@ class DuplicateReport:
 @dataclass(frozen=True, slots=True)
 class _StoredDuplicates:
     results_digest: str
-    duplicates: NearDuplicates
+    by_run: list[tuple[str, NearDuplicates]]
+    """The location and the result of each of the model's ancestors, its own run first."""
+
+    @property
+    def is_complete(self) -> bool:
+        return not any(duplicates.problem for _, duplicates in self.by_run)
 
 
 _JSON = TypeAdapter(dict[str, _StoredDuplicates])
 
 
-def store_near_duplicates(run: RunDir, folder: Path, tasks: Mapping[str, EvaluatedRows], address: str | None) -> None:
-    """Searches a run's training data for each task's rows, unless these results were already checked.
+def store_near_duplicates(
+    ancestors: Sequence[Ancestor], folder: Path, tasks: Mapping[str, EvaluatedRows], address: str | None
+) -> None:
+    """Searches every stage's training data for each task's rows, unless these results were already checked.
 
     Args:
-        folder: Holds the results for the run's model.
+        folder: Holds the model's results.
         address: The Ray cluster, used only for large datasets.
     """
     stored = _read_stored(folder)
-    pending = {name: task for name, task in tasks.items() if name not in stored or stored[name].duplicates.problem}
-    if pending:
-        for name, duplicates in search_training_rows(run, pending, address).items():
-            stored[name] = _StoredDuplicates(_digest_results(folder, name), duplicates)
-        write_atomically(folder / DUPLICATES_FILE, _JSON.dump_json(stored))
+    pending = {name: task for name, task in tasks.items() if name not in stored or not stored[name].is_complete}
+    if not pending:
+        return
+    searches = [(format_path(run.location), search_training_rows(run, pending, address)) for run in ancestors]
+    for name in pending:
+        by_run = [(location, found[name]) for location, found in searches]
+        stored[name] = _StoredDuplicates(_digest_results(folder, name), by_run)
+    write_atomically(folder / DUPLICATES_FILE, _JSON.dump_json(stored))
 
 
 def read_near_duplicates(folders: Mapping[str, Path], models: Mapping[str, Results]) -> DuplicatesByTask:
@@ -97,7 +108,9 @@ def read_near_duplicates(folders: Mapping[str, Path], models: Mapping[str, Resul
     for model, folder in folders.items():
         for task, entry in _read_stored(folder).items():
             if all(task in results for results in models.values()):
-                rows.setdefault(task, {})[model] = entry.duplicates
+                for index, (location, duplicates) in enumerate(entry.by_run):
+                    label = f"{location}, an earlier stage of {model}" if index else model
+                    rows.setdefault(task, {})[label] = duplicates
     return rows
 
 

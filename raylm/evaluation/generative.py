@@ -30,7 +30,7 @@ from raylm.evaluation.served_model import generate_with_server, send_trial_reque
 from raylm.evaluation.tasks import DATASET_PROMPT, Question
 from raylm.inference.generate import run_generation
 from raylm.inference.result_log import Line
-from raylm.models.files.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.models.tokenizer import load_tokenizer
 from raylm.rollouts.scores import Score, Status, find_most_common_problem
 from raylm.storage.absolute_paths import make_path_absolute
@@ -183,9 +183,7 @@ def _load_reasoning_markers(config: EvaluateConfig, model: str) -> tuple[Reasoni
     """Returns the markers of thinking in the templates of a model. The template of a server is unknown."""
     if is_server_url(model):
         return ()
-    tokenizer = load_tokenizer(
-        resolve_model_folder(find_exported_model(model)), trust_remote_code=config.trust_remote_code
-    )
+    tokenizer = load_tokenizer(resolve_model_folder(model), trust_remote_code=config.trust_remote_code)
     return find_reasoning_markers(config.template, tokenizer, model, config.chat_template_kwargs)
 
 

@@ -31,6 +31,7 @@ from raylm.evaluation.tasks import (
     read_source_rows,
 )
 from raylm.models.tokenizer import load_tokenizer
+from raylm.runs.resolve import resolve_models
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +68,7 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
         if task.code and not config.allow_code:
             problem = f"{name} runs model-generated code."
             raise ConfigError("allow_code", problem, "Set allow_code=true if you trust the model (docs/evaluation.md).")
-        task, files, questions = read_task(name, task, config.task_data, config.max_rows)
+        task, files, questions = read_task(name, resolve_models(task), config.task_data, config.max_rows)
         if task.code:
             check_tests_can_fail(name, questions)
         jobs.append(Job(name, files, questions, task))

@@ -68,15 +68,14 @@ from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import Line, ResultLog
 from raylm.models.files.folder import (
-    find_exported_model,
     has_score_head,
-    is_adapter,
     is_embedding_model,
     read_config_json,
     resolve_model_folder,
 )
+from raylm.models.resolved import ResolvedModel
 from raylm.runs.fingerprint import digest_rewards, fingerprint_template
-from raylm.runs.storage import find_run, open_existing_run
+from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.utils.cores import count_cores, read_requested_threads
@@ -176,15 +175,16 @@ def check_evaluation(config: EvaluateConfig) -> None:
         list_files([source], "the data setting")
     for model in filter(None, (config.against, config.model)):
         if not is_server_url(model):
-            _check_local_model(config, find_exported_model(model), [])
+            _check_local_model(config, resolve_model(model).require_weights(), [])
 
 
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, reusing complete results. Raises RaylmError, before loading a model where possible."""
-    logger.info("preparing to evaluate %s", strip_url_secrets(config.model))
+    local = {name: resolve_model(name) for name in (config.against, config.model) if name and not is_server_url(name)}
+    logger.info("preparing to evaluate %s", local.get(config.model) or strip_url_secrets(config.model))
     has_explicit_template = "template" in config.model_fields_set
     explicit_variables = config.chat_template_kwargs
-    config = add_default_data(add_run_columns(config))
+    config = add_default_data(add_run_columns(resolve_models(config)))
     jobs = read_task_jobs(config)
     models = [add_model_name(config, model) for model in (config.against, config.model) if model]
     served = {}
@@ -211,7 +211,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
         if is_server_url(model):
             _check_server(config, model, jobs)
         else:
-            _check_local_model(config, find_exported_model(model), jobs)
+            _check_local_model(config, local[model].require_weights(), jobs)
     tokenizer_folders = [folder for folder in model_files if folder]
     digests = {
         job.name: digest_rows(job, tokenizer_folders, trust_remote_code=config.trust_remote_code) for job in jobs
@@ -221,7 +221,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     with ExitStack() as stack:
         pending_jobs: list[_PendingJob] = []
         for name, path in names.items():
-            model = path if is_server_url(path) else resolve_model_folder(find_exported_model(path))
+            model = path if is_server_url(path) else resolve_model_folder(local[path].require_weights())
             try:
                 folders[name].mkdir(parents=True, exist_ok=True)
             except OSError as error:
@@ -235,8 +235,8 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
                 _run_generative_job(pending)
         _score_all([pending for pending in pending_jobs if not pending.job.is_generative], server_scorers)
         for name, path in names.items():
-            if config.find_near_duplicates and not is_server_url(path) and (run := find_run(path)):
-                _search_run(config, run, folders[name], jobs)
+            if config.find_near_duplicates and path in local and local[path].ancestors:
+                _search_ancestors(config, local[path], folders[name], jobs)
     tasks = [job.name for job in jobs]
     return compare_folders(folders, config.metrics, tasks, uses_near_duplicates=config.find_near_duplicates)
 
@@ -278,16 +278,15 @@ def _derive_folder_name(model: str) -> str:
     return re.sub(r"[^\w.-]+", "_", parts[-1] if parts else "model")
 
 
-def _search_run(config: EvaluateConfig, location: str, folder: Path, jobs: Sequence[Job]) -> None:
-    """Stores the rows that nearly repeat a training row of a run in the folder of its results."""
+def _search_ancestors(config: EvaluateConfig, model: ResolvedModel, folder: Path, jobs: Sequence[Job]) -> None:
+    """Stores the rows that nearly repeat one of a model's training rows in the folder of its results."""
     tasks = {}
     for job in jobs:
         if job.source_rows:
             tasks[job.name] = convert_rows(job.source_rows, job.files, config.role_map)
         else:
             tasks[job.name] = convert_questions(job.rows)
-    with open_existing_run(location) as run:
-        store_near_duplicates(run, folder, tasks, config.cluster_address)
+    store_near_duplicates(model.ancestors, folder, tasks, config.cluster_address)
 
 
 def _check_server(config: EvaluateConfig, url: str, jobs: Sequence[Job]) -> None:
@@ -306,9 +305,6 @@ def _open_server_scorer(config: EvaluateConfig, model: ServedModel, jobs: Sequen
 def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[Job]) -> None:
     """Raises ModelError if a folder or Hub model can't be loaded or doesn't suit the jobs. Reads no weights."""
     folder = resolve_model_folder(model)
-    if is_adapter(folder):
-        remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL), or serve it and evaluate the server's URL."
-        raise ModelError(model, "is an adapter, not a model.", remedy)
     scores = has_score_head(read_config_json(folder).get("architectures"))
     if scores and (config.tasks or config.suite or not all(job.has_pairs for job in jobs)):
         remedy = "Set data to preference pairs and remove tasks, rewards and metrics, or use raylm score."

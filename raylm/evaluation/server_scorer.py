@@ -23,7 +23,7 @@ from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.evaluation.api_client import NUM_REQUESTS, ApiClient, RowRefused, connect_to_model
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.evaluation.tasks import build_messages
-from raylm.models.files.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ def locate_served_model(config: EvaluateConfig, url: str) -> ServedModel:
     # This comes first because it starts a model that is scaled to zero, for which /v1/models has no path.
     max_model_len = _post(client, config, _TOKENIZE, {"model": name, "prompt": _TRIAL_TEXT}, "max_model_len")
     if config.tokenizer:
-        folder = resolve_model_folder(find_exported_model(config.tokenizer), needs_weights=False)
+        folder = resolve_model_folder(config.tokenizer, needs_weights=False)
     elif config.trust_remote_code:  # otherwise the server would choose whose code runs here
         problem = f"must be set to use trust_remote_code with {client.url}."
         raise ConfigError("tokenizer", problem, "Set it to the served model's folder or Hub ID.")

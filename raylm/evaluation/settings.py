@@ -18,10 +18,11 @@ from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_templat
 from raylm.errors import ConfigError
 from raylm.evaluation.api_client import connect_to_model, is_server_url, strip_url_secrets
 from raylm.evaluation.server_scorer import ServedModel
-from raylm.models.files.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.models.template_defaults import TemplateValue, read_default_system, read_default_variables
+from raylm.runs.resolve import resolve_model
 from raylm.runs.run_dir import CONFIG_FILE
-from raylm.runs.storage import find_run, open_existing_run
+from raylm.runs.storage import open_existing_run
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +72,7 @@ def locate_model_files(model: str, served: Mapping[str, ServedModel]) -> str | N
     """Returns the folder or Hub ID with a model's tokenizer, or None for a server that isn't in `served`."""
     if model in served:
         return served[model].tokenizer_folder
-    return None if is_server_url(model) else resolve_model_folder(find_exported_model(model))
+    return None if is_server_url(model) else resolve_model_folder(resolve_model(model).require_weights())
 
 
 def share_system_prompt(config: EvaluateConfig, folders: Sequence[str | None]) -> EvaluateConfig:
@@ -121,7 +122,7 @@ def prefer_own_template(config: EvaluateConfig, folder: str | None) -> EvaluateC
 
 
 def _read_run_data(model: str) -> DataConfig | None:
-    if is_server_url(model) or not (location := find_run(model, CONFIG_FILE)):
+    if is_server_url(model) or not (location := resolve_model(model).run):
         return None
     with open_existing_run(location, [CONFIG_FILE]) as run:
         return run.read_data_config()

@@ -20,8 +20,10 @@ from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.errors import DataError, RaylmError, RunDirError
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.tasks import Question, SourceRow, load_tasks
+from raylm.models.resolved import Ancestor
 from raylm.runs.row_log import Stage, list_row_files, list_stages, read_trained_rows
 from raylm.runs.run_dir import RunDir
+from raylm.runs.storage import open_existing_run
 
 logger = logging.getLogger(__name__)
 
@@ -73,29 +75,36 @@ def convert_rows(rows: Sequence[SourceRow], files: Sequence[SourceFile], role_ma
 
 
 def search_training_rows(
-    run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | None
+    ancestor: Ancestor, tasks: Mapping[str, EvaluatedRows], address: str | None
 ) -> dict[str, NearDuplicates]:
     """Returns each task's near duplicates of the run's training rows, or why they couldn't be checked.
 
     Args:
         address: The Ray cluster, used only for large datasets.
     """
+    if ancestor.is_gone:
+        return dict.fromkeys(tasks, NearDuplicates(problem="its run was deleted, moved or overwritten."))
     try:
-        stages = _list_complete_stages(run)
-        config = run.find_copies(stages[-1].attempt.load_config())
-        files = list_files(config.data.train, "the run's data.train")
-        with open_texts(files, config.data, address=address) as texts:
-            _check_unchanged(run, stages, texts)
-            logger.info("%s: searching its training rows for near duplicates", run.store)
-            # The records of online training name rollouts, so all its prompts count.
-            if not config.objective.is_online:
-                texts.restrict(_read_trained_keys(run))
-            search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
-            return {name: search.find(task.rows) for name, task in tasks.items()}
+        with open_existing_run(ancestor.location) as run:
+            return _search_run(run, tasks, address)
     except RaylmError as error:
         return dict.fromkeys(tasks, NearDuplicates.from_error(error))
     except OSError as error:
         return dict.fromkeys(tasks, NearDuplicates(problem=f"{error}."))
+
+
+def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | None) -> dict[str, NearDuplicates]:
+    stages = _list_complete_stages(run)
+    config = run.find_copies(stages[-1].attempt.load_config())
+    files = list_files(config.data.train, "the run's data.train")
+    with open_texts(files, config.data, address=address) as texts:
+        _check_unchanged(run, stages, texts)
+        logger.info("%s: searching its training rows for near duplicates", run.store)
+        # The records of online training name rollouts, so all its prompts count.
+        if not config.objective.is_online:
+            texts.restrict(_read_trained_keys(run))
+        search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
+        return {name: search.find(task.rows) for name, task in tasks.items()}
 
 
 def _list_complete_stages(run: RunDir) -> list[Stage]:

@@ -57,10 +57,11 @@ from raylm.inference.generate_stage import PROMPTS, GenerateStage
 from raylm.inference.output import check_output, locate_output, read_output_dataset, read_output_rows
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
-from raylm.models.files.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support, locate_adapter
 from raylm.models.rope import check_lengths
 from raylm.models.template_defaults import read_default_system, read_default_variables
+from raylm.runs.resolve import resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import parse_path, to_location
@@ -140,7 +141,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     files = list_files(config.data, "the data setting", for_training=False)
     _check_output_is_no_input(config, files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)
-    config = config.model_copy(update={"model": find_exported_model(config.model)})
+    config = resolve_models(config)
     folder = resolve_model_folder(config.model)
     check_hub_weights(folder, config.engine)
     _check_template(config, folder)

@@ -43,7 +43,8 @@ from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
-from raylm.models.files.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
+from raylm.runs.resolve import resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
@@ -84,14 +85,14 @@ def check_scoring(config: ScoreConfig) -> None:
     """Raises RaylmError for an invalid output, file or model. Reads no rows."""
     check_output(config.output)
     list_files(config.data, "the data setting", for_training=False)
-    _check_model(config.model_copy(update={"model": find_exported_model(config.model)}))
+    _check_model(resolve_models(config))
 
 
 def run_scoring(config: ScoreConfig) -> ScoreResult:
     """Scores all rows. Raises RaylmError, before loading a model where possible."""
     check_output(config.output)
     files = list_files(config.data, "the data setting", for_training=False)
-    config = config.model_copy(update={"model": find_exported_model(config.model)})
+    config = resolve_models(config)
     folder = resolve_model_folder(config.model)
     max_seq_len = _check_model(config)
     with ResultLog(

@@ -7,8 +7,6 @@ syntax that llama.cpp's Jinja engine also supports.
 import json
 import re
 
-from raylm.errors import ModelError
-from raylm.models.files.folder import find_exported_model
 from raylm.storage.remote_path import parse_path
 
 TemplateValue = bool | int | float | str
@@ -71,19 +69,19 @@ def find_default_system(template: str) -> str | None:
 
 
 def read_default_system(path: str) -> str | None:
-    """Returns the system prompt exported with a model, adapter, run or sweep. None for a Hub model."""
+    """Returns the system prompt exported with a model or adapter. None for a Hub model."""
     return find_default_system(_read_template(path))
 
 
 def read_default_variables(path: str) -> dict[str, TemplateValue]:
-    """Returns the template variables exported with a model, adapter, run or sweep. Empty for a Hub model."""
+    """Returns the template variables exported with a model or adapter. Empty for a Hub model."""
     return find_default_variables(_read_template(path))
 
 
 def _read_template(path: str) -> str:
     try:
-        return (parse_path(find_exported_model(path)) / TEMPLATE_FILE).read_bytes().decode(errors="replace")
-    except (OSError, ModelError):
+        return (parse_path(path) / TEMPLATE_FILE).read_bytes().decode(errors="replace")
+    except OSError:
         return ""
 
 

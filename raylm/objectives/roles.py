@@ -12,7 +12,6 @@ from raylm.config.rollout import RewardConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.models.attention.packed import MASKED
-from raylm.models.files.folder import find_exported_model
 
 MAX_FORWARD_TOKENS = 4096
 """Maximum number of tokens in a forward pass outside of training, unless a single sequence is longer."""
@@ -109,7 +108,7 @@ def make_teacher_use(config: TrainConfig) -> ModelUse:
     objective = config.objective
     assert objective.teacher is not None
     model_config = ModelConfig(
-        path=find_exported_model(objective.teacher),
+        path=objective.teacher,
         revision=objective.teacher_revision,
         trust_remote_code=objective.teacher_trust_remote_code,
     )
@@ -119,9 +118,7 @@ def make_teacher_use(config: TrainConfig) -> ModelUse:
 
 def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) -> ModelUse:
     """Returns the ModelUse for a reward model in `rollout.rewards`. max_seq_len: the longest rollout, in tokens."""
-    model_config = ModelConfig(
-        path=find_exported_model(source.path), revision=source.revision, trust_remote_code=source.trust_remote_code
-    )
+    model_config = ModelConfig(path=source.path, revision=source.revision, trust_remote_code=source.trust_remote_code)
     return ModelUse(REWARD_MODEL, model_config, max_seq_len, max(MAX_FORWARD_TOKENS, max_seq_len or 0), scores=True)
 
 

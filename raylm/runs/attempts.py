@@ -16,6 +16,7 @@ from raylm.config.load import load_config
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
+from raylm.models.resolved import Ancestor
 from raylm.runs.changes import MAY_CHANGE, SAME_STEPS, list_changes, matches, normalize_settings
 from raylm.runs.metrics import read_jsonl
 from raylm.storage.remote_path import AnyPath
@@ -72,6 +73,8 @@ class Attempt:
     """Whether it trains a model without a chat template on conversations, so that the export needs the fallback."""
     origin: str | None = None
     """The checkpoint of another run that it starts from."""
+    ancestors: Sequence[Ancestor] = ()
+    """The runs that trained the model and the adapter that it starts from, the latest first."""
     time: float = 0.0
     """Unix time of the start."""
     version: str = __version__
@@ -83,7 +86,8 @@ class Attempt:
     def from_json(cls, line: Mapping[str, Any]) -> "Attempt":
         """Builds an attempt from a line of attempts.jsonl."""
         datasets = tuple(DatasetRecord(**dataset) for dataset in line["datasets"])
-        return cls(**{**line, "datasets": datasets})
+        ancestors = tuple(Ancestor(**ancestor) for ancestor in line["ancestors"])
+        return cls(**{**line, "datasets": datasets, "ancestors": ancestors})
 
     @property
     def is_online(self) -> bool:

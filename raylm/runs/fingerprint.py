@@ -22,7 +22,6 @@ from raylm.models.files.folder import (
     INDEX_FILE,
     digest_file,
     find_downloaded_commit,
-    find_exported_model,
     list_code_files,
     list_model_files,
     locate_model,
@@ -46,7 +45,7 @@ _ENGINE_CODE = re.compile(r"middleware|logits_processors|.*_cls|.*_plugin")
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A model or adapter: a folder or its URI, run directory, GGUF file, Hub ID, or the URL of a server.
+    """A model or adapter: a folder or its URI, GGUF file, Hub ID, or the URL of a server.
 
     Attributes:
         weights: How much of them counts. `all` reads the files once (`digest_file`). `sample` reads one row of each
@@ -153,7 +152,7 @@ def fingerprint_adapter(adapter: str | None) -> str | None:
 def _fingerprint_model_source(model: Model) -> str:
     if model.path.startswith(("http://", "https://")):
         return UNKNOWN
-    path = find_exported_model(model.path)
+    path = model.path
     if model.weights != "all":
         return fingerprint_model(path, model.revision, with_weights=model.weights == "sample")
     location = locate_model(path)

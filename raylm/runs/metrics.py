@@ -248,6 +248,12 @@ def read_events(run_dir: AnyPath) -> list[JsonLine]:
     return events
 
 
+def read_start_time(run_dir: AnyPath) -> float:
+    """Returns the Unix time of a run's first start, which identifies it. 0 if it has no events."""
+    events = read_events(run_dir)
+    return float(events[0]["time"]) if events else 0.0
+
+
 def list_dataset_losses(lines: Iterable[Mapping[str, Any]]) -> list[str]:
     """Returns the metrics `eval/NAME/loss` that occur in lines of metrics.jsonl."""
     return list(dict.fromkeys(key for line in lines for key in line if re.fullmatch(r"eval/[^/]+/loss", key)))

@@ -29,6 +29,7 @@ from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
+from raylm.runs.parents import PARENT_FOLDERS, use_links, use_originals
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.filesystem import format_path, get_basename, get_scheme, join_url
 from raylm.storage.locks import is_locked, lock_file
@@ -94,8 +95,6 @@ class RunDir:
     """Folder for the events and rejected rows of a run that has not begun."""
     export = _Path("export")
     """Folder of the exported model."""
-    exported_step = _Path("exported_step.txt")
-    """File with the step of the exported model."""
     adapter = _Path("adapter")
     """Folder of the exported LoRA adapter."""
     reference = _Path("reference")
@@ -142,7 +141,7 @@ class RunDir:
         return CopyFolder(self.datasets, self.uri and join_url(self.uri, COPIES_FOLDER))
 
     def find_copies(self, config: TrainConfig) -> TrainConfig:
-        """Returns the stored settings with up-to-date paths to the dataset copies, in case the run has moved."""
+        """Returns the stored settings with the current paths to the run's dataset copies and its parent's links."""
 
         def locate(source: SourceConfig) -> SourceConfig:
             if not find_digest(source.path):
@@ -150,6 +149,7 @@ class RunDir:
             path = parse_path(self.copies.locate(get_basename(source.path)))
             return source.model_copy(update={"path": to_location(path)}) if path.is_dir() else source
 
+        config = use_links(config, self.path)
         sources = {name: tuple(map(locate, getattr(config.data, name))) for name in ("train", "eval")}
         return config.model_copy(update={"data": config.data.model_copy(update=sources)})
 
@@ -176,6 +176,7 @@ _RESULTS = (*_MODEL_FOLDERS, _CHECKPOINTS, METRICS_FILE)
 _NAMES = (
     _CHECKPOINTS,
     *(value.name for value in vars(RunDir).values() if isinstance(value, _Path)),
+    *PARENT_FOLDERS.values(),
     ATTEMPTS_FILE,
     CONFIG_FILE,
     COUNTS_FILE,
@@ -199,7 +200,8 @@ _NAMES = (
 )
 """All files and folders that raylm writes into a run directory. Others belong to the user and are never deleted."""
 _NEEDED_BY_START = ("ranks", "raylm-start", COPIES_FOLDER)
-_NOT_HISTORY = (*_NEEDED_BY_START, *_MODEL_FOLDERS, _CHECKPOINTS, "ray", "placement_group", PAUSE_FILE, STOP_FILE)
+_WEIGHTS = (*_MODEL_FOLDERS, *PARENT_FOLDERS.values(), _CHECKPOINTS)
+_NOT_HISTORY = (*_NEEDED_BY_START, *_WEIGHTS, "ray", "placement_group", PAUSE_FILE, STOP_FILE)
 HISTORY_NAMES = tuple(name for name in _NAMES if name not in _NOT_HISTORY)
 """The small files and folders that record what a run has done."""
 
@@ -456,6 +458,7 @@ def _delete_unread_copies(config: TrainConfig, run: RunDir) -> None:
 def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
     """Returns the settings to store, without secrets, the job's temporary folder or one-off switches. If the switches
     were kept, training from the run's config.yaml would overwrite its results."""
+    config = use_originals(config, Path(config.run.output))
     settings: dict[str, Any] = make_job_paths_relative(hide_secrets(config.model_dump(mode="json")))
     if config.run.storage_path:  # the working copy's path differs between machines
         settings["run"]["output"] = config.run.output.removeprefix(f"{_get_local_base(config.run.storage_path)}/")

@@ -14,9 +14,8 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from raylm.errors import RunDirError, StorageError
+from raylm.errors import RunDirError
 from raylm.models.files.download import MODEL_CONFIGS
-from raylm.models.files.folder import find_exported_model
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy, delete_model
@@ -54,17 +53,6 @@ def open_existing_run(location: str | Path, names: Collection[str] = HISTORY_NAM
         run.path.mkdir()
         restore_history(run, names)
         yield run
-
-
-def find_run(model: str, needed_file: str = MARKER) -> str | None:
-    """Returns the folder or URI of the run that a model belongs to: a run, a sweep, or a file or folder in a run."""
-    path = parse_path(find_exported_model(model))
-    folders = (path, path.parent) if path.is_dir() or path.is_file() else ()
-    for folder in folders:
-        with suppress(StorageError):  # the credentials may cover only the model
-            if (folder / needed_file).is_file():
-                return to_location(folder)
-    return None
 
 
 def is_working_copy(folder: Path) -> bool:
@@ -179,8 +167,6 @@ def store_model(run: RunDir, folder: Path) -> str:
         for file in sorted(files, key=lambda path: path.name in MODEL_CONFIGS):
             retry(check_ownership, run)
             retry(copy_file, file, target / file.relative_to(folder).as_posix())
-        if folder == run.export:
-            retry(copy_file, run.exported_step, run.store / run.exported_step.name)
         delete_path(folder)
     return to_location(target)
 

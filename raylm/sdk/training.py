@@ -301,10 +301,12 @@ def export(
         print(raylm.export("runs/mine", "best").export_dir)
     """
     from raylm.runs.checkpoints.layout import find_checkpoint
+    from raylm.runs.resolve import check_not_checkpoint
     from raylm.runs.run_dir import check_run_format
     from raylm.runs.storage import open_existing_run
 
     with open_existing_run(os.fspath(run_dir)) as run:
+        check_not_checkpoint(run.store)
         # export_run checks this again, but importing it takes seconds, because it imports torch.
         check_run_format(run.store)
         find_checkpoint(run.checkpoints, "last" if step is None else step)

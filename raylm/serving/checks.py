@@ -12,18 +12,12 @@ from raylm.config.serving import ModelArgs
 from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_cpu_kernels
-from raylm.errors import ConfigError, ModelError, ServingError
-from raylm.models.files.folder import is_adapter, read_config_json
+from raylm.errors import ConfigError, ServingError
+from raylm.models.files.folder import read_config_json
 from raylm.serving.engine_check import describe_template_mismatch
 from raylm.utils.sockets import bind_port
 
 logger = logging.getLogger(__name__)
-
-
-def check_servable_model(args: ModelArgs, folder: str) -> None:
-    """Raises ModelError for an adapter. folder: the model's folder or Hub ID."""
-    if is_adapter(folder):
-        raise ModelError(args.model, "contains a LoRA adapter, not a full model.", "Serve the base model or an export.")
 
 
 _PURPOSES = {

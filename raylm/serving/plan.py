@@ -30,15 +30,15 @@ from raylm.engines.tensor_parallel import Split, has_own_layout, plan_split
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, choose_engine_dtype, load_rope_overrides
 from raylm.errors import ConfigError, RaylmError
-from raylm.models.files.folder import find_exported_model, locate_model, resolve_model_folder
+from raylm.models.files.folder import locate_model, resolve_model_folder
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import check_lengths, get_max_positions
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files
+from raylm.runs.resolve import resolve_models
 from raylm.serving.checks import (
     check_cluster,
     check_placement_group,
     check_quantization,
-    check_servable_model,
     check_tls,
     warn_about_model,
 )
@@ -195,8 +195,8 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
             "name": get_served_name(entry),
         }
         with _name_entry_in_errors(config, index, entry):
-            settings["model"] = locate_model(find_exported_model(entry.model)).path
-            model = load_config(ModelArgs, settings)
+            model = resolve_models(load_config(ModelArgs, {**settings, "model": entry.model}))
+            model = model.model_copy(update={"model": locate_model(model.model).path})
             if model.speculation:
                 model = model.model_copy(update={"speculation": make_draft_path_absolute(model.speculation)})
             for name in (get_served_name(model), *model.aliases):
@@ -251,7 +251,6 @@ def _plan_model(
     check_engine_keys(entry.engine, RESERVED)
     folder = resolve_model_folder(entry.model)
     check_hub_weights(folder, entry.engine)
-    check_servable_model(entry, folder)
     rope_overrides = load_rope_overrides(folder, entry.rope, entry.engine)
     check_lengths(folder, entry.max_model_len, entry.engine, rope_overrides)
     args = resolve_template(entry, folder)

@@ -15,7 +15,7 @@ from raylm.config.serving import DEFAULT_APP_NAME, ModelArgs, ServeConfig
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_vllm
 from raylm.errors import ServingError
-from raylm.models.files.folder import find_exported_model, has_score_head, read_config_json, resolve_model_folder
+from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.models.template_defaults import read_default_system
 from raylm.runs.progress import show_phases
 from raylm.serving.application import build_application
@@ -24,7 +24,7 @@ from raylm.serving.engine_args import is_pooling
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock, read_owner
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.other_applications import check_other_applications, describe_application
-from raylm.serving.plan import ServePlan, plan_server
+from raylm.serving.plan import ServePlan, plan_server, split_models
 from raylm.serving.processes import ChildProcesses, clean_up_processes
 from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import find_target_plan
@@ -114,8 +114,8 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
         check_port(config.host, config.port)
         early_plan = plan_server(config)
     if has_own_ray or uses_local_ray():  # on a cluster, only the replicas' nodes need vLLM
-        for entry in config.models or [config]:
-            check_vllm(find_exported_model(entry.model))
+        for entry in split_models(config):
+            check_vllm(entry.model)
     startup = ExitStack()
     begin_phase = startup.enter_context(show_phases(describe_connecting(config.cluster_address)))
     with (

@@ -14,7 +14,7 @@ from openai.types import Model
 from raylm.errors import ModelError, ServingError, first_line
 from raylm.models.export.comparison import Comparison, Verdict, compare_with_trainer
 from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
-from raylm.models.files.folder import find_exported_model
+from raylm.runs.resolve import resolve_model
 from raylm.serving.client import connect_to_server
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
 from raylm.storage.urls import hide_secrets
@@ -79,9 +79,10 @@ def verify_server(model_url: str, model: AnyPath, api_key: str | None) -> Verifi
 
 
 def find_probes(model: AnyPath) -> list[Probe]:
-    """Returns a model's or adapter's probe. For a run (or a sweep's best run), returns both probes."""
-    folders = (model, parse_path(find_exported_model(to_location(model))), model / "adapter", model / "best/adapter")
-    return [probe for folder in dict.fromkeys(folders) if (probe := read_probe(folder))]
+    """Returns the probe of each form in which a model can be served: merged, and as an adapter."""
+    resolved = resolve_model(to_location(model))
+    folders = filter(None, (resolved.weights, resolved.adapter))
+    return [probe for folder in folders if (probe := read_probe(parse_path(folder)))]
 
 
 def _make_sort_key(result: Verification) -> tuple[bool, bool, float]:

@@ -133,10 +133,6 @@ class RemotePath:
                     versions[f"{entry.name}/{name}"] = version
         return versions
 
-    def read_modified_time(self) -> float:
-        """Returns the Unix time at which the file was written."""
-        return float(self._read_info().mtime.timestamp())
-
     def read_size(self) -> int:
         """Returns the file's size in bytes."""
         return int(self._read_info().size)
@@ -260,11 +256,6 @@ def read_file_version(file: AnyPath) -> str:
         return file.read_version()
     status = file.stat()
     return f"{status.st_size}:{status.st_mtime_ns}"
-
-
-def read_modified_time(file: AnyPath) -> float:
-    """Returns the Unix time at which a file was written."""
-    return file.read_modified_time() if isinstance(file, RemotePath) else file.stat().st_mtime
 
 
 def read_file_size(file: AnyPath) -> int:

@@ -42,6 +42,7 @@ from raylm.runs.attempts import find_first_comparable_step
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
     find_checkpoint,
+    find_newest_step,
     format_checkpoint_name,
     list_checkpoints,
     read_meta,
@@ -49,14 +50,13 @@ from raylm.runs.checkpoints.layout import (
 )
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import State, check_weight_shapes
-from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_events, read_metrics
+from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_metrics, read_start_time
 from raylm.runs.progress import watch_export
 from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import store_model
 from raylm.runs.untrusted import replace_model_trust
 from raylm.runs.worker_log import log_to_events
-from raylm.storage.files import write_atomically
 from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath
 from raylm.training.callbacks.ema import WEIGHT_KINDS, read_trained_weight
@@ -137,7 +137,7 @@ def read_export_source(run: RunDir, step: int | str | None, *, trust_remote_code
         RaylmError: There is no such checkpoint, or the model needs code that the caller doesn't trust.
     """
     check_run_format(run.store)
-    config = load_config(TrainConfig, run.path / CONFIG_FILE, is_stored=True)
+    config = run.find_copies(load_config(TrainConfig, run.path / CONFIG_FILE, is_stored=True))
     checkpoint = select_checkpoint(config, run) if step is None else None
     checkpoint = checkpoint or find_checkpoint(run.checkpoints, "last" if step is None else step)
     return replace_model_trust(config, run, "export", trust_remote_code=trust_remote_code), checkpoint
@@ -255,6 +255,7 @@ def _export_model(
     config: TrainConfig, run: RunDir, model: nn.Module, meta: CheckpointMeta, state: State
 ) -> ExportResult:
     """Writes a model, and its adapter if the method has one. state: has weights that replace the model's."""
+    last_step = find_newest_step(run.checkpoints)
     uses_fallback = any(attempt.uses_fallback_template for attempt in meta.attempts)
     tokenizer, end_tokens = prepare_export_tokenizer(config, uses_fallback=uses_fallback)
     base = None
@@ -264,9 +265,13 @@ def _export_model(
             _check_disk_space(config, run, model, num_in_experts * read_stored_dtype(config.model).itemsize)
         base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
     trained = _measure_trained_model(config, model, base, state, tokenizer, _Progress(run).advance)
-    events = read_events(run.path)
-    started = events[0]["time"] if events else 0.0
-    probe = replace(trained.probe, run=run.path.name, started=started, step=meta.step)
+    probe = replace(
+        trained.probe,
+        run=run.path.name,
+        started=read_start_time(run.path),
+        step=meta.step,
+        last_step=last_step,
+    )
     trained = replace(trained, probe=probe)
     adapter_error = None
     if config.method.adapter:
@@ -284,7 +289,6 @@ def _export_model(
         setting="export.dtype=",
         end_tokens=end_tokens,
     )
-    write_atomically(run.exported_step, str(meta.step))
     if adapter_error:
         raise adapter_error
     write_model_card(config, run, run.export, meta)

@@ -9,7 +9,6 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,17 +23,19 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_first_rows
 from raylm.errors import ConfigError, suggest_name
 from raylm.models.files.folder import (
-    find_exported_model,
     locate_model,
     read_config_json,
     read_hidden_size,
     resolve_model_folder,
 )
 from raylm.models.lora.files import adopt_adapter_settings
+from raylm.models.resolved import ResolvedModel
 from raylm.models.rope import get_max_positions
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.learning_rate import choose_learning_rate
 from raylm.runs.metrics import list_run_metrics
+from raylm.runs.parents import use_links, warn_if_parent_changed
+from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
 from raylm.storage.filesystem import get_scheme
@@ -62,6 +63,8 @@ class ResolvedRun:
     """Setting that names user code -> the code's digest."""
     commits: Mapping[str, str]
     """See `Attempt.commits`."""
+    parents: Mapping[str, ResolvedModel]
+    """What training starts from, by setting: `model.path`, and `lora.adapter` if it's set."""
     has_auto_rate: bool = False
     """Whether `resolve` chose the learning rate."""
     agent_ignores_columns: bool = False
@@ -94,7 +97,7 @@ def resolve(
     data = config.data.model_copy(update={"train": train_sources, "eval": eval_sources})
     config = config.model_copy(update={"data": data})
     check_optimizer_use(config)
-    for path in chain(*read_marked(config, Mark.MODEL).values()):
+    for path in filter(None, (config.model.path, config.objective.teacher)):
         locate_model(path, needs_weights=needs_weights)
     if not config.objective.is_online:
         for files in (train_files, eval_files):
@@ -106,7 +109,12 @@ def resolve(
     model = config.model
     folder = resolve_model_folder(model.path, needs_weights=needs_weights)
     tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
-    return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), pins.commits, has_auto_rate)
+    names = {"model.path": model.path, "lora.adapter": config.lora.adapter}
+    parents = {setting: resolve_model(name) for setting, name in names.items() if name}
+    for parent in parents.values():
+        warn_if_parent_changed(parent.name)
+    code = digest_code(config)
+    return ResolvedRun(config, tokenizer, train_files, eval_files, code, pins.commits, parents, has_auto_rate)
 
 
 def resolve_lengths(config: TrainConfig) -> TrainConfig:
@@ -137,14 +145,17 @@ def make_paths_absolute(config: TrainConfig) -> TrainConfig:
     Raises:
         RunDirError: The location can't be used, such as a relative `output` in a Ray job.
     """
-    run = config.run.model_copy(update={"output": str(locate_run_dir(config))})
+    run_dir = locate_run_dir(config)
+    if config.training.resume:
+        config = use_links(config, run_dir)
+    run = config.run.model_copy(update={"output": str(run_dir)})
     return make_inputs_absolute(config).model_copy(update={"run": run})
 
 
 def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with absolute paths of the files that a run reads, and the LoRA settings of
     `lora.adapter`. For callers that do not use the run directory."""
-    config = map_marked(config, Mark.MODEL, find_exported_model)
+    config = resolve_models(config)
     if config.lora.adapter:
         config = config.model_copy(update={"lora": adopt_adapter_settings(config.lora)})
     config = map_marked(config, Mark.MODEL | Mark.PATH | Mark.CODE, make_path_absolute)

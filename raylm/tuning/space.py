@@ -14,6 +14,7 @@ from raylm.config.trainer import METHODS
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.files.folder import read_hidden_size
 from raylm.optim.learning_rate import suggest_learning_rates
+from raylm.runs.resolve import resolve_model
 from raylm.utils.formatting import format_value
 
 Settings = dict[str, Any]
@@ -98,7 +99,7 @@ def _suggest_rates(values: Mapping[str, Any]) -> tuple[float, float]:
 @cache
 def _read_width(model: str, revision: str | None) -> int | None:
     """Cached, because checking a sweep draws hundreds of points."""
-    return read_hidden_size(model, revision)
+    return read_hidden_size(resolve_model(model).require_weights(), revision)
 
 
 def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, edges: bool = False) -> Settings:

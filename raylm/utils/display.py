@@ -45,6 +45,7 @@ def shows_log(function: Callable[Arguments, ResultT]) -> Callable[Arguments, Res
 
     @functools.wraps(function)
     def call(*arguments: Arguments.args, **options: Arguments.kwargs) -> ResultT:
+        warn_once.cache_clear()
         logger = logging.getLogger("raylm")
         if not logger.hasHandlers():
             handler = _DefaultHandler()
@@ -54,6 +55,12 @@ def shows_log(function: Callable[Arguments, ResultT]) -> Callable[Arguments, Res
         return function(*arguments, **options)
 
     return call
+
+
+@functools.cache
+def warn_once(logger: logging.Logger, message: str) -> None:
+    """Logs a warning once per command or API call, however often its cause is checked."""
+    logger.warning("%s", message)
 
 
 def make_log_formatter() -> logging.Formatter:

@@ -1,5 +1,6 @@
 """`raylm export --gguf`: finds the model and chooses the data type. gguf_writer.py writes the file."""
 
+import logging
 import shlex
 import sys
 from dataclasses import dataclass
@@ -8,9 +9,12 @@ from pathlib import Path
 from raylm.errors import ModelError
 from raylm.models.export.probe import read_probe
 from raylm.models.files.gguf_tokenizer import NeedsConverterError
+from raylm.runs.resolve import resolve_model
 from raylm.utils.display import ReadableResult
 from raylm.weights.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
 from raylm.weights.source import resolve_dequantized_folder
+
+logger = logging.getLogger(__name__)
 
 _FLOAT_TYPES = {"bf16": "bf16", "f16": "fp16", "f32": "fp32"}
 """Maps llama.cpp's data type names to `export.dtype` values, in the order `auto` tries them."""
@@ -41,8 +45,10 @@ def run_gguf_export(model: str, file: Path, gguf_type: str) -> GgufResult:
         gguf_type: One of GGUF_TYPES, or `auto` for the first of bf16, f16 and f32 that keeps the fine-tuning update.
     """
     check_gguf_target(file, "bf16" if gguf_type == "auto" else gguf_type)
+    resolved = resolve_model(model, for_publishing=True)
+    logger.info("converting %s", resolved)
     try:
-        folder = resolve_dequantized_folder(model, check_gguf_architecture)
+        folder = resolve_dequantized_folder(resolved, check_gguf_architecture)
         if gguf_type == "auto":
             gguf_type = _choose_float_type(folder)
         kept_ratio = write_gguf(folder, file, gguf_type)

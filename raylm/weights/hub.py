@@ -5,6 +5,7 @@ import logging
 from raylm.errors import ModelError, first_line
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.files.folder import list_code_files, list_model_files
+from raylm.runs.resolve import resolve_model
 from raylm.weights.source import resolve_source_folder
 
 logger = logging.getLogger(__name__)
@@ -20,7 +21,9 @@ def upload_model(model: str, repository: str) -> str:
     """
     from huggingface_hub import HfApi
 
-    folder = resolve_source_folder(model)
+    resolved = resolve_model(model, for_publishing=True)
+    folder = resolve_source_folder(resolved)
+    logger.info("uploading %s", resolved)
     api = HfApi()
     try:
         if api.repo_exists(repository):

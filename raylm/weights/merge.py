@@ -20,12 +20,13 @@ from raylm.models.export.read_back import TrainedModel, export_and_read_back, lo
 from raylm.models.export.save import check_output_folder, check_savable, resolve_export_dtype
 from raylm.models.export.shards import iterate_unique_tensors
 from raylm.models.files.download import fetch_adapter
-from raylm.models.files.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.models.load import load_model_config
 from raylm.models.lora.files import check_not_merged
 from raylm.models.lora.load import compute_sample_logits, load_base_with_adapter, merge_and_verify, read_peft_config
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
+from raylm.runs.resolve import resolve_model
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     """Merges an adapter and saves the model, using the adapter's tokenizer if it has one.
 
     Args:
-        location: The adapter's folder or URI.
+        location: The adapter's folder or URI, or its run.
         base: The base model. Default: the model that the adapter names. That model is loaded at the adapter's
             `revision`.
         dtype: As `export.dtype`.
@@ -69,9 +70,11 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     """
     check_output_folder(output)
     load_config(ExportConfig, {"dtype": dtype})
-    adapter = fetch_adapter(os.fspath(location))
+    source = resolve_model(os.fspath(location), for_publishing=True)
+    location = source.adapter or source.name
+    adapter = fetch_adapter(location)
     peft_config = read_peft_config(adapter)
-    base = find_exported_model(base) if base else peft_config.base_model_name_or_path
+    base = resolve_model(base).require_weights() if base else source.base or peft_config.base_model_name_or_path
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")
     check_not_merged(os.fspath(location), base)

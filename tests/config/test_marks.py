@@ -28,7 +28,8 @@ MARKED = {
         "rollout.engine evaluation.tasks"
     ),
     Mark.PATH: "rollout.rewards.*.path rollout.replay lora.adapter evaluation.task_data",
-    Mark.MODEL: "model.path objective.teacher",
+    Mark.MODEL: "model.path objective.teacher rollout.rewards.*.path",
+    Mark.ADAPTER: "lora.adapter",
     Mark.DATASET: "data.train.*.path data.eval.*.path",
     Mark.CHECKPOINT: "training.resume",
     Mark.YAML: "data.template evaluation.tasks",

@@ -188,9 +188,6 @@ def test_a_relative_draft_is_made_absolute_for_replicas(
     draft(tmp_path / "d")
     monkeypatch.chdir(tmp_path)
     assert make_draft_path_absolute(SpeculationConfig(method="draft_model", model="./d")).model == str(tmp_path / "d")
-    draft(tmp_path / "run" / "export")
-    from_run = make_draft_path_absolute(SpeculationConfig(method="draft_model", model="run"))
-    assert from_run.model == str(tmp_path / "run" / "export")
     assert make_draft_path_absolute(SpeculationConfig(method="ngram")).model is None
 
 

@@ -19,6 +19,7 @@ from raylm.evaluation.duplicates import DUPLICATES_FILE
 from raylm.evaluation.page import read_evaluation_report
 from raylm.evaluation.tasks import read_source_rows
 from raylm.evaluation.training_rows import convert_rows, search_training_rows
+from raylm.models.resolved import Ancestor
 from raylm.runs.row_log import read_trained_rows
 from raylm.runs.run_dir import RunDir
 from tests.data.duplicates.support import Writer
@@ -166,5 +167,6 @@ def test_only_the_data_that_was_trained_on_is_read(
     tasks = {"all": convert_rows(read_source_rows(files, None), files, {})}
     reads = Mock(wraps=read_range)
     monkeypatch.setattr("raylm.data.sources.index.read_range", reads)
-    assert search_training_rows(run, tasks, None)["all"].exact_ids == sorted(3 * trained["file"] + trained["index"])
+    found = search_training_rows(Ancestor(str(run.path), started=0), tasks, None)
+    assert found["all"].exact_ids == sorted(3 * trained["file"] + trained["index"])
     assert {call.args[1] for call in reads.call_args_list} == {str(paths[file]) for file in trained["file"]}

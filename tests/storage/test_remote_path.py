@@ -29,7 +29,6 @@ from raylm.storage.remote_path import (
     parse_path,
     read_file_size,
     read_file_version,
-    read_modified_time,
     to_location,
     write_file,
 )
@@ -77,7 +76,7 @@ def test_deleting_spares_names_with_the_same_prefix(store: AnyPath) -> None:
 
 def test_a_missing_file_is_not_found(store: AnyPath) -> None:
     assert list_names(store / "missing") == []
-    for function in (type(store).read_bytes, read_file_size, read_file_version, read_modified_time):
+    for function in (type(store).read_bytes, read_file_size, read_file_version):
         with pytest.raises(FileNotFoundError):
             function(store / "missing")
 

@@ -16,6 +16,7 @@ from raylm.data.sources.readers import READERS, ReadOptions, count_rows
 from raylm.data.sources.splits import SAVED_STATE, Layout, guess_split, read_layout
 from raylm.errors import DataError, first_line
 from raylm.storage.hub_files import download_small_parquet, prepare_dataset
+from raylm.utils.display import warn_once
 from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
@@ -58,7 +59,9 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
     if layout.splits and layout.others:
         selected = {path for path, _ in selection.parts}
         skipped = join_names([name for name in layout.names if listing.locate(name) not in selected])
-        _warn_once(f"{listing.where}: split={selection.split} skips {skipped}. {_suggest_patterns(listing, layout)}")
+        warn_once(
+            logger, f"{listing.where}: split={selection.split} skips {skipped}. {_suggest_patterns(listing, layout)}"
+        )
     prepare_dataset([path for path, _ in selection.parts])
     return selection
 
@@ -75,7 +78,7 @@ def _warn_of_mixed_splits(folder: Listing, split: str, names: Sequence[str]) -> 
     strays = [name for name in names if guess_split(f"{split}/{name}") != guess_split(split)]
     if 0 < len(strays) < len(names):
         problem = f"the {split} split includes files named like another split: {join_names(strays)}."
-        _warn_once(f"{folder.where}: {problem} To leave them out, set the path to a file or a pattern.")
+        warn_once(logger, f"{folder.where}: {problem} To leave them out, set the path to a file or a pattern.")
 
 
 def _choose_split(source: SourceConfig, folder: Listing, layout: Layout, *, for_training: bool) -> str:
@@ -140,8 +143,3 @@ def _slice_files(paths: Sequence[str], start: int, stop: int) -> Iterator[FilePa
 @cache
 def _count_rows(path: str, version: str) -> int:
     return count_rows(path)
-
-
-@cache
-def _warn_once(message: str) -> None:
-    logger.warning("%s", message)

@@ -86,6 +86,8 @@ class Probe:
     started: float = 0.0
     """Unix time of the run's start, which identifies it."""
     step: int = 0
+    last_step: int = 0
+    """The run's newest checkpoint at the time of the export. It's above `step` if an earlier one was chosen."""
     written: list[float] = field(default_factory=list)
     """Log-probabilities that were read back from the files of this folder."""
     kept_ratio: float | None = None

@@ -31,7 +31,7 @@ from raylm.models.files.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.storage.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.locks import is_locked, lock_file, work_folder
-from raylm.storage.remote_path import AnyPath, PathT, parse_path, to_location
+from raylm.storage.remote_path import AnyPath, PathT, parse_path
 from raylm.storage.urls import to_local_path
 from raylm.utils.activity import track
 
@@ -42,8 +42,6 @@ logger = logging.getLogger(__name__)
 
 _RUNS = "runs/"
 """Folder of runs in the default of `output`."""
-_EXPORTS = ("export", "best/export")
-"""The exported model's subfolder in a run directory and in a sweep directory."""
 _CONVERSION = "v3"
 """Version of the GGUF conversion, which is part of the folder names. Increase it when the conversion changes, so that
 old folders are not reused."""
@@ -162,16 +160,6 @@ def fetch_model_files(names: Sequence[str], model: str, revision: str | None = N
         with contextlib.suppress(OSError):  # not every model has all of these files
             folder = str(Path(cached_file(model, name, revision=revision)).parent)
     return folder
-
-
-def find_exported_model(path: str) -> str:
-    """Returns the exported model's path for a run or sweep directory. Returns other paths unchanged."""
-    folder = open_model_uri(path) if get_scheme(path) else to_local_path(path)
-    for name in _EXPORTS:
-        export = folder / name
-        if (export / "config.json").is_file():
-            return to_location(export.resolve() if isinstance(export, Path) else export)
-    return path
 
 
 def derive_model_name(path: str) -> str:
@@ -313,15 +301,7 @@ def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
     if not names and not folder.is_dir():
         raise ModelError(str(folder), "there are no objects at this URI.", "Check the bucket and the path.")
     if set(names).isdisjoint(MODEL_CONFIGS):
-        export = next((name for name in _EXPORTS if (folder / name / "config.json").is_file()), None)
-        remedy = ""
-        if export:
-            remedy = f"Its model is {folder / export}."
-        elif (folder / "checkpoints").is_dir():
-            remedy = f"Export this run's model: raylm export {folder}"
-        elif (folder / "adapter" / "adapter_config.json").is_file():
-            remedy = f"Merge its adapter into a model: raylm adapter merge {folder / 'adapter'} --output FOLDER"
-        raise ModelError(str(folder), "has no config.json, so it is not a model folder.", remedy)
+        raise ModelError(str(folder), "has no config.json, so it is not a model folder.")
     if isinstance(folder, Path):
         # tokenizer.model and similar files are read only if there is no tokenizer.json.
         used = [name for name in names if "tokenizer.json" not in names or name.endswith((".safetensors", ".json"))]

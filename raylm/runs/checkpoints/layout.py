@@ -84,6 +84,12 @@ def find_newest_checkpoint(root: PathT) -> PathT | None:
     return next((path for path in reversed(list_checkpoint_folders(root)) if _read_if_complete(path)), None)
 
 
+def find_newest_step(root: AnyPath) -> int:
+    """Returns the newest complete checkpoint's step, or 0 if there is none."""
+    checkpoint = find_newest_checkpoint(root)
+    return parse_checkpoint_step(checkpoint) if checkpoint else 0
+
+
 def select_best_checkpoint(checkpoints: Iterable[CheckpointMeta]) -> CheckpointMeta | None:
     """Returns the earliest checkpoint with the lowest finite score, or None. Only scores with the same name as the
     newest one count, because a resumed run may have a different metric or validation set."""

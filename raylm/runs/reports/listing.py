@@ -12,7 +12,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError, RunDirError
 from raylm.models.export.probe import read_probe
 from raylm.models.files.folder import derive_model_name
-from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events
+from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events, read_start_time
 from raylm.runs.reports.curves import read_series
 from raylm.runs.reports.overview import find_last_step, find_state, select_latest
 from raylm.runs.run_dir import CONFIG_FILE, FAILURE_FILE
@@ -128,8 +128,7 @@ def find_origin(model: AnyPath, folder: AnyPath) -> tuple[AnyPath, int]:
     if probe is None or not probe.started:
         raise ModelError(str(model), "doesn't record which run produced it.", "Pass a folder written by `raylm train`.")
     for run in (model.parent, Path(probe.run), *_find_runs(folder)):
-        events = read_events(run)
-        if events and events[0]["time"] == probe.started:
+        if read_start_time(run) == probe.started:
             return run, probe.step
     raise RunDirError(probe.run, f"produced {model}, but was moved or deleted.", "Pass the folder with your runs.")
 

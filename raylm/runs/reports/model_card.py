@@ -22,6 +22,7 @@ from raylm.runs.attempts import Attempt, DatasetRecord, describe_code_changes
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.environment import describe_host
 from raylm.runs.metrics import read_metrics
+from raylm.runs.parents import use_originals
 from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.urls import hide_arguments, hide_folders, hide_secrets
@@ -37,9 +38,9 @@ def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: Check
         return
     from huggingface_hub import ModelCardData
 
-    model = config.model
+    model = use_originals(config, run.path).model
     card_data = ModelCardData(
-        base_model=model.path if locate_model(model.path).kind == "hub" else None,
+        base_model=model.path if locate_model(config.model.path).kind == "hub" else None,
         library_name="peft" if folder == run.adapter else "transformers",
         tags=["raylm", config.objective.name, config.training.method],
     )

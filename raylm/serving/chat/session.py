@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.chat import ChatConfig
 from raylm.errors import ConfigError
 from raylm.models.files.download import read_model_version
-from raylm.models.files.folder import derive_model_name, find_exported_model, list_model_files, locate_model
+from raylm.models.files.folder import derive_model_name, list_model_files, locate_model
 from raylm.models.template_defaults import read_default_system
+from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.serving.chat.remote import connect_for_chat, stream_from_server
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.urls import hide_secrets, to_local_path
@@ -63,8 +64,8 @@ def open_chat(config: ChatConfig) -> Iterator[Chat]:
     """
     system = config.system
     if not config.is_url:
-        name = format_path(config.model)
-        config = config.model_copy(update={"model": find_exported_model(config.model)})
+        name = str(resolve_model(config.model))
+        config = resolve_models(config)
         if system is None:  # the template doesn't add it for gpt-oss, for an adapter on a server, or if it's replaced
             system = read_default_system(config.adapter or config.model)
         if not config.needs_server and (model := _find_or_open_model(config, name)):

@@ -8,7 +8,7 @@ from raylm.config.data import SourceConfig
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.models.files.folder import find_exported_model, resolve_commit
+from raylm.models.files.folder import resolve_commit
 from raylm.runs.attempts import Attempt
 from raylm.storage.hub_files import get_commit
 from raylm.training.data.auto_steps import replace_auto
@@ -68,7 +68,7 @@ class HubPins:
     def _pin_reward(self, source: RewardConfig) -> RewardConfig:
         if source.is_function:
             return source
-        commit = self._resolve_model(find_exported_model(source.path), source.revision)
+        commit = self._resolve_model(source.path, source.revision)
         return source.model_copy(update={"revision": commit})
 
     def _resolve_model(self, path: str, revision: str | None) -> str | None:

@@ -51,9 +51,14 @@ class ResumePoint:
     epoch: int = 0
     """Number of complete epochs."""
 
+    @property
+    def earlier(self) -> Attempt | None:
+        """The attempt that's being continued, if any."""
+        return self.history[-1] if self.history else self.unsaved
+
     def check(self, run: RunDir, settings: Mapping[str, object], fingerprint: Mapping[str, str]) -> None:
         """Raises CheckpointError if a run with these stored settings and inputs wouldn't continue the earlier one."""
-        earlier = self.history[-1] if self.history else self.unsaved
+        earlier = self.earlier
         if earlier and (changes := earlier.compare(settings, fingerprint)):
             remedy = "Undo these changes, or start over with training.resume=null and a new output."
             if earlier.version != __version__:
@@ -121,7 +126,7 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
     origin = hide_secrets(config.training.resume) if location else None
     unsaved = _check_without_checkpoint(run, origin)
     if location is None:
-        logger.warning("%s has no checkpoint yet: starting from the base model", run.store)
+        logger.warning("%s has no checkpoint yet: starting a new run on %s", run.store, hide_secrets(config.model.path))
         return ResumePoint(unsaved=unsaved)
     return _read_resume_point(location, origin=origin, unsaved=unsaved)
 

@@ -16,6 +16,7 @@ from raylm.data.sources.objects import DataObject
 from raylm.data.sources.resolve import name_files
 from raylm.data.templates.resolve import log_fallback_template
 from raylm.errors import CheckpointError
+from raylm.models.resolved import Ancestor
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import (
     Attempt,
@@ -29,6 +30,7 @@ from raylm.runs.changes import SAME_STEPS
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter, Phase
+from raylm.runs.parents import link_parent, use_links
 from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
 from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
@@ -135,8 +137,11 @@ def begin_attempt(
     _clear_outdated_windows(job, len(data.dataset.windows))
     write_piece_list(run, data.dataset)
     data.write_summary(run, data.report)
+    for setting, parent in resolved.parents.items():
+        if parent.run:
+            link_parent(run.store, setting, parent.name)
     EventsWriter(run.path).write(Phase.STARTING_WORKERS)
-    return job
+    return replace(job, config=use_links(job.config, run.path))
 
 
 def _stays_stopped(reason: str | None, last: Attempt, attempt: Attempt) -> bool:
@@ -221,12 +226,20 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedD
         score_name=name_score(resolved, data),
         uses_fallback_template=data.report.uses_fallback_template,
         origin=point.origin,
+        ancestors=_list_ancestors(resolved, point),
         time=round(time.time(), 3),
         fingerprint=fingerprint_inputs(config) | fingerprint_data(data.dataset, data.table),
         unordered_rows=fingerprint_unordered_rows(data.dataset, data.table),
         datasets=tuple(_describe_datasets(data)),
         files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )
+
+
+def _list_ancestors(resolved: ResolvedRun, point: ResumePoint) -> Sequence[Ancestor]:
+    if point.earlier:  # the parent may be gone by now
+        return point.earlier.ancestors
+    latest_first = reversed(list(resolved.parents.values()))
+    return tuple(dict.fromkeys(ancestor for parent in latest_first for ancestor in parent.ancestors))
 
 
 def _describe_datasets(prepared: PreparedData) -> Iterator[DatasetRecord]:

@@ -13,6 +13,7 @@ from pydantic import AliasPath, BaseModel, Field, ValidationError
 from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import ErrorReport, RunDirError
+from raylm.models.export.probe import read_probe
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, check_no_link
@@ -99,11 +100,11 @@ def read_export_time(run: RunDir) -> float | None:
 
 def describe_export_lag(run: RunDir) -> str:
     """Returns a notice if a run has trained past its exported model, or "" if it hasn't."""
-    step = run.exported_step.read_bytes() if run.exported_step.is_file() else b""
+    probe = read_probe(run.export)
     last_step = max(map(parse_checkpoint_step, list_checkpoint_folders(run.checkpoints)), default=0)
-    if not step.isdigit() or int(step) >= last_step:
+    if probe is None or not 0 < probe.step < last_step:
         return ""
-    return f"Chat and Evaluate use the model exported at step {int(step):,}. The last checkpoint is step {last_step:,}."
+    return f"Chat and Evaluate use the model exported at step {probe.step}. The last checkpoint is step {last_step}."
 
 
 def _check_links(folder: Path, run: RunDir, name: CommandName) -> None:

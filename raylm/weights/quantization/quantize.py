@@ -33,7 +33,6 @@ from raylm.models.export.save import check_output_folder
 from raylm.models.export.shards import write_shards
 from raylm.models.files.folder import (
     copy_model_files,
-    find_exported_model,
     has_score_head,
     list_model_files,
     read_json,
@@ -45,9 +44,9 @@ from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import build_meta_model, check_not_quantized, load_for_sharding, load_model_config
 from raylm.models.quantized_layers import dequantize_weight, find_quantized_layers
 from raylm.models.rope import get_max_positions
+from raylm.runs.resolve import resolve_model
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.runs.storage import open_existing_run
-from raylm.storage.remote_path import parse_path, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_percent
@@ -131,13 +130,13 @@ def run_quantization(model: str, target: Path, kind: str, data: str | None) -> Q
     check_output_folder(target)
     if data:
         list_files([SourceConfig(path=data)], "data=")
-    source = resolve_dequantized_folder(model, _check_architecture)
+    resolved = resolve_model(model, for_publishing=True)
+    logger.info("quantizing %s", resolved)
+    source = resolve_dequantized_folder(resolved, _check_architecture)
     _check_source(source)
     original = _load(source)
     layout = plan_layout(original, source, kind)
-    exported = parse_path(find_exported_model(model))
-    has_run = exported.name == "export" and (exported.parent / CONFIG_FILE).is_file()
-    with open_existing_run(to_location(exported.parent), [CONFIG_FILE]) if has_run else nullcontext() as run:
+    with open_existing_run(resolved.run, [CONFIG_FILE]) if resolved.run else nullcontext() as run:
         data_config = _resolve_data_config(run, data)
         rows = []
         if kind == "int4":

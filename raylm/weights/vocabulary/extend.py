@@ -14,12 +14,13 @@ from raylm.models.export.base_files import report_differences
 from raylm.models.export.save import check_output_folder
 from raylm.models.export.shards import iterate_unique_tensors, write_model
 from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import find_exported_model, resolve_model_folder, write_model_folder
+from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.files.weight_files import check_conversion
 from raylm.models.load import load_as_stored, read_stored_dtype
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import copy_processor
 from raylm.models.vocabulary import extend_embeddings, read_vocab_size
+from raylm.runs.resolve import resolve_models
 from raylm.utils.display import ReadableResult
 from raylm.weights.vocabulary.corpus import iterate_texts
 from raylm.weights.vocabulary.tokenizer import VocabularyExtension, check_supports_merges
@@ -55,13 +56,9 @@ def check_extension(config: VocabularyConfig) -> int:
     """Checks the output, the files and the model. Returns the vocabulary size of its embedding. Raises RaylmError."""
     check_output_folder(Path(config.output).expanduser())
     list_files(config.corpus, "the corpus setting", for_training=False)
-    model = _use_export(config).base_model_config
+    model = resolve_models(config).base_model_config
     check_conversion(model)
     return read_vocab_size(model)
-
-
-def _use_export(config: VocabularyConfig) -> VocabularyConfig:
-    return config.model_copy(update={"model": find_exported_model(config.model)})
 
 
 def run_extension(config: VocabularyConfig) -> VocabularyResult:
@@ -72,7 +69,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     """
     output = Path(config.output).expanduser()
     old_vocab_size = check_extension(config)
-    config = _use_export(config)
+    config = resolve_models(config)
     folder = fetch_model(resolve_model_folder(config.model, config.revision), weights=False)
     tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if config.corpus:

@@ -309,7 +309,7 @@ def test_a_continued_adapter_is_the_start_of_the_training(base: Path, gentle: Pa
 def test_verify_finds_the_adapter_of_a_sweep(gentle: Path, tmp_path: Path) -> None:
     (tmp_path / "best").symlink_to(gentle)
     assert len(find_probes(tmp_path)) == 2
-    assert len(find_probes(gentle / "export")) == 1
+    assert len(find_probes(gentle / "adapter")) == 1
 
 
 def test_fp16_is_not_chosen_for_a_model_that_has_not_run(

@@ -26,6 +26,7 @@ from raylm.models.files.weight_files import (
     resolve_weights_folder,
 )
 from raylm.models.load import load_as_stored, load_model_config, read_stored_dtype
+from raylm.runs.resolve import resolve_model
 from raylm.storage.locks import lock_file
 from raylm.weights.source import resolve_source_folder
 from tests.support.published_models import FP8_BLOCK, read_tensors
@@ -294,7 +295,7 @@ def test_offline_a_snapshot_needs_only_the_files_that_are_read(
     (repository / f"trees/{snapshot.name}.json").write_text(json.dumps({"format_version": 1, "files": files}))
     (snapshot / missing).unlink(missing_ok=True)
     if missing.startswith("original/"):
-        assert resolve_source_folder("team/fp8") == snapshot
+        assert resolve_source_folder(resolve_model("team/fp8")) == snapshot
         assert read_tensors(convert("team/fp8"))["a.weight"].tolist() == SCALED
     else:
         with pytest.raises(ModelError, match="cannot be downloaded"):

@@ -31,6 +31,7 @@ from raylm.runs.control import (
     stop_on_signals,
 )
 from raylm.runs.metrics import read_events
+from raylm.runs.resolve import resolve_model
 from raylm.training.callbacks import stopping
 from raylm.training.callbacks.stopping import EarlyStopping
 from tests.support.ranks import Ranks, train_rank
@@ -199,7 +200,7 @@ def _check_best_is_exported(run_dir: Path, lines: list[dict[str, Any]], *, exact
     scores = {line["step"]: line["eval/loss"] for line in lines if "eval/loss" in line}
     best = min(scores, key=lambda step: scores[step])
     assert best < max(scores), "the last weights are the best: nothing is tested"
-    assert (run_dir / "exported_step.txt").read_text() == str(best)
+    assert resolve_model(str(run_dir)).step == best
     if exact:  # qlora evaluates on 4-bit weights and exports on the full ones
         assert _loss(run_dir / "export", HELD_OUT) == pytest.approx(scores[best], rel=1e-4)
 

@@ -1,0 +1,188 @@
+"""Turns what the user typed into a model: a Hub ID, folder, URI, GGUF file, adapter, run or sweep.
+
+A run always means its export, never a checkpoint, so every command sees the same weights. Commands resolve their
+models first, and the layers below know nothing about runs. Only small files are read, and the Hub is never asked.
+"""
+
+import logging
+import shlex
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from raylm.config.base import ConfigT, Mark
+from raylm.config.names import map_marked
+from raylm.errors import ModelError, NotExportedError, RunDirError, StorageError
+from raylm.models.export.probe import Probe, read_probe
+from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
+from raylm.models.files.folder import is_adapter, read_json
+from raylm.models.resolved import Ancestor, ResolvedModel
+from raylm.runs.attempts import Attempt, read_attempts
+from raylm.runs.checkpoints.layout import META_FILE, find_newest_step
+from raylm.runs.fingerprint import fingerprint_model
+from raylm.runs.metrics import read_start_time
+from raylm.runs.parents import PARENT_FOLDERS
+from raylm.runs.run_dir import MARKER
+from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.user_code.imports import is_object_name
+from raylm.utils.display import shorten_paths, warn_once
+
+logger = logging.getLogger(__name__)
+
+_MODEL_FOLDERS = ("export", "best/export", "adapter", "best/adapter")
+"""Where a run or a sweep has its model. The adapter is alone if the disk had no room for the merged model."""
+
+
+def resolve_model(name: str, *, for_publishing: bool = False) -> ResolvedModel:
+    """Returns the model that a name stands for, and warns if its run has trained past it.
+
+    A name that's neither a run nor an adapter is returned as the weights. Loading them tells whether they exist.
+
+    Args:
+        for_publishing: Makes that warning an error, unless the user has chosen the export by naming its folder.
+
+    Raises:
+        NotExportedError: The run has no export.
+        ModelError: The name is a checkpoint or an unusable URI, or it's unclear which step to publish.
+    """
+    path = open_model_uri(name) if get_scheme(name) else parse_path(name)
+    check_not_checkpoint(path)
+    folder = _find_model_folder(path)
+    if folder is None:
+        return ResolvedModel(name, name)
+    model = _read_model(name, folder, name if folder == path else to_location(folder))
+    if model.newer_step:
+        problem = f"was exported at step {model.step}, but training went on to step {model.newer_step}."
+        remedy = f"Export the newer model with `{_format_export_command(folder.parent, 'last')}`"
+        if for_publishing and folder != path:
+            remedy += f", or pass {shorten_paths(to_location(folder))} to stay with step {model.step}."
+            raise ModelError(format_path(name), problem, remedy)
+        warn_once(logger, f"{folder.parent} {problem} Using step {model.step}. {remedy}.")
+    return model
+
+
+def resolve_adapter(name: str) -> str:
+    """Returns a run's or a sweep's adapter. Any other name is returned for the loader to check."""
+    model = resolve_model(name)
+    return model.adapter or name
+
+
+def resolve_models(config: ConfigT) -> ConfigT:
+    """Returns a configuration in which every setting that's marked as a model or an adapter names its files.
+
+    Raises:
+        ModelError: See `resolve_model`. Also raised for an adapter where a complete model is needed.
+    """
+
+    def resolve_weights(name: str) -> str:
+        return name if is_object_name(name) else resolve_model(name).require_weights()  # a reward may be a function
+
+    config = map_marked(config, Mark.MODEL, resolve_weights)
+    return map_marked(config, Mark.ADAPTER, resolve_adapter)
+
+
+def check_not_checkpoint(path: AnyPath) -> None:
+    """Raises ModelError for a checkpoint's folder, with the command that exports it."""
+    if path.parent.name == "checkpoints" and (meta := read_json(path / META_FILE)):
+        run = path.parent.parent
+        remedy = f"Export it with `{_format_export_command(run, meta['step'])}`, then use {shorten_paths(str(run))}."
+        raise ModelError(str(path), "is a checkpoint, not a model.", remedy)
+
+
+def _find_model_folder(path: AnyPath) -> AnyPath | None:
+    """Returns the GGUF file or the folder with a model's or an adapter's files, or None if there's neither."""
+    if isinstance(path, Path) and not path.is_dir():
+        return path if path.is_file() else None
+    for folder in (path, *(path / name for name in _MODEL_FOLDERS)):
+        if any((folder / file).is_file() for file in MODEL_CONFIGS):
+            return parse_path(to_location(folder))  # follows a sweep's link to its best trial
+    for run, step in ((path, None), (path / "best", "best")):
+        if (run / "checkpoints").is_dir():
+            remedy = f"Export it first: {_format_export_command(run, step)}"
+            raise NotExportedError(str(path), "has no exported model yet.", remedy)
+    return None
+
+
+def _read_model(name: str, folder: AnyPath, location: str) -> ResolvedModel:
+    model = ResolvedModel(name, location)
+    if is_adapter(location):
+        peft_config = read_json(folder / "adapter_config.json")
+        base = peft_config.get("base_model_name_or_path")
+        model = ResolvedModel(name, None, location, base, peft_config.get("revision"))
+    probe = read_probe(folder)
+    run = folder.parent
+    started = _identify_run(run)
+    if started is not None and (probe is None or probe.started == started):
+        return _add_run(model, run, probe, Ancestor(to_location(run), started))
+    if probe and probe.started:  # a copy, or a merged or quantized model
+        own_run = _locate(Ancestor(probe.run, probe.started), [run, run.parent, parse_path("runs")])
+        return replace(model, step=probe.step, ancestors=_list_ancestors(own_run))
+    return model
+
+
+def _add_run(model: ResolvedModel, run: AnyPath, probe: Probe | None, own_run: Ancestor) -> ResolvedModel:
+    """Returns a model with what its run directory knows about it."""
+    model = replace(model, run=own_run.location, ancestors=_list_ancestors(own_run))
+    if attempt := _read_last_attempt(run):
+        model = replace(model, base=_find_base(run, attempt), base_revision=attempt.settings["model"]["revision"])
+    if probe is None:
+        return model
+    adapter_probe = read_probe(run / "adapter")
+    if model.weights and not probe.is_quantized and adapter_probe and adapter_probe.step == probe.step:
+        model = replace(model, adapter=to_location(run / "adapter"))
+    last_step = find_newest_step(run / "checkpoints")
+    return replace(model, step=probe.step, newer_step=last_step if last_step > probe.last_step else None)
+
+
+def _find_base(run: AnyPath, attempt: Attempt) -> str | None:
+    """Returns the model that a run started from, or the run's links to it if the original has changed."""
+    original: str = attempt.settings["model"]["path"]
+    if not Path(original).is_absolute():
+        return original
+    for location in (original, to_location(run / PARENT_FOLDERS["model.path"])):
+        with suppress(ModelError, OSError):
+            if fingerprint_model(location) == attempt.fingerprint.get("model.path"):
+                return location
+    return None
+
+
+def _list_ancestors(own_run: Ancestor) -> tuple[Ancestor, ...]:
+    if own_run.is_gone:
+        return (own_run,)
+    run = parse_path(own_run.location)
+    attempt = _read_last_attempt(run)
+    earlier = attempt.ancestors if attempt else ()
+    return (own_run, *(_locate(ancestor, [run.parent]) for ancestor in earlier))
+
+
+def _locate(ancestor: Ancestor, folders: Iterable[AnyPath]) -> Ancestor:
+    """Looks for a run where it used to be, and then in `folders`, since runs are often moved together."""
+    with suppress(StorageError):
+        recorded = parse_path(ancestor.location)
+        for run in (recorded, *(folder / recorded.name for folder in folders)):
+            if _identify_run(run) == ancestor.started:
+                return Ancestor(to_location(run), ancestor.started)
+    return replace(ancestor, is_gone=True)
+
+
+def _identify_run(folder: AnyPath) -> float | None:
+    """Returns the start time of the run in a folder, or None if it isn't a run directory."""
+    with suppress(StorageError, OSError):  # the user's permissions may cover only the model
+        if (folder / MARKER).is_file():
+            return read_start_time(folder)
+    return None
+
+
+def _read_last_attempt(run: AnyPath) -> Attempt | None:
+    try:
+        attempts = read_attempts(run)
+    except RunDirError:  # another version's exports can still be used
+        return None
+    return attempts[-1] if attempts else None
+
+
+def _format_export_command(run: AnyPath, step: int | str | None) -> str:
+    options = [] if step is None else ["--step", str(step)]
+    return shlex.join(["raylm", "export", shorten_paths(to_location(run)), *options])

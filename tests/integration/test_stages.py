@@ -1,0 +1,63 @@
+"""From SFT through a preempted DPO run to its use, every command means the same model."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import raylm
+from raylm.errors import ModelError
+from raylm.models.export.probe import read_probe
+from tests.support import in_process
+from tests.support.stages import configure_dpo, configure_sft
+
+pytestmark = pytest.mark.integration
+
+PREEMPTION = """
+import signal
+import raylm
+
+class Preempt(raylm.Callback):
+    def before_step(self, run):
+        if run.step == 3:
+            signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_all_commands_name_the_same_step(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    caplog.set_level("INFO", "raylm")
+
+    def read_named_steps() -> list[str]:
+        steps = re.findall(r"dpo \(step (\d+)\)", caplog.text)
+        caplog.clear()
+        return steps
+
+    in_process.train(configure_sft(tiny_model_dir, tmp_path / "sft"))
+    in_process.train(configure_dpo(tmp_path / "sft", tmp_path / "dpo"))
+    Path("preempt.py").write_text(PREEMPTION)
+    resume = ["dpo/config.yaml", "resume=auto", "max_steps=6", "callbacks=preempt.py:Preempt"]
+    preempted = subprocess.run([sys.executable, "-m", "raylm.cli", "train", *resume], capture_output=True, text=True)
+    assert preempted.returncode == 143, preempted.stderr
+
+    before = raylm.evaluate("dpo", data="chats.jsonl", output="before")
+    raylm.chat("dpo", "Hello", max_tokens=2)
+    assert "step 4" in caplog.text
+    assert read_named_steps() == ["2", "2"]
+    with pytest.raises(ModelError) as raised:
+        raylm.quantize("dpo", "small", "int8")
+    assert raised.value.where == "dpo"
+
+    in_process.train(configure_sft(tiny_model_dir, tmp_path / "sft"), ["overwrite=true", "max_steps=1"])
+    assert in_process.train(Path("dpo/config.yaml"), ["resume=auto"]).exported_step == 6
+    after = raylm.evaluate("dpo", data="chats.jsonl", output="after")
+    raylm.chat("dpo", "Hello", max_tokens=2)
+    quantized = raylm.quantize("dpo", "small", "int8", data="chats.jsonl")
+    assert read_named_steps() == ["6", "6", "6"]
+    assert read_probe(Path("small")).step == 6
+    assert quantized.loss_before == pytest.approx(after.results[0].scores["dpo"].value, rel=1e-3)
+    assert after.results[0].scores["dpo"] != before.results[0].scores["dpo"]
