@@ -22,12 +22,12 @@ def add(commands: Commands) -> None:
     """Declares chat."""
     chat = add_command(commands, "chat", _chat, "chat with a model or a running server", "runs/mine")
     first = ("MODEL", "run, Hub ID, folder, URI, GGUF file or server URL; or a YAML file with settings")
-    add_settings(chat, "raylm.config.chat:ChatConfig", raylm.chat, first=first, takes_prompts=True)
+    add_settings(chat, "raylm.config.inference:ChatConfig", raylm.chat, first=first, takes_prompts=True)
     chat.add_argument("--image", action="append", metavar="FILE", help="image for the first message (repeatable)")
 
 
 def _chat(options: Namespace) -> None:
-    from raylm.config.chat import ChatConfig
+    from raylm.config.inference import ChatConfig
     from raylm.config.load import load_config
     from raylm.serving.chat.session import attach_images, open_chat, read_images
 

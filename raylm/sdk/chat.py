@@ -11,7 +11,7 @@ from raylm.sdk.keywords import DEFAULT, Model, drop_defaults
 from raylm.utils.display import shows_log
 
 if TYPE_CHECKING:
-    from raylm.config.chat import ChatConfig
+    from raylm.config.inference import ChatConfig
 
 
 @overload
@@ -111,7 +111,7 @@ def chat(
     Example:
         print(raylm.chat("runs/mine", "Where is my order?", temperature=0))
     """
-    from raylm.config.chat import ChatConfig
+    from raylm.config.inference import ChatConfig
     from raylm.config.load import load_config
     from raylm.serving.chat.session import attach_images, read_images
 

@@ -172,3 +172,8 @@ def redact_secrets(text: str) -> str:
     for value in sorted(secrets, key=len, reverse=True):
         text = text.replace(value, "***")
     return text
+
+
+def is_server_url(model: str) -> bool:
+    """Returns whether a model is given as a server's URL."""
+    return model.lower().startswith(("http://", "https://"))

@@ -15,7 +15,7 @@ from PIL import Image
 import raylm
 from raylm.cli import main
 from raylm.cli.chat import chat_in_terminal
-from raylm.config.chat import ChatConfig
+from raylm.config.inference import ChatConfig
 from raylm.config.serving import ServeConfig
 from raylm.data.formats.images import as_data_url
 from raylm.errors import ConfigError, ModelError, ServingError

@@ -16,7 +16,7 @@ import pytest
 from openai import OpenAI
 
 from raylm.cli.chat import HELP, chat_in_terminal
-from raylm.config.chat import ChatConfig
+from raylm.config.inference import ChatConfig
 from raylm.config.serving import ServeConfig
 from raylm.data.schema import RowProblem
 from raylm.data.templates.presets import PRESETS

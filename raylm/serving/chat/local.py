@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from transformers import GenerationConfig, LogitsProcessorList, StoppingCriteria, StoppingCriteriaList
 
-from raylm.config.chat import ChatConfig
+from raylm.config.inference import ChatConfig
 from raylm.data.formats.images import load_message_images
 from raylm.data.formats.parse_prompts import parse_prompt_row
 from raylm.data.schema import RowProblem

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from raylm.cluster.connection import uses_cluster
-from raylm.config.chat import REQUEST_KEYS, ChatConfig
+from raylm.config.inference import REQUEST_KEYS, ChatConfig
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.engines.llama_cpp import needs_llama_cpp, serve_gguf

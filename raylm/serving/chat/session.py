@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.chat import ChatConfig
+from raylm.config.inference import ChatConfig
 from raylm.errors import ConfigError
 from raylm.models.files.download import read_model_version
 from raylm.models.files.folder import derive_model_name, list_model_files, locate_model

@@ -11,7 +11,7 @@ import psutil
 import torch
 from transformers import CONFIG_MAPPING
 
-from raylm.config.chat import ChatConfig
+from raylm.config.inference import ChatConfig
 from raylm.config.shared import ModelConfig
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import SHORT_NAMES, choose_inference_precision, warn_if_change_is_lost

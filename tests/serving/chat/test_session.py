@@ -18,7 +18,7 @@ from PIL import Image
 from transformers import AutoModelForImageTextToText, AutoProcessor, AutoTokenizer
 
 import raylm
-from raylm.config.chat import ChatConfig
+from raylm.config.inference import ChatConfig
 from raylm.models.template_defaults import set_default_system
 from raylm.serving.chat import session
 from raylm.serving.chat.weights import explain_need_for_vllm

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from raylm.config.chat import ChatConfig
+from raylm.config.inference import ChatConfig
 from raylm.config.serving import ModelArgs
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig

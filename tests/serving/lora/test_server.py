@@ -18,7 +18,7 @@ import pytest
 
 import raylm
 from raylm.cli.chat import chat_in_terminal
-from raylm.config.chat import ChatConfig
+from raylm.config.inference import ChatConfig
 from raylm.errors import ConfigError, ServingError
 from raylm.models.template_defaults import set_default_system
 from raylm.serving.chat.session import open_chat

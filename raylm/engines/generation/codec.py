@@ -1,0 +1,174 @@
+"""Turns requests into tokens, and tokens into completions, the same way for Transformers and vLLM."""
+
+import logging
+import threading
+from collections.abc import Generator, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raylm.config.inference import InferenceConfig
+from raylm.data.formats.images import load_message_images
+from raylm.data.schema import RowProblem
+from raylm.data.templates.reasoning import CompletionReader
+from raylm.data.templates.resolve import find_reasoning_markers
+from raylm.data.tokenization.prompt_encoder import PromptEncoder
+from raylm.engines.generation.protocol import Completion, Refusal, Request, add_system_prompt
+from raylm.engines.vllm_engine import load_engine_tokenizer
+from raylm.errors import RaylmError, first_line
+from raylm.models.files.download import fetch_model
+from raylm.models.files.folder import fetch_model_files, read_config_json, read_json, resolve_model_folder
+from raylm.models.files.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids
+
+if TYPE_CHECKING:
+    from PIL.Image import Image
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedPrompt:
+    """A request's prompt.
+
+    Attributes:
+        ids: Its tokens, with one placeholder per image.
+        max_tokens: The request's limit, or the rest of the context if that's less.
+        text: The rendered conversation, for an image processor. Empty without images.
+    """
+
+    ids: list[int]
+    max_tokens: int
+    images: Sequence["Image"] = ()
+    text: str = ""
+
+
+class TextCodec:
+    """A model's tokenizer, chat template and end tokens. Several threads may use it at once."""
+
+    def __init__(self, config: InferenceConfig) -> None:
+        """Loads the tokenizer, but no weights.
+
+        Raises:
+            RaylmError: The tokenizer can't be loaded, or the template isn't supported.
+        """
+        self.tokenizer = load_engine_tokenizer(locate_tokenizer_files(config), config.engine_arguments)
+        self._system = config.system
+        self._encoder = PromptEncoder(self.tokenizer, config.model, config.template, config.chat_template_kwargs)
+        markers = find_reasoning_markers(config.template, self.tokenizer, config.model, config.chat_template_kwargs)
+        self._reader = CompletionReader(self.tokenizer, markers)
+        self._lock = threading.RLock()
+        own_ends = list_eos_token_ids(self.tokenizer.eos_token_id)
+        self.end_token_ids = sorted({*own_ends, *_read_end_token_ids(config), *self._encoder.stop_token_ids})
+
+    def encode(self, request: Request, context: int) -> EncodedPrompt | Refusal:
+        """Returns a request's prompt for a model with room for `context` tokens, or why it has none."""
+        images: Sequence[Image] = ()
+        text = ""
+        try:
+            if isinstance(request.prompt, str):
+                with self._lock:
+                    ids = self._encoder.encode_text(request.prompt)
+            else:
+                conversation = {
+                    "messages": add_system_prompt(request.prompt, self._system),
+                    "tools": list(request.tools),
+                    "chat_template_kwargs": dict(request.chat_template_kwargs),
+                }
+                images = load_message_images(request.prompt, request.file)
+                with self._lock:
+                    ids = self._encoder.encode_conversation(conversation)
+                    text = self._encoder.render_conversation(conversation) if images else ""
+        except RowProblem as problem:
+            return Refusal("template", str(problem))
+        except RaylmError:
+            raise
+        except Exception as error:  # a template is a program, and can raise any error for a row
+            return Refusal("template", f"its template failed: {type(error).__name__}: {first_line(error)}")
+        if not ids:
+            return Refusal("malformed", "the prompt is empty.")
+        room = context - len(ids)
+        if room < 1:
+            reason = f"the {len(ids)}-token prompt leaves no room for a completion: max_model_len={context}."
+            return Refusal("too_long", reason)
+        return EncodedPrompt(ids, min(request.sampling.max_tokens or room, room), images, text)
+
+    def has_ended(self, request: Request, token_ids: Sequence[int]) -> bool:
+        """Returns whether the generated tokens have reached an end token or a stop string."""
+        if token_ids and token_ids[-1] in self.end_token_ids:
+            return True
+        stops = request.sampling.stop
+        return bool(stops and _find_first_stop(self._detokenize(token_ids), stops))
+
+    def decode(self, request: Request, prompt_ids: Sequence[int], token_ids: Sequence[int]) -> Completion:
+        """Returns the completion that the generated tokens make up."""
+        has_end_token = bool(token_ids) and token_ids[-1] in self.end_token_ids
+        text_ids = token_ids[:-1] if has_end_token else token_ids
+        # SentencePiece drops the space that starts a text, but a continuation needs it.
+        context = list(prompt_ids[-1:]) if isinstance(request.prompt, str) else []
+        text = self._detokenize([*context, *text_ids]).removeprefix(self._detokenize(context))
+        stop = _find_first_stop(text, request.sampling.stop)
+        if stop:
+            text = text.partition(stop)[0]
+        # A required structure starts with the first token, even if the prompt opens thinking.
+        opening_ids = [] if request.structured_outputs else prompt_ids
+        with self._lock:
+            parsed = self._reader.read(opening_ids, token_ids, text, stop=stop)
+        return Completion(
+            text, parsed, "stop" if has_end_token or stop else "length", len(prompt_ids), len(token_ids), token_ids
+        )
+
+    def stream(self, request: Request, prompt_ids: Sequence[int], tokens: Iterable[int]) -> Generator[str, None, None]:
+        """Yields the parts of the answer, each as soon as further tokens can't change it."""
+        token_ids: list[int] = []
+        shown = ""
+        is_thinking = False
+        for token in tokens:
+            token_ids.append(token)
+            if self.has_ended(request, token_ids):
+                break
+            if self._reader.is_incomplete(token_ids, request.sampling.stop):
+                continue
+            parsed = self.decode(request, prompt_ids, token_ids).parsed
+            if parsed.reasoning and not parsed.answer and not is_thinking:
+                is_thinking = True
+                logger.info("thinking")
+            answer = parsed.answer.lstrip()
+            if not shown.startswith(answer):
+                yield answer.removeprefix(shown)
+                shown = answer
+        parsed = self.decode(request, prompt_ids, token_ids).parsed
+        if parsed.reasoning and not parsed.answer:
+            logger.warning("the reply ended before the model finished thinking: raise max_tokens or max_model_len")
+        if not shown.startswith(parsed.answer.lstrip()):
+            yield parsed.answer.lstrip().removeprefix(shown)
+
+    def _detokenize(self, ids: Sequence[int]) -> str:
+        with self._lock:
+            return str(self.tokenizer.decode(list(ids), skip_special_tokens=True, clean_up_tokenization_spaces=False))
+
+
+def locate_tokenizer_files(config: InferenceConfig) -> str:
+    """Returns the adapter if it has a tokenizer, which then has the chat template from training, or else the model."""
+    if config.adapter and Path(fetch_model(config.adapter, weights=False), "tokenizer_config.json").is_file():
+        return config.adapter
+    return resolve_model_folder(config.model, needs_weights=False)
+
+
+def read_generation_defaults(config: InferenceConfig) -> dict[str, Any]:
+    """Returns the content of the adapter's generation_config.json, or else the model's."""
+    folder = resolve_model_folder(config.model, needs_weights=False)
+    defaults = read_json(Path(fetch_model_files([GENERATION_FILE], folder, config.revision), GENERATION_FILE))
+    if not config.adapter:
+        return defaults
+    own = read_json(Path(fetch_model(config.adapter, weights=False), GENERATION_FILE))
+    return own or add_default_sampling(defaults)
+
+
+def _read_end_token_ids(config: InferenceConfig) -> list[int]:
+    model_config = read_config_json(resolve_model_folder(config.model, needs_weights=False), config.revision)
+    configured = (model_config.get("text_config") or model_config).get("eos_token_id")
+    return list_eos_token_ids(read_generation_defaults(config).get("eos_token_id", configured))
+
+
+def _find_first_stop(text: str, stops: Sequence[str]) -> str:
+    return min((stop for stop in stops if stop in text), key=text.index, default="")

@@ -1,0 +1,89 @@
+"""Checks that a planned model can run, without reading its weights."""
+
+import logging
+
+from raylm.config.inference import InferenceConfig
+from raylm.data.templates.resolve import (
+    PLAIN,
+    load_chat_template,
+    log_fallback_template,
+    warn_about_unknown_variables,
+)
+from raylm.engines.generation.codec import locate_tokenizer_files
+from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
+from raylm.engines.speculative import make_speculation_options
+from raylm.engines.vllm_engine import (
+    check_cpu_kernels,
+    check_hub_weights,
+    check_vllm,
+    load_engine_tokenizer,
+    load_rope_overrides,
+)
+from raylm.errors import ModelError
+from raylm.models.files.folder import has_score_head, is_embedding_model, read_config_json, resolve_model_folder
+from raylm.models.lora.files import (
+    check_adapter_folder,
+    check_cpu_lora_support,
+    check_not_merged,
+    check_vllm_lora_support,
+    locate_adapter,
+    read_adapter,
+)
+from raylm.models.rope import check_lengths
+
+logger = logging.getLogger(__name__)
+
+
+def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> None:
+    """Raises RaylmError if a model, its adapter or its template can't be used with these planned settings.
+
+    Args:
+        generates: False if the model is only scored.
+        is_here: Whether it runs on this machine, whose packages and CPU then count.
+    """
+    folder = resolve_model_folder(config.model)
+    if is_embedding_model(folder):
+        raise ModelError(config.model, "is an embedding model, which predicts no tokens.", "Use it with raylm serve.")
+    warn_if_change_is_lost(folder, config.dtype, use_gpu=bool(config.use_gpu))
+    if config.adapter:
+        read_adapter(locate_adapter(config.adapter), config.adapter)
+        check_not_merged(config.adapter, folder)
+    if not generates:
+        return
+    if has_score_head(read_config_json(folder, config.revision).get("architectures")):
+        raise ModelError(config.model, "is a reward model, so it can't generate text.", "Use it with raylm score.")
+    if config.backend == "vllm":
+        _check_for_vllm(config, folder, is_here=is_here)
+    _check_template(config)
+
+
+def check_vllm_adapter(config: InferenceConfig) -> None:
+    """Raises ModelError if there's an adapter that vLLM can't apply, such as DoRA."""
+    if config.adapter:
+        folder = resolve_model_folder(config.model)
+        check_vllm_lora_support(folder, config.engine)
+        if not config.use_gpu:
+            check_cpu_lora_support(folder)
+        check_adapter_folder(config.adapter, folder)
+
+
+def _check_for_vllm(config: InferenceConfig, folder: str, *, is_here: bool) -> None:
+    arguments = config.engine_arguments
+    check_hub_weights(folder, arguments)
+    check_vllm_adapter(config)
+    if config.adapter:
+        warn_if_adapter_is_lost(config.adapter, find_probe(config.adapter), config.dtype)
+    check_lengths(folder, config.max_model_len, arguments, load_rope_overrides(folder, config.rope, arguments))
+    make_speculation_options(config.speculation, folder, use_gpu=bool(config.use_gpu), engine=config.engine)
+    if is_here:
+        check_vllm(folder)
+        if not config.use_gpu:
+            check_cpu_kernels(config.model, folder)
+
+
+def _check_template(config: InferenceConfig) -> None:
+    tokenizer = load_engine_tokenizer(locate_tokenizer_files(config), config.engine_arguments)
+    template = (config.template, tokenizer, config.model, config.chat_template_kwargs)
+    if config.template != PLAIN and load_chat_template(*template).is_fallback:
+        log_fallback_template(config.model)
+    warn_about_unknown_variables(*template)

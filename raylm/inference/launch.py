@@ -1,0 +1,174 @@
+"""Starts a planned engine, in this process or in Ray actors, and frees it afterward."""
+
+import logging
+import threading
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from raylm.cluster.connection import connect_to_ray, get_results
+from raylm.cluster.placement import list_nodes, plan_replica_gpus
+from raylm.config.engine import count_engine_gpus
+from raylm.config.inference import InferenceConfig
+from raylm.engines.generation.protocol import Completion, Engine, Refusal, Request
+from raylm.engines.vllm_engine import make_engine_environment
+from raylm.errors import ModelError
+from raylm.inference.plan import EnginePlan
+from raylm.utils.cores import count_cores, read_requested_threads
+
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
+
+logger = logging.getLogger(__name__)
+
+
+@contextmanager
+def open_engine(plan: EnginePlan) -> Iterator[Engine]:
+    """Loads a model or connects to its server, for the duration of the block.
+
+    Raises:
+        RaylmError: The model can't be loaded, or its server or cluster can't be reached.
+    """
+    config = plan.config
+    log_loading(plan)
+    if plan.in_process:
+        with closing(load_backend(config)) as engine:
+            yield engine
+        return
+    with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)) as ray:
+        actor_class = ray.remote(**make_actor_options(config))(_EngineActor)
+        with closing(_RemoteEngine(config, [actor_class.remote() for _ in range(config.num_replicas)])) as remote:
+            remote.load()
+            yield remote
+
+
+def load_backend(config: InferenceConfig) -> Engine:
+    """Returns the engine for planned settings, in this process."""
+    if config.is_server:
+        from raylm.engines.generation.server_backend import ServerBackend
+
+        return ServerBackend(config)
+    if config.backend == "vllm":
+        from raylm.engines.generation.vllm_backend import VllmBackend
+
+        return VllmBackend(config)
+    from raylm.engines.generation.transformers_backend import TransformersBackend
+
+    return TransformersBackend(config)
+
+
+def log_loading(plan: EnginePlan) -> None:
+    """Logs which model is about to load."""
+    if plan.model:
+        note = " and starting vLLM, which can take minutes" if plan.config.backend == "vllm" else ""
+        logger.info("loading %s%s", plan.model, note)
+
+
+def count_local_cpus(config: InferenceConfig) -> int:
+    """Returns how many logical CPUs a local Ray needs for the replicas and one reader."""
+    return max(count_cores(), config.num_replicas * (config.num_cpus or 1) + 1)
+
+
+def make_actor_options(config: InferenceConfig) -> dict[str, Any]:
+    """Returns Ray's options for one replica of a planned model.
+
+    Raises:
+        ClusterError: The connected cluster has no room for the replicas.
+    """
+    placement = config.placement
+    nodes = list_nodes()
+    num_cpus = config.num_cpus or 1  # reserving a CPU for each thread would wait forever beside a server
+    num_gpus = count_engine_gpus(config.engine)
+    use_gpu = plan_replica_gpus(
+        placement, nodes, noun="engine", count=config.num_replicas, cpus=num_cpus, gpus=num_gpus, use_gpu=config.use_gpu
+    )
+    environment = {}
+    if config.backend == "vllm":
+        environment = make_engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)
+    if not use_gpu:
+        cpus = [int(node.resources.get("CPU", 0)) for node in placement.select(nodes)]
+        share = max(1, min(filter(None, cpus), default=1) // config.num_replicas)
+        environment["OMP_NUM_THREADS"] = str(config.num_cpus or read_requested_threads() or share)
+    return {
+        "num_cpus": num_cpus,
+        "num_gpus": num_gpus if use_gpu else 0,
+        "runtime_env": {"env_vars": environment},
+        **placement.to_options(),
+    }
+
+
+class _EngineActor:
+    """Holds one replica. It loads in a method, because Ray keeps only the text of a constructor's error."""
+
+    def load(self, config: InferenceConfig) -> None:
+        self._engine = load_backend(config)
+
+    def generate(
+        self, requests: Sequence[Request], indices: Sequence[int]
+    ) -> Generator[tuple[int, Completion | Refusal], None, None]:
+        for position, result in self._engine.generate(requests):
+            yield indices[position], result
+
+    def start_stream(self, request: Request) -> None:
+        self._stream = self._engine.stream(request)
+
+    def read_stream(self) -> str | None:
+        return next(self._stream, None)
+
+    def close_stream(self) -> None:
+        self._stream.close()
+
+
+class _RemoteEngine:
+    """An `Engine` that spreads its requests over replicas in Ray actors."""
+
+    def __init__(self, config: InferenceConfig, actors: Sequence["ActorHandle"]) -> None:
+        self._config = config
+        self._actors = actors
+        self._stream_lock = threading.Lock()
+
+    def load(self) -> None:
+        with self._explain_death():
+            get_results([actor.load.remote(self._config) for actor in self._actors])
+
+    def generate(self, requests: Sequence[Request]) -> Generator[tuple[int, Completion | Refusal], None, None]:
+        import ray
+
+        running = []
+        for number, actor in enumerate(self._actors):
+            indices = range(number, len(requests), len(self._actors))
+            running.append(actor.generate.remote([requests[index] for index in indices], indices))
+        with self._explain_death():
+            while running:
+                (ready,), _ = ray.wait(running)
+                reference = next(ready, None)
+                if reference is None:
+                    running.remove(ready)
+                else:
+                    yield from get_results([reference])
+
+    def stream(self, request: Request) -> Generator[str, None, None]:
+        actor = self._actors[0]
+        with self._stream_lock, self._explain_death():
+            get_results([actor.start_stream.remote(request)])
+            try:
+                while (part := get_results([actor.read_stream.remote()])[0]) is not None:
+                    yield part
+            finally:
+                actor.close_stream.remote()
+
+    def close(self) -> None:
+        import ray
+
+        for actor in self._actors:
+            ray.kill(actor)
+
+    @contextmanager
+    def _explain_death(self) -> Iterator[None]:
+        from ray.exceptions import OutOfMemoryError, RayActorError
+
+        try:
+            yield
+        except (RayActorError, OutOfMemoryError):
+            remedy = "It may have run out of memory, or lost its node. Run the same command again to continue."
+            raise ModelError(self._config.model, "its engine died.", remedy) from None

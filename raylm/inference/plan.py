@@ -1,0 +1,227 @@
+"""Decides how a command runs its models: which files, on which backend, and where. Nothing is loaded yet."""
+
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
+from typing import Any
+
+from raylm.cluster.connection import connect_to_ray, is_local, uses_local_ray
+from raylm.cluster.hardware import find_hardware
+from raylm.cluster.nodes import find_nodes
+from raylm.cluster.placement import should_use_gpus
+from raylm.config.engine import check_engine_keys, make_engine_paths_absolute
+from raylm.config.inference import InferenceConfig
+from raylm.data.templates.resolve import PLAIN
+from raylm.engines.installation import explain_missing_vllm
+from raylm.engines.speculative import make_draft_path_absolute
+from raylm.errors import ConfigError, ModelError
+from raylm.inference.checks import check_engine, check_vllm_adapter
+from raylm.inference.fit import fit_models
+from raylm.models.files.folder import locate_model, read_config_json, resolve_commit, resolve_model_folder
+from raylm.models.lora.files import locate_adapter
+from raylm.models.resolved import ResolvedModel
+from raylm.models.template_defaults import read_default_system, read_default_variables
+from raylm.runs.resolve import resolve_model, resolve_models
+from raylm.storage.absolute_paths import make_yaml_absolute
+from raylm.storage.remote_path import to_location
+
+logger = logging.getLogger(__name__)
+
+MAX_SMALL_REQUESTS = 64
+MAX_SMALL_TOKENS = 64 * 512
+"""Up to these sizes, Transformers usually finishes before vLLM would have started."""
+_SERVER_ONLY = ("api_key_env", "concurrency", "request_options")
+_FOR_SERVERS = (*_SERVER_ONLY, "model", "system", "chat_template_kwargs", "cluster_address")
+_RESERVED = ("model", "max_model_len", "dtype", "seed", "revision", "trust_remote_code")
+
+
+@dataclass(frozen=True, slots=True)
+class GenerationLoad:
+    """What a command will ask of each model.
+
+    Attributes:
+        num_requests: 0 if the model is only scored. Counting may stop above MAX_SMALL_REQUESTS.
+        num_tokens: The sum of the requests' `max_tokens`.
+        vllm_setting: A setting of the command that Transformers doesn't support, such as `logprobs`.
+    """
+
+    num_requests: int = 1
+    num_tokens: int = 0
+    vllm_setting: str = ""
+
+    @property
+    def is_small(self) -> bool:
+        """Whether starting vLLM would take longer than the job."""
+        return self.num_requests <= MAX_SMALL_REQUESTS and self.num_tokens <= MAX_SMALL_TOKENS
+
+
+@dataclass(frozen=True, slots=True)
+class EnginePlan:
+    """How one model will run.
+
+    Attributes:
+        model: What the user's name stands for, with `adapter` if that's set. None for a server.
+        config: The settings as any node can use them. `model` and `adapter` name the files to load, `revision` is a
+            commit, and `backend`, `use_gpu` and `load_in_4bit` are no longer `auto`. A server's are unchanged.
+        in_process: Whether it runs in this process, without Ray.
+    """
+
+    model: ResolvedModel | None
+    config: InferenceConfig
+    in_process: bool = True
+
+
+def plan_engines(configs: Sequence[InferenceConfig], load: GenerationLoad) -> list[EnginePlan]:
+    """Returns a plan for each model. Models that aren't served get the same backend, so they can be compared.
+
+    Args:
+        configs: One per model, with the same placement. In a comparison, the new model is last.
+
+    Raises:
+        RaylmError: A model or a setting can't be used.
+    """
+    local = [config for config in configs if not config.is_server]
+    plans = iter(_plan_local_models(local, load) if local else ())
+    return [EnginePlan(None, _select_settings(config)) if config.is_server else next(plans) for config in configs]
+
+
+def check_settings_apply(config: InferenceConfig, allowed: Sequence[str] = ()) -> None:
+    """Raises ConfigError for a setting that a server would ignore, or one that only a server uses.
+
+    Args:
+        allowed: Settings that the command itself uses in both cases.
+    """
+    changed = config.model_dump(include=InferenceConfig.model_fields.keys() - allowed, exclude_defaults=True)
+    if config.template == PLAIN:
+        changed.pop("template", None)
+    for name in changed:
+        if config.is_server and name not in _FOR_SERVERS:
+            remedy = "Add its name to the URL instead: URL#NAME." if name == "adapter" else "Remove it."
+            raise ConfigError(name, "can't be changed on a server that's already running.", remedy)
+        if not config.is_server and name in _SERVER_ONLY:
+            raise ConfigError(name, "applies only to a server's URL.", "Remove it.")
+
+
+def explain_need_for_vllm(config_json: Mapping[str, Any], *, use_gpu: bool) -> str:
+    """Returns why the model with this config.json should run on vLLM rather than Transformers, or an empty string."""
+    from transformers.models.auto.auto_mappings import CONFIG_MAPPING_NAMES
+
+    from raylm.models.files.dequantize import get_quantization, needs_conversion  # imports PyTorch
+    from raylm.models.quantized_layers import COMPRESSED_TENSORS
+
+    model_type = config_json.get("model_type")
+    if model_type and model_type not in CONFIG_MAPPING_NAMES and "auto_map" not in config_json:
+        return "Transformers doesn't know the architecture"
+    method = get_quantization(config_json).get("quant_method")
+    is_readable = needs_conversion(config_json) or (method == COMPRESSED_TENSORS and find_spec("compressed_tensors"))
+    # Transformers would dequantize the weights, and a GPU may have no room for that.
+    return "the model is quantized" if method and (use_gpu or not is_readable) else ""
+
+
+def _plan_local_models(configs: Sequence[InferenceConfig], load: GenerationLoad) -> list[EnginePlan]:
+    located = [_locate(_select_settings(config)) for config in configs]
+    models = [plan.model for plan in located if plan.model]
+    last = configs[-1]
+    address = last.cluster_address
+    is_here = is_local(address) or uses_local_ray()
+    with nullcontext() if is_here else connect_to_ray(address):
+        use_gpu = last.use_gpu
+        if use_gpu == "auto":
+            use_gpu = should_use_gpus(last.placement, find_nodes(address), noun="engine", setting="use_gpu")
+        hardware = find_hardware(last.placement, use_gpu=use_gpu)
+    placed = [plan.config.model_copy(update={"use_gpu": use_gpu}) for plan in located]
+    fitted = fit_models(models, placed, hardware, is_here=is_here, can_split=load.num_requests > 0)
+    backend = _choose_backend(fitted, load) if load.num_requests else "transformers"
+    # vLLM needs its own process, for its environment variables and to give its memory back.
+    in_process = is_here and backend == "transformers" and last.num_replicas == 1 and not last.placement.selects_nodes
+    plans = []
+    for model, config in zip(models, fitted, strict=True):
+        planned = _add_trained_prompt(config.model_copy(update={"backend": backend}))
+        check_engine(planned, generates=load.num_requests > 0, is_here=is_here)
+        plans.append(EnginePlan(model, planned, in_process))
+    return plans
+
+
+def _select_settings(config: InferenceConfig) -> InferenceConfig:
+    """Returns the settings without the command's own, which workers don't need and which may hold secrets."""
+    return InferenceConfig.model_construct(**{name: getattr(config, name) for name in InferenceConfig.model_fields})
+
+
+def _locate(config: InferenceConfig) -> EnginePlan:
+    """Resolves the names in a model's settings. An adapter that's given as the model gets its base."""
+    check_engine_keys(config.engine, {name: name for name in _RESERVED})
+    model = resolve_model(config.model)
+    if config.adapter:
+        added = resolve_model(config.adapter)
+        model = replace(
+            added,
+            weights=None,
+            adapter=added.adapter or config.adapter,
+            base=model.require_weights(),
+            base_revision=config.revision,
+            ancestors=tuple(dict.fromkeys((*added.ancestors, *model.ancestors))),
+        )
+    path = model.weights or model.base
+    if path is None:
+        remedy = f"Pass its base as the model, with adapter={model.adapter}."
+        raise ModelError(str(model.adapter), "is an adapter whose base model is unknown or has changed.", remedy)
+    revision = config.revision if model.weights else config.revision or model.base_revision
+    changes = {
+        "model": locate_model(path).path,
+        "adapter": None if model.weights else to_location(locate_adapter(str(model.adapter))),
+        "revision": resolve_commit(path, revision),
+        "template": make_yaml_absolute(config.template),
+        "engine": make_engine_paths_absolute(config.engine),
+        "speculation": config.speculation and make_draft_path_absolute(resolve_models(config.speculation)),
+    }
+    return EnginePlan(model, config.model_copy(update=changes))
+
+
+def _add_trained_prompt(config: InferenceConfig) -> InferenceConfig:
+    """Adds the exported system prompt and template variables, which a replaced template wouldn't know."""
+    if config.template == PLAIN:
+        return config
+    files = config.adapter or config.model
+    system = read_default_system(files) if config.system is None else config.system
+    variables = read_default_variables(files) | config.chat_template_kwargs
+    return config.model_copy(update={"system": system, "chat_template_kwargs": variables})
+
+
+def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad) -> str:
+    """Returns and logs the backend for all models. Raises ConfigError if it couldn't apply a setting."""
+    settings = [f"engine.{key}" for config in configs for key in config.engine]
+    settings += ["speculation" for config in configs if config.speculation]
+    vllm_setting = load.vllm_setting or next(iter(settings), "")
+    chosen = configs[-1].backend
+    if any(config.load_in_4bit for config in configs):
+        if vllm_setting or chosen == "vllm":
+            problem = "needs vLLM, but the model is loaded in 4 bits with Transformers."
+            raise ConfigError(vllm_setting or "backend", problem, "Remove it, or set load_in_4bit=false.")
+        return _announce("transformers", "the model is loaded in 4 bits")
+    if chosen == "transformers" and vllm_setting:
+        raise ConfigError(vllm_setting, "needs vLLM.", "Remove it, or remove backend=transformers.")
+    if chosen != "auto":
+        return chosen
+    if vllm_setting:
+        return _announce("vllm", f"{vllm_setting} needs it")
+    if explain_missing_vllm():
+        return _announce("transformers", "vLLM isn't installed")
+    for config in configs:
+        config_json = read_config_json(resolve_model_folder(config.model), config.revision)
+        if reason := explain_need_for_vllm(config_json, use_gpu=bool(config.use_gpu)):
+            return _announce("vllm", reason)
+    if load.is_small:
+        return _announce("transformers", "the job is small")
+    try:
+        for config in configs:
+            check_vllm_adapter(config)
+    except ModelError:
+        return _announce("transformers", "vLLM can't apply the adapter")
+    return _announce("vllm", "the job is large")
+
+
+def _announce(backend: str, reason: str) -> str:
+    logger.info("using backend=%s, since %s", backend, reason)
+    return backend
