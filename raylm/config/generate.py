@@ -69,6 +69,8 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
             )
         if self.template == "none" and self.system:
             raise ValueError("template=none continues plain text, so it can't be combined with system")
+        if self.token_ids and self.is_server:
+            raise ValueError("a server returns no token IDs. Remove token_ids")
         kinds = list(self.structured_outputs)
         if kinds and (len(kinds) > 1 or kinds[0] not in STRUCTURES):
             raise ValueError(f"structured_outputs needs one of {', '.join(STRUCTURES)}, not {', '.join(kinds)}")

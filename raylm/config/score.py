@@ -22,6 +22,8 @@ class ScoreConfig(ActorPlacementConfig):
 
     model: Annotated[Location, Mark.MODEL] = Field(min_length=1)
     """Reward model: run directory, exported folder, or Hub ID."""
+    revision: str | None = None
+    """Branch, tag or commit on the Hub."""
     data: Sources = Field(min_length=1)
     """Datasets to score, specified like `data.train`. Output from `raylm generate` works too."""
     output: Location = "scores.jsonl"

@@ -1,17 +1,15 @@
 """Loads an in-process vLLM engine and builds its sampling parameters and LoRA requests."""
 
 import dataclasses
-import hashlib
 import logging
 import os
 import tempfile
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.generate import GenerateConfig
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.engines.defaults import prepare_engine
 from raylm.engines.installation import explain_missing_vllm
@@ -35,8 +33,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-RESERVED = {"model": "model", "max_model_len": "max_model_len", "dtype": "dtype", "seed": "seed"}
-"""Arguments that users cannot set in `engine`, and the fields of GenerateConfig that set them instead."""
 _WITHOUT_TORCHVISION = ("idefics3", "paligemma", "blip-2", "clip", "siglip")
 """The few vision model types for which Pillow is enough."""
 
@@ -286,14 +282,13 @@ def load_engine(
 
 
 def make_sampling_params(
-    config: GenerateConfig, key: str | int = "", stop_token_ids: Sequence[int] = ()
+    options: Mapping[str, Any], structure: Mapping[str, Any], *, streams: bool = False
 ) -> "SamplingParams":
-    """Returns the sampling parameters for one row.
+    """Returns vLLM's parameters for one request.
 
     Args:
-        key: Identifies the row. The seed depends only on it and on `config.seed`, so other rows do not change a
-            completion.
-        stop_token_ids: Further tokens that end a completion.
+        structure: The `structured_outputs` setting.
+        streams: Whether to get each step's new tokens, instead of only the final output.
 
     Raises:
         ConfigError: For values that vLLM refuses.
@@ -303,32 +298,13 @@ def make_sampling_params(
     from vllm.sampling_params import RequestOutputKind, StructuredOutputsParams
 
     try:
-        structured_outputs = StructuredOutputsParams(**config.structured_outputs) if config.structured_outputs else None
         return SamplingParams(
-            n=config.n,
-            max_tokens=config.max_tokens,
-            temperature=config.temperature,
-            top_p=config.top_p,
-            top_k=config.top_k,
-            min_p=config.min_p,
-            repetition_penalty=config.repetition_penalty,
-            presence_penalty=config.presence_penalty,
-            frequency_penalty=config.frequency_penalty,
-            stop=list(config.stop) or None,
-            stop_token_ids=list(stop_token_ids) or None,
-            logprobs=config.logprobs,
-            seed=derive_seed(config.seed, key) if config.temperature > 0 else None,
-            structured_outputs=structured_outputs,
-            output_kind=RequestOutputKind.FINAL_ONLY,
+            **options,
+            structured_outputs=StructuredOutputsParams(**structure) if structure else None,
+            output_kind=RequestOutputKind.DELTA if streams else RequestOutputKind.FINAL_ONLY,
         )
     except (ValueError, VLLMClientError) as error:
         raise ConfigError("sampling", f"vLLM rejected it: {_extract_reason(error)}") from None
-
-
-def derive_seed(seed: int, key: str | int) -> int:
-    """Returns a seed in [0, 2**62) for a request. For several completions of one prompt, vLLM counts up from it."""
-    digest = hashlib.blake2b(f"{seed}:{key}".encode(errors="surrogatepass"), digest_size=8).digest()
-    return int.from_bytes(digest, "big") >> 2
 
 
 def make_final_only_params(*, n: int) -> "SamplingParams":

@@ -9,7 +9,7 @@ import logging
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import pyarrow as pa
 
@@ -31,17 +31,28 @@ _READERS = 4
 _MAX_READ_TASKS = 256
 
 
-def encode_batches(batches: Iterable[dict[str, Any]]) -> pa.Table:
+class RowBatch(TypedDict):
+    """Consecutive rows of an input file, from position `start`."""
+
+    file: int
+    start: int
+    rows: list[tuple[Any, ...]]
+    """The fields of each RawRow."""
+    num_rows: int
+    """The file's number of rows in its last batch, and -1 in the others."""
+
+
+def encode_batches(batches: Iterable[Mapping[str, object]]) -> pa.Table:
     """Converts batches to an Arrow table."""
     return pa.table({"batch": pa.array([json.dumps(batch) for batch in batches], pa.large_string())})
 
 
-def decode_batches(table: pa.Table) -> list[dict[str, Any]]:
+def decode_batches(table: pa.Table) -> list[Any]:
     """Returns the batches in a table from `encode_batches`."""
     return [json.loads(text) for text in table["batch"].to_pylist()]
 
 
-def make_stopped_batch(error: errors.RaylmError) -> dict[str, Any]:
+def make_stopped_batch(error: errors.RaylmError) -> dict[str, list[str]]:
     """Returns a batch that carries an actor's error to the driver, since Ray Data would wrap or flatten it."""
     return {"stopped": [type(error).__name__, error.where, error.problem, error.remedy]}
 
@@ -53,14 +64,27 @@ def raise_if_stopped(batch: Mapping[str, Any]) -> None:
         raise getattr(errors, name)(*parts)
 
 
+def iterate_results(dataset: "Dataset") -> Iterator[Any]:
+    """Yields a dataset's batches as soon as each is ready, and raises the errors that they carry."""
+    dataset.context.enable_progress_bars = False
+    dataset.context.target_max_block_size = 1  # makes each batch a block and a task
+    stream = iter(dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=1))
+    try:
+        for table in stream:
+            for batch in decode_batches(table):
+                raise_if_stopped(batch)
+                yield batch
+    finally:
+        if hasattr(stream, "close"):
+            stream.close()
+
+
 def split_into_batches(
     rows: Iterable[RawRow], file: int, done: Sequence[tuple[int, int]], batch_size: int, max_rows: int | None = None
-) -> Iterator[dict[str, Any]]:
+) -> Iterator[RowBatch]:
     """Yields batches of consecutive unfinished rows, then an empty batch with the file's `num_rows`.
 
-    A batch has `file`, `start` (the position of its first row), `rows` (the fields of each RawRow) and `num_rows` (-1
-    except in the last one). If a file cannot be read to its end, the last batch is missing, and the next attempt reads
-    the file again.
+    If a file cannot be read to its end, the last batch is missing, and the next attempt reads the file again.
 
     Args:
         done: Rows that have results, as sorted ranges [start, stop).
@@ -92,7 +116,7 @@ def split_into_batches(
         yield {**_make_batch(file, position, []), "num_rows": position}
 
 
-def _make_batch(file: int, stop: int, rows: Sequence[RawRow]) -> dict[str, Any]:
+def _make_batch(file: int, stop: int, rows: Sequence[RawRow]) -> RowBatch:
     return {"file": file, "start": stop - len(rows), "rows": [astuple(row) for row in rows], "num_rows": -1}
 
 
@@ -132,20 +156,28 @@ def read_file_batches(
     batch_size: int,
     max_rows: int | None,
 ) -> Iterator[pa.Table]:
-    """Yields batches of several files, one file after the other.
+    """Runs `read_batches` as a Ray Data task, for a column with lists of file numbers."""
+    flat_numbers = itertools.chain.from_iterable(numbers["numbers"].to_pylist())
+    for batch in read_batches(flat_numbers, files, done, batch_size, max_rows):
+        yield encode_batches([batch])
 
-    Args:
-        numbers: A column of lists of file numbers.
-        max_rows: Limit for all files together.
-    """
+
+def read_batches(
+    numbers: Iterable[int],
+    files: Sequence[SourceFile],
+    done: Mapping[int, Sequence[tuple[int, int]]],
+    batch_size: int,
+    max_rows: int | None,
+) -> Iterator[RowBatch]:
+    """Yields the unfinished batches of the files with these numbers, up to `max_rows` rows in all files together."""
     remaining_rows = max_rows
-    for number in (number for group in numbers["numbers"].to_pylist() for number in group):
+    for number in numbers:
         num_rows = -1
         for batch in split_into_batches(
             _read_file(files[number]), number, done.get(number, ()), batch_size, remaining_rows
         ):
             num_rows = batch["num_rows"]
-            yield encode_batches([batch])
+            yield batch
         if remaining_rows is not None:
             if num_rows < 0:
                 return  # how many rows of the next files are needed depends on this one

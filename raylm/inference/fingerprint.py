@@ -20,7 +20,7 @@ from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerpr
 from raylm.storage.filesystem import format_path
 from raylm.storage.urls import hide_secrets
 
-RULES_VERSION = 6
+RULES_VERSION = 7
 """Part of the fingerprint for all stored completions and scores. Bump it when the same settings start to give different
 results, such as after a change to prompts or scoring."""
 
@@ -31,6 +31,10 @@ _MAY_CHANGE = {
     "overwrite",
     "on_error",
     "trust_remote_code",
+    "backend",
+    "speculation",
+    "api_key_env",
+    "concurrency",
     "num_replicas",
     "num_cpus",
     "use_gpu",
@@ -59,7 +63,7 @@ def fingerprint_inference(
             key: value for key, value in settings["engine"].items() if key not in ENGINE_CAPACITY_KEYS
         }
     engine = settings.get("engine", {})
-    versions = {path: fingerprint_content(Model(path, engine.get("revision"))) for path in models}
+    versions = {path: fingerprint_content(Model(path, settings.get("revision"))) for path in models}
     unknown = [path for path in models if versions[path] == UNKNOWN]
     settings["files of the model"] = [versions[path] or path for path in models]
     if engine_files := fingerprint_engine_files(engine):

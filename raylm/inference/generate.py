@@ -1,71 +1,56 @@
-"""Offline batch inference: Ray Data reads the files, its actors generate with vLLM, and the driver writes the output.
+"""Offline batch inference: Ray Data reads the files, its actors generate, and the driver writes the output.
 
 Memory does not grow with the number of rows, because files are read only as fast as the engines generate. Completions
-are matched to rows by file and row number, never by their order.
+are matched to rows by file and row number, never by their order. For a server or a small job, the driver reads the rows
+itself, since there's no work to spread.
 """
 
+import itertools
 import json
 import logging
 import math
 import tempfile
 import threading
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.cluster.connection import connect_to_ray
-from raylm.cluster.hardware import find_hardware
-from raylm.cluster.placement import list_nodes, plan_replica_gpus, should_use_gpus
-from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute
 from raylm.config.generate import GenerateConfig
 from raylm.data.formats.content import NO_REWARDS
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.files import get_suffix
-from raylm.data.sources.readers import RawRow
+from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.templates.presets import read_template
-from raylm.data.templates.resolve import (
-    AUTO,
-    PLAIN,
-    load_chat_template,
-    log_fallback_template,
-    warn_about_unknown_variables,
-)
-from raylm.engines.defaults import log_context_length
-from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
-from raylm.engines.tensor_parallel import has_own_layout, plan_split
+from raylm.engines.generation.client import get_concurrency, strip_url_secrets
 from raylm.engines.vllm_engine import (
-    RESERVED,
-    check_hub_weights,
-    load_engine_tokenizer,
     load_rope_overrides,
-    make_engine_environment,
 )
-from raylm.errors import ConfigError, DataError, ModelError
+from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.inference.batches import (
     READ_CPUS,
-    decode_batches,
+    RowBatch,
     encode_batches,
-    raise_if_stopped,
+    iterate_results,
+    read_batches,
     read_unfinished_batches,
     split_into_batches,
 )
 from raylm.inference.fingerprint import fingerprint_inference
-from raylm.inference.generate_stage import PROMPTS, GenerateStage
+from raylm.inference.generate_stage import PROMPTS, BatchGenerator, GeneratedBatch, GenerateStage
+from raylm.inference.launch import count_local_cpus, log_loading, make_actor_options, open_engine
 from raylm.inference.output import check_output, locate_output, read_output_dataset, read_output_rows
+from raylm.inference.plan import MAX_SMALL_REQUESTS, EnginePlan, GenerationLoad, check_settings_apply, plan_engines
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import resolve_model_folder
-from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support, locate_adapter
 from raylm.models.rope import check_lengths
-from raylm.models.template_defaults import read_default_system, read_default_variables
-from raylm.runs.resolve import resolve_models
-from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import parse_path, to_location
-from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
@@ -127,53 +112,51 @@ class GenerateResult(ReadableResult):
 
 @dataclass(frozen=True, slots=True)
 class CheckedGeneration:
-    """A validated generation job. config: has the model and adapter resolved. folder: the model folder."""
+    """A validated generation job.
+
+    Attributes:
+        config: The user's settings, updated with the plan's.
+    """
 
     config: GenerateConfig
-    folder: str
+    plan: EnginePlan
     files: list[SourceFile]
+    uses_ray_data: bool
 
 
 def check_generation(config: GenerateConfig) -> CheckedGeneration:
-    """Runs the checks that need neither Ray nor weights. Raises RaylmError."""
+    """Plans a job, and runs the checks that need no weights.
+
+    Raises:
+        RaylmError: The settings, the model or the files can't be used.
+    """
     check_output(config.output)
-    check_engine_keys(config.engine, RESERVED)
+    check_settings_apply(config)
     files = list_files(config.data, "the data setting", for_training=False)
     _check_output_is_no_input(config, files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)
-    config = resolve_models(config)
-    folder = resolve_model_folder(config.model)
-    check_hub_weights(folder, config.engine)
-    _check_template(config, folder)
-    if config.adapter is not None:
-        config = config.model_copy(update={"adapter": to_location(locate_adapter(config.adapter))})
-        check_vllm_lora_support(folder, config.engine)
-        check_adapter_folder(str(config.adapter), folder)
-        warn_if_adapter_is_lost(str(config.adapter), find_probe(str(config.adapter)), config.dtype)
-        if config.system is None and config.template != PLAIN:  # the base model's template doesn't add it
-            config = config.model_copy(update={"system": read_default_system(str(config.adapter))})
-        variables = read_default_variables(str(config.adapter)) | config.chat_template_kwargs
-        config = config.model_copy(update={"chat_template_kwargs": variables})
-    rope_overrides = load_rope_overrides(folder, config.rope, config.engine)
-    check_lengths(folder, config.max_model_len, config.engine, rope_overrides, max_tokens=config.max_tokens)
-    return CheckedGeneration(config, folder, files)
+    load = _measure_load(config, files)
+    (plan,) = plan_engines([config], load)
+    config = config.model_copy(update=dict(plan.config))
+    if not config.is_server:
+        folder = resolve_model_folder(config.model)
+        rope_overrides = load_rope_overrides(folder, config.rope, config.engine_arguments)
+        check_lengths(folder, config.max_model_len, config.engine, rope_overrides, max_tokens=config.max_tokens)
+    return CheckedGeneration(config, plan, files, uses_ray_data=not (config.is_server or load.is_small))
 
 
 def run_generation(config: GenerateConfig) -> GenerateResult:
     """Generates completions for every input row. Raises RaylmError, before loading an engine where possible."""
-    logger.info("preparing to generate with %s", format_path(config.model))
-    checked = check_generation(config)
-    config = checked.config
-    folder = checked.folder
-    files = checked.files
+    logger.info("preparing to generate with %s", format_path(strip_url_secrets(config.model)))
+    job = check_generation(config)
+    files = job.files
     file_numbers = list(range(len(files)))
     if config.prompts:
         file_numbers.insert(0, PROMPTS)
-    models = [folder]
-    if config.adapter:
-        models.append(config.adapter)
-    fingerprint = fingerprint_inference(config, models, files, config.prompts)
-    with ResultLog(config.output, fingerprint, overwrite=config.overwrite) as result_log:
+    with ResultLog(config.output, _fingerprint(config, job), overwrite=config.overwrite) as result_log:
+        if result_log.is_finished and config.is_server:  # they may have cost money, and the model may have changed
+            remedy = "Set overwrite=true to ask it again, or choose another output."
+            raise RunDirError(format_path(config.output), "already has this server's completions.", remedy)
         totals = result_log.totals
         rate = None
         resumed = totals.rows
@@ -181,7 +164,7 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
             if result_log.list_unfinished_files(file_numbers):
                 if resumed:
                     logger.info("%s: continuing after %d rows", format_path(config.output), resumed)
-                rate = _generate(config, folder, files, result_log)
+                rate = _generate(job, result_log)
             result_log.finish(file_numbers)
     completions = [] if config.data else _read_completions(config.output)
     return GenerateResult(
@@ -214,140 +197,121 @@ def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile
             raise ConfigError("output", f"{config.output} is inside the input {source.path}.", "Choose another path.")
 
 
-def _check_template(config: GenerateConfig, folder: str) -> None:
-    """Raises DataError for an unknown template, and ModelError if the model has no template and no end token."""
-    tokenizer = load_engine_tokenizer(folder, make_engine_paths_absolute(config.engine))
-    if config.template == AUTO and not tokenizer.chat_template:
-        load_chat_template(AUTO, tokenizer, config.model)
-        log_fallback_template(config.model)
-        logger.info("to continue plain text instead, set template=none")
-    if config.template not in (AUTO, PLAIN):
-        read_template(config.template)
-    warn_about_unknown_variables(config.template, tokenizer, config.model, config.chat_template_kwargs)
+def _measure_load(config: GenerateConfig, files: Sequence[SourceFile]) -> GenerationLoad:
+    """Reads only as many rows as it takes to tell a small job from a large one."""
+    rows = itertools.chain.from_iterable(read_rows(file.path, file.options) for file in files)
+    num_rows = len(config.prompts) + sum(1 for _ in itertools.islice(rows, MAX_SMALL_REQUESTS + 1))
+    num_requests = config.n * max(1, min(num_rows, config.max_rows or num_rows))
+    vllm_settings = config.model_dump(include={"logprobs", "structured_outputs"}, exclude_defaults=True)
+    return GenerationLoad(num_requests, num_requests * config.max_tokens, next(iter(vllm_settings), ""))
 
 
-def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], result_log: ResultLog) -> float | None:
+def _fingerprint(config: GenerateConfig, job: CheckedGeneration) -> dict[str, Any]:
+    """Covers the user's settings and the files that are loaded. The job may resume on other hardware."""
+    planned = job.config
+    files = planned.model_dump(include={"model", "adapter", "revision", "load_in_4bit"})
+    models = [] if config.is_server else list(filter(None, (planned.model, planned.adapter)))
+    fingerprint = fingerprint_inference(config.model_copy(update=files), models, job.files, config.prompts)
+    if config.is_server:
+        fingerprint["settings"]["model"] = strip_url_secrets(config.model)
+    return fingerprint
+
+
+def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:
     """Generates completions for the missing rows, and returns the tokens per second.
 
     Raises errors that stop the engines, and DataError for a failed row if on_error=stop.
     """
+    config = job.config
     totals = result_log.totals
-    has_warned = False
-    context_length = config.max_model_len
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.tokens)
-    threading.Thread(target=_count_rows, args=(config, files, progress), daemon=True).start()
-    cpus = max(count_cores(), config.num_replicas * config.num_cpus + 1)
-    with connect_to_ray(config.cluster_address, num_cpus=cpus):
-        logger.info("loading the model and starting vLLM, which can take minutes")
-        for batch in _explain_dead_engines(_generate_batches(config, folder, files, result_log), config.model):
-            raise_if_stopped(batch)
-            if context_length is None:
-                context_length = batch["max_model_len"]
-                log_context_length(config.model, context_length)
+    threading.Thread(target=_count_rows, args=(config, job.files, progress), daemon=True).start()
+    generate_batches = _generate_on_ray_data if job.uses_ray_data else _generate_from_driver
+    has_warned = False
+    with closing(generate_batches(job, result_log)) as batches:
+        for batch in batches:
             if batch["fault"] and config.on_error == "stop":
                 location, problem = batch["fault"]
                 raise DataError(
                     location, problem, "Fix the row or set on_error=keep, and run the same command again to resume."
                 )
             result_log.add(batch)
-            if batch["is_cut"] and not has_warned:
+            if batch["cut_at"] and not has_warned:
                 has_warned = True
                 problem = "Some completions end before max_tokens=%d: prompt plus completion is limited to %d tokens."
-                logger.warning(problem, config.max_tokens, batch["max_model_len"])
+                logger.warning(problem, config.max_tokens, batch["cut_at"])
             if batch["rows"]:
                 progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), batch["seconds"])
     return progress.tokens_per_second(totals.tokens)
 
 
-def _generate_batches(
-    config: GenerateConfig, folder: str, files: Sequence[SourceFile], result_log: ResultLog
-) -> Iterator[dict[str, Any]]:
-    """Yields the batches of `BatchGenerator.generate`, in the order in which they are ready."""
-    import ray
+def _generate_from_driver(job: CheckedGeneration, result_log: ResultLog) -> Generator[GeneratedBatch, None, None]:
+    config = job.config
+    done = {number: result_log.list_finished_ranges(number) for number in range(len(job.files))}
+    file_batches = read_batches(done, job.files, done, config.batch_size, _limit_file_rows(config))
+    batches = itertools.chain(_batch_prompts(config, result_log), file_batches)
+    with open_engine(job.plan) as engine:
+        generator = BatchGenerator(engine, config, job.files)
+        if config.is_server:
+            yield from _overlap_batches(generator, batches, 2 + math.ceil(get_concurrency(config) / config.batch_size))
+        else:
+            yield from map(generator.generate, batches)
 
-    # Not earlier, because a run must also resume in another folder.
-    config = config.model_copy(update={"engine": make_engine_paths_absolute(config.engine)})
-    config = config.model_copy(update={"template": make_yaml_absolute(config.template)})
-    config = _fit_to_cluster(config, folder)
-    gpus = count_engine_gpus(config.engine)
-    placement = config.placement
-    use_gpu = plan_replica_gpus(
-        placement,
-        list_nodes(),
-        noun="engine",
-        count=config.num_replicas,
-        cpus=config.num_cpus,
-        gpus=gpus,
-        use_gpu=config.use_gpu,
-    )
-    warn_if_change_is_lost(folder, config.dtype, use_gpu=use_gpu)
-    environment = make_engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)
-    if not use_gpu:
-        environment["OMP_NUM_THREADS"] = str(config.num_cpus)
-    with warnings.catch_warnings():
-        # Ray 2.61 warns that `max_restarts` will move. Remove this filter once there's a new place for it. Without a
-        # limit, a row that kills its engine would do so forever.
-        warnings.simplefilter("ignore", ray.util.annotations.RayDeprecationWarning)
-        dataset = _build_input_dataset(config, files, result_log).map_batches(
-            GenerateStage,
-            fn_constructor_kwargs={"config": config, "folder": folder, "files": list(files), "use_gpu": use_gpu},
-            batch_size=1,
-            batch_format="pyarrow",
-            compute=_make_actor_pool(config, use_gpu=use_gpu),
-            num_cpus=config.num_cpus - READ_CPUS,
-            num_gpus=gpus if use_gpu else 0,
-            max_restarts=_MAX_ENGINE_RESTARTS,
-            runtime_env={"env_vars": environment},
-            **placement.to_options(),
-        )
-    context = dataset.context
-    context.enable_progress_bars = False
-    context.target_max_block_size = 1  # each batch is a block and a task, so it is returned as soon as it is ready
-    context.execution_options.resource_limits = context.execution_options.resource_limits.copy(
-        object_store_memory=_WAITING_BYTES
-    )
-    stream = iter(dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=1))
+
+def _overlap_batches(generator: BatchGenerator, batches: Iterator[RowBatch], limit: int) -> Iterator[GeneratedBatch]:
+    """Keeps `limit` batches under way, so that a server isn't idle while one waits for its slowest row."""
+    pool = ThreadPoolExecutor(limit)
+    running: set[Future[GeneratedBatch]] = set()
     try:
-        for table in stream:
-            yield from decode_batches(table)
+        while True:
+            for batch in itertools.islice(batches, limit - len(running)):
+                running.add(pool.submit(generator.generate, batch))
+            if not running:
+                return
+            finished = next(as_completed(running))
+            running.remove(finished)
+            yield finished.result()
     finally:
-        if hasattr(stream, "close"):
-            stream.close()
+        pool.shutdown(wait=False)  # closing the engine ends its threads
 
 
-def _fit_to_cluster(config: GenerateConfig, folder: str) -> GenerateConfig:
-    """Resolves `use_gpu` and the tensor parallelism."""
-    use_gpu = config.use_gpu
-    if use_gpu == "auto":
-        use_gpu = should_use_gpus(config.placement, list_nodes(), noun="engine", setting="use_gpu")
-    engine = config.engine
-    if use_gpu and not has_own_layout(engine):
-        arguments = {**engine, "dtype": config.dtype, "max_model_len": config.max_model_len}
-        hardware = find_hardware(config.placement, use_gpu=True)
-        engine = engine | plan_split(folder, arguments, hardware, num_replicas=config.num_replicas).arguments
-    return config.model_copy(update={"use_gpu": use_gpu, "engine": engine})
+def _generate_on_ray_data(job: CheckedGeneration, result_log: ResultLog) -> Generator[GeneratedBatch, None, None]:
+    config = job.config
+    with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)) as ray:
+        log_loading(job.plan)
+        options = make_actor_options(config)
+        options["num_cpus"] -= READ_CPUS
+        with warnings.catch_warnings():
+            # Ray 2.61 warns that `max_restarts` will move. Remove this filter once there's a new place for it. Without
+            # a limit, a row that kills its engine would do so forever.
+            warnings.simplefilter("ignore", ray.util.annotations.RayDeprecationWarning)
+            dataset = _build_input_dataset(config, job.files, result_log).map_batches(
+                GenerateStage,
+                fn_constructor_args=(config, job.files),
+                batch_size=1,
+                batch_format="pyarrow",
+                compute=_make_actor_pool(config),
+                max_restarts=_MAX_ENGINE_RESTARTS,
+                **options,
+            )
+        execution = dataset.context.execution_options
+        execution.resource_limits = execution.resource_limits.copy(object_store_memory=_WAITING_BYTES)
+        try:
+            yield from iterate_results(dataset)
+        except ray.exceptions.ActorDiedError as error:
+            if error.actor_init_failed:
+                raise
+            remedy = "Use more memory or a smaller engine.max_num_seqs, and run the same command again to resume."
+            raise ModelError(config.model, f"its engine died {1 + _MAX_ENGINE_RESTARTS} times.", remedy) from None
 
 
-def _explain_dead_engines(batches: Iterator[dict[str, Any]], model: str) -> Iterator[dict[str, Any]]:
-    import ray
-
-    try:
-        yield from batches
-    except ray.exceptions.ActorDiedError as error:
-        if error.actor_init_failed:
-            raise
-        raise ModelError(
-            model,
-            f"its engine died {1 + _MAX_ENGINE_RESTARTS} times.",
-            "Use more memory or a smaller engine.max_num_seqs, and run the same command again to resume.",
-        ) from None
-
-
-def _make_actor_pool(config: GenerateConfig, *, use_gpu: bool) -> "ActorPoolStrategy":
+def _make_actor_pool(config: GenerateConfig) -> "ActorPoolStrategy":
     """Returns the pool of actors. Each works on enough batches to keep its engine busy between two of them."""
     import ray.data
 
-    max_num_seqs = int(config.engine.get("max_num_seqs") or _DEFAULT_MAX_NUM_SEQS["gpu" if use_gpu else "cpu"])
+    if config.backend != "vllm":
+        return ray.data.ActorPoolStrategy(size=config.num_replicas)
+    max_num_seqs = int(config.engine.get("max_num_seqs") or _DEFAULT_MAX_NUM_SEQS["gpu" if config.use_gpu else "cpu"])
     calls = min(_MAX_CALLS, 1 + math.ceil(1.5 * max_num_seqs / config.batch_size))
     return ray.data.ActorPoolStrategy(
         size=config.num_replicas,
@@ -363,17 +327,24 @@ def _build_input_dataset(config: GenerateConfig, files: Sequence[SourceFile], re
 
     parts = []
     if config.prompts:
-        raw = (RawRow(index, 0, json.dumps({"text": text})) for index, text in enumerate(config.prompts))
-        batches = split_into_batches(
-            raw, PROMPTS, result_log.list_finished_ranges(PROMPTS), config.batch_size, config.max_rows
-        )
-        parts.append(ray.data.from_arrow([encode_batches([batch]) for batch in batches]))
-    limit = None if config.max_rows is None else max(0, config.max_rows - len(config.prompts))
+        parts.append(ray.data.from_arrow([encode_batches([batch]) for batch in _batch_prompts(config, result_log)]))
+    limit = _limit_file_rows(config)
     if result_log.list_unfinished_files(range(len(files))):
         parts.append(read_unfinished_batches(files, result_log, batch_size=config.batch_size, max_rows=limit))
     if len(parts) == 1:
         return parts[0]
     return parts[0].union(*parts[1:])
+
+
+def _batch_prompts(config: GenerateConfig, result_log: ResultLog) -> Iterator[RowBatch]:
+    rows = (RawRow(index, 0, json.dumps({"text": text})) for index, text in enumerate(config.prompts))
+    done = result_log.list_finished_ranges(PROMPTS)
+    return split_into_batches(rows, PROMPTS, done, config.batch_size, config.max_rows)
+
+
+def _limit_file_rows(config: GenerateConfig) -> int | None:
+    """Returns what `max_rows` leaves for the files, after the prompts."""
+    return None if config.max_rows is None else max(0, config.max_rows - len(config.prompts))
 
 
 def _count_rows(config: GenerateConfig, files: Sequence[SourceFile], progress: ProgressLogger) -> None:

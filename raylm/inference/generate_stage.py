@@ -1,59 +1,41 @@
-"""The Ray Data stage that generates completions for batches of dataset rows. Loads vLLM in the worker.
+"""Turns batches of dataset rows into requests, and their completions into output lines.
 
-Several batches run at the same time, each in its own thread. A row that fails gets an error in the output.
+Several batches can run at the same time, each in its own thread. A row that fails gets an error in the output.
 """
 
-import os
-import threading
 import time
 from collections import Counter
 from collections.abc import Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
 from raylm.config.generate import GenerateConfig
 from raylm.data.formats.content import NO_REWARDS
-from raylm.data.formats.images import as_content_parts, load_message_images
+from raylm.data.formats.images import as_content_parts
 from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
-from raylm.data.schema import Message, RowProblem, as_row_problem
+from raylm.data.schema import Message, as_row_problem
 from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion, build_completion_fields
-from raylm.data.templates.resolve import find_reasoning_markers
-from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.engines.engine_loop import EngineLoop, RequestRefusedError
-from raylm.engines.speculative import make_speculation_options
-from raylm.engines.vllm_engine import (
-    add_hf_overrides,
-    load_engine,
-    load_engine_tokenizer,
-    load_rope_overrides,
-    make_sampling_params,
-)
-from raylm.engines.vllm_errors import is_about_nan_logits
-from raylm.errors import ConfigError, ModelError, RaylmError, explain_non_finite, first_line
-from raylm.inference.batches import decode_batches, encode_batches, make_stopped_batch
-from raylm.models.files.download import fetch_model
-from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
+from raylm.data.templates.reasoning import build_completion_fields
+from raylm.engines.generation.protocol import Completion, Engine, Refusal, Request, TokenLogprob, make_row_sampling
+from raylm.errors import RaylmError
+from raylm.inference.batches import RowBatch, decode_batches, encode_batches, make_stopped_batch
+from raylm.inference.launch import load_backend
+from raylm.inference.result_log import Line, ResultBatch
 from raylm.storage.filesystem import format_path, get_basename
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
-    from vllm import CompletionOutput, RequestOutput
 
 PROMPTS = -1
 """A stand-in file number for `config.prompts`, which don't come from a file."""
 
 
-@dataclass(frozen=True, slots=True)
-class _RowError:
-    """Why a row has no completion. docs/generate.md lists the kinds."""
+class GeneratedBatch(ResultBatch):
+    """A batch of output lines, with what the driver reports about it."""
 
-    kind: str
-    message: str
+    fault: tuple[str, str] | None
+    """The location and the problem of the first failed row."""
+    cut_at: int | None
+    """The context length, if it has ended a completion before `max_tokens`."""
 
 
 @dataclass(slots=True)
@@ -66,7 +48,7 @@ class _PendingRow:
         location: Its file and line, for messages.
         source_fields: `file` and `row` in the output.
         history: The messages before the next assistant turn.
-        outputs: Outputs of the engine, one per turn.
+        turns: The `n` completions of each turn so far.
     """
 
     id: str | int
@@ -75,127 +57,93 @@ class _PendingRow:
     source_fields: dict[str, str | int | None]
     prompt: DatasetPrompt | None = None
     history: list[Message] = field(default_factory=list)
-    outputs: list["RequestOutput"] = field(default_factory=list)
-    error: _RowError | None = None
+    turns: list[list[Completion]] = field(default_factory=list)
+    error: Refusal | None = None
+
+    @property
+    def needs_turn(self) -> bool:
+        if self.prompt is None or self.error:
+            return False
+        return len(self.turns) < max(1, len(self.prompt.completion_positions))
+
+    def add_turn(self, results: Sequence[Completion | Refusal]) -> None:
+        """Records a turn's results, and extends the history up to the next turn."""
+        self.error = next((result for result in results if isinstance(result, Refusal)), None)
+        if self.error:
+            return
+        self.turns.append([result for result in results if isinstance(result, Completion)])
+        if self.prompt and self.needs_turn:
+            position = self.prompt.completion_positions[len(self.turns) - 1]
+            next_position = self.prompt.completion_positions[len(self.turns)]
+            self.history.append({"role": "assistant", "content": self.turns[-1][0].parsed.answer})
+            self.history += self.prompt.messages[position + 1 : next_position]
 
 
 class GenerateStage:
-    """Loads the engine and the tokenizer, then processes one batch per call, from several threads at once.
+    """The Ray Data actor, which processes one batch per call, from several threads at once.
 
-    An error that the user can fix is returned as data, in `stopped`, because Ray keeps only the text of an exception in
-    a constructor.
+    An error that the user can fix is returned as data, because Ray keeps only the text of an exception in a constructor.
     """
 
-    def __init__(self, config: GenerateConfig, folder: str, files: Sequence[SourceFile], use_gpu: bool) -> None:
-        from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
-
+    def __init__(self, config: GenerateConfig, files: Sequence[SourceFile]) -> None:
         self._error: RaylmError | None = None
         try:
-            lora: dict[str, int | None] = {}
-            adapter = None
-            if config.adapter is not None:
-                adapter = fetch_model(config.adapter, weights=True)
-                rank = round_up_lora_rank(check_adapter_folder(config.adapter, folder))
-                lora = {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
-            llm = load_engine(
-                resolve_engine_folder(folder, config.engine.get("revision")),
-                dtype=config.dtype,
-                max_model_len=config.max_model_len,
-                seed=config.seed,
-                use_gpu=use_gpu,
-                options={
-                    **lora,
-                    **make_speculation_options(None, folder, use_gpu=use_gpu, engine=config.engine),
-                    **add_hf_overrides(config.engine, load_rope_overrides(folder, config.rope, config.engine)),
-                },
-            )
-            tokenizer = load_engine_tokenizer(folder, config.engine)
-            self._generator = BatchGenerator(EngineLoop(llm.llm_engine, adapter), config, tokenizer, files)
+            self._generator = BatchGenerator(load_backend(config), config, files)
         except RaylmError as error:
             self._error = error
 
     def __call__(self, table: pa.Table) -> pa.Table:
-        return encode_batches(self._generate(batch) for batch in decode_batches(table))
-
-    def _generate(self, batch: dict[str, Any]) -> dict[str, Any]:
         if self._error is None:
             try:
-                return self._generator.generate(batch)
+                return encode_batches(map(self._generator.generate, decode_batches(table)))
             except RaylmError as error:
                 self._error = error
-        return make_stopped_batch(self._error)
+        return encode_batches([make_stopped_batch(self._error)])
 
 
 class BatchGenerator:
     """Generates completions for batches of rows, on an engine shared between threads."""
 
-    def __init__(
-        self,
-        engine: EngineLoop,
-        config: GenerateConfig,
-        tokenizer: "PreTrainedTokenizerBase",
-        files: Sequence[SourceFile],
-    ) -> None:
-        """Raises ConfigError for sampling parameters that vLLM refuses, and DataError or ModelError for templates."""
+    def __init__(self, engine: Engine, config: GenerateConfig, files: Sequence[SourceFile]) -> None:
+        self._engine = engine
         self._config = config
         self._files = files
-        self._engine = engine
-        try:
-            engine.check(make_sampling_params(config))
-        except RequestRefusedError as error:
-            where = "structured_outputs" if config.structured_outputs else "sampling"
-            raise ConfigError(where, f"vLLM rejected it: {error}") from None
-        self._encoder = PromptEncoder(tokenizer, config.model, config.template, config.chat_template_kwargs)
-        markers = find_reasoning_markers(config.template, tokenizer, config.model, config.chat_template_kwargs)
-        self._completion_reader = CompletionReader(tokenizer, markers)
         self._parsers = {number: build_prompt_parser(config, file) for number, file in enumerate(files)}
         self._parsers[PROMPTS] = build_prompt_parser(config, None)
-        self._tokenizer_lock = threading.Lock()
 
-    def generate(self, batch: dict[str, Any]) -> dict[str, Any]:
-        """Generates completions for a batch from `raylm.inference.batches`.
-
-        Returns:
-            The batch with `rows` as they are written to the output, and with the following keys.
-            - stop: the position after its last row
-            - failed: kind of error -> number of rows
-            - fault: location and problem of the first failed row, or None
-            - max_model_len: the engine's limit for prompt and completion together
-            - is_cut: whether that limit has ended a completion before `max_tokens`
-            - completions, prompt_tokens, tokens: sums over the rows
-            - seconds: time from the first request to the last completion
+    def generate(self, batch: RowBatch) -> GeneratedBatch:
+        """Returns a batch's output lines.
 
         Raises:
-            ModelError: The engine died.
+            RaylmError: The engine has failed.
         """
         file = batch["file"]
         start = batch["start"]
         start_time = time.monotonic()
         rows = [self._parse_row(file, start + offset, RawRow(*raw)) for offset, raw in enumerate(batch["rows"])]
-        waiting = [row for row in rows if row.error is None]
-        while waiting:
-            requests = [(row, self._submit(row, file)) for row in waiting]
-            waiting = [row for row, future in requests if self._collect(row, future)]
-        faults = [(row.location, row.error.message) for row in rows if row.error]
-        outputs = [output for row in rows for output in row.outputs]
-        completions = [completion for output in outputs for completion in output.outputs]
-        is_cut_by_model_length = any(
-            completion.finish_reason == "length" and len(completion.token_ids) < self._config.max_tokens
+        while waiting := [row for row in rows if row.needs_turn]:
+            self._generate_turn(waiting, file)
+        turns = [turn for row in rows for turn in row.turns]
+        completions = [completion for turn in turns for completion in turn]
+        cut_lengths = (
+            completion.prompt_tokens + completion.completion_tokens
             for completion in completions
+            if completion.finish_reason == "length" and 0 < completion.completion_tokens < self._config.max_tokens
         )
-        return {
-            **batch,
-            "stop": start + len(rows),
-            "rows": [self._format_row(row) for row in rows],
-            "failed": Counter(row.error.kind for row in rows if row.error),
-            "fault": faults[0] if faults else None,
-            "max_model_len": self._engine.max_model_len,
-            "is_cut": is_cut_by_model_length,
-            "completions": sum(len(output.outputs) for row in rows if not row.error for output in row.outputs),
-            "prompt_tokens": sum(len(output.prompt_token_ids) for output in outputs),
-            "tokens": sum(len(completion.token_ids) for completion in completions),
-            "seconds": time.monotonic() - start_time,
-        }
+        return GeneratedBatch(
+            file=file,
+            start=start,
+            stop=start + len(rows),
+            num_rows=batch["num_rows"],
+            rows=[self._format_row(row) for row in rows],
+            failed=Counter(row.error.kind for row in rows if row.error),
+            fault=next(((row.location, row.error.problem) for row in rows if row.error), None),
+            cut_at=next(cut_lengths, None),
+            completions=sum(len(turn) for row in rows if not row.error for turn in row.turns),
+            prompt_tokens=sum(turn[0].prompt_tokens for turn in turns),
+            tokens=sum(completion.completion_tokens for completion in completions),
+            seconds=time.monotonic() - start_time,
+        )
 
     def _parse_row(self, file: int, position: int, raw: RawRow) -> _PendingRow:
         if file == PROMPTS:
@@ -210,7 +158,7 @@ class BatchGenerator:
                 source_fields={"file": path, "row": number},
             )
         if raw.text is None:
-            row.error = _RowError("malformed", raw.problem)
+            row.error = Refusal("malformed", raw.problem)
             return row
         parser = self._parsers[file]
         try:
@@ -221,84 +169,36 @@ class BatchGenerator:
                 row.seed_key = id_in_row
             row.prompt = parser.build_prompt(loaded, raw.format)
         except Exception as error:
-            row.error = _RowError("malformed", str(as_row_problem(error)))
+            row.error = Refusal("malformed", str(as_row_problem(error)))
             return row
         if row.prompt.completion_positions:
             row.history = list(row.prompt.messages[: row.prompt.completion_positions[0]])
         return row
 
-    def _submit(self, row: _PendingRow, file: int) -> "Future[RequestOutput] | None":
-        """Submits the request for the next completion of a row. If that is not possible, sets the row's error and
-        returns None."""
+    def _generate_turn(self, rows: Sequence[_PendingRow], file: int) -> None:
+        n = self._config.n
+        requests = [self._make_request(row, file, sample) for row in rows for sample in range(n)]
+        results = dict(self._engine.generate(requests))
+        for position, row in enumerate(rows):
+            row.add_turn([results[position * n + sample] for sample in range(n)])
+
+    def _make_request(self, row: _PendingRow, file: int, sample: int) -> Request:
         prompt = row.prompt
         assert prompt is not None
-        source_file = None if file == PROMPTS else self._files[file]
-        try:
-            with self._tokenizer_lock:
-                if prompt.text is not None:
-                    ids = self._encoder.encode_text(prompt.text)
-                else:
-                    ids = self._encoder.encode_conversation(
-                        {
-                            "messages": row.history,
-                            "tools": list(prompt.tools),
-                            "chat_template_kwargs": prompt.chat_template_kwargs,
-                        }
-                    )
-            images = load_message_images(row.history, source_file.path if source_file else "")
-        except RowProblem as problem:
-            row.error = _RowError("template", str(problem))
-            return None
-        except RaylmError:
-            raise
-        except Exception as error:  # a template is a program, and can raise any error for a row
-            row.error = _RowError("template", f"its template failed: {type(error).__name__}: {first_line(error)}")
-            return None
-        limit = self._engine.max_model_len
-        if len(ids) >= limit:
-            message = f"the {len(ids)}-token prompt leaves no room for a completion: max_model_len={limit}."
-            row.error = _RowError("too_long", message)
-            return None
-        if not ids:
-            row.error = _RowError("malformed", "the prompt is empty.")
-            return None
-        # The first turn gets the same seed as without further turns.
-        key = f"{row.seed_key}#{len(row.outputs)}" if row.outputs else row.seed_key
-        return self._engine.submit(ids, make_sampling_params(self._config, key, self._encoder.stop_token_ids), images)
+        return Request(
+            prompt=list(row.history) if prompt.text is None else prompt.text,
+            sampling=make_row_sampling(self._config, f"{row.seed_key}#{len(row.turns)}#{sample}"),
+            tools=prompt.tools,
+            chat_template_kwargs=prompt.chat_template_kwargs,
+            file="" if file == PROMPTS else self._files[file].path,
+            logprobs=self._config.logprobs,
+            structured_outputs=self._config.structured_outputs,
+        )
 
-    def _collect(self, row: _PendingRow, future: "Future[RequestOutput] | None") -> bool:
-        """Waits for a completion and adds it to the row. Returns True if the row needs another one."""
-        if future is None:
-            return False
-        try:
-            output = future.result()
-        except RequestRefusedError as error:
-            row.error = _RowError("refused", f"vLLM rejected it: {error}")
-            return False
-        except Exception as error:
-            if is_about_nan_logits(error):
-                raise explain_non_finite(self._config.model, "fp16", "precision=fp32 overwrite=true") from None
-            _exit_if_broken(self._engine)
-            raise ModelError(
-                self._config.model,
-                f"its engine has stopped: {type(error).__name__}: {first_line(error)}",
-                "Run the same command again to resume.",
-            ) from None
-        row.outputs.append(output)
-        prompt = row.prompt
-        assert prompt is not None
-        if len(row.outputs) >= len(prompt.completion_positions):
-            return False
-        position = prompt.completion_positions[len(row.outputs) - 1]
-        next_position = prompt.completion_positions[len(row.outputs)]
-        row.history.append({"role": "assistant", "content": self._parse_completion(output, output.outputs[0]).answer})
-        row.history += prompt.messages[position + 1 : next_position]
-        return True
-
-    def _format_row(self, row: _PendingRow) -> dict[str, Any]:
+    def _format_row(self, row: _PendingRow) -> Line:
         """Returns a finished row as it is written to the output."""
         prompt = row.prompt
-        line: dict[str, Any] = {"id": row.id, **row.source_fields}
+        line: Line = {"id": row.id, **row.source_fields}
         if prompt is not None:
             messages = [as_content_parts(message) for message in row.history]
             if prompt.text is not None:
@@ -310,58 +210,32 @@ class BatchGenerator:
             if prompt.reference is not None:
                 line["reference"] = prompt.reference
         if row.error:
-            line |= {"completion": None, "error": row.error.message, "error_kind": row.error.kind}
-        elif self._config.n == 1:
-            line |= self._format_completion(row.outputs[-1], row.outputs[-1].outputs[0])
-            line["prompt_tokens"] = len(row.outputs[-1].prompt_token_ids)
+            line |= {"completion": None, "error": row.error.problem, "error_kind": row.error.kind}
         else:
-            line["completions"] = [
-                self._format_completion(row.outputs[-1], output) for output in row.outputs[-1].outputs
-            ]
-            line["prompt_tokens"] = len(row.outputs[-1].prompt_token_ids)
-        if self._config.turns == "all" and row.outputs:
+            completions = [self._format_completion(completion) for completion in row.turns[-1]]
+            line |= completions[0] if self._config.n == 1 else {"completions": completions}
+            line["prompt_tokens"] = row.turns[-1][0].prompt_tokens
+        if self._config.turns == "all" and row.turns:
             line["turns"] = [
-                {**self._format_completion(output, output.outputs[0]), "prompt_tokens": len(output.prompt_token_ids)}
-                for output in row.outputs
+                {**self._format_completion(completion), "prompt_tokens": completion.prompt_tokens}
+                for (completion,) in row.turns
             ]
         return line
 
-    def _parse_completion(self, request: "RequestOutput", output: "CompletionOutput") -> ParsedCompletion:
-        """Splits one completion of a request into thinking and final answer."""
-        # A required structure starts with the first token, even if the prompt opens thinking.
-        prompt_ids = [] if self._config.structured_outputs else request.prompt_token_ids
-        with self._tokenizer_lock:
-            return self._completion_reader.read_output(prompt_ids, output)
-
-    def _format_completion(self, request: "RequestOutput", output: "CompletionOutput") -> dict[str, Any]:
-        fields: dict[str, Any] = {
-            **build_completion_fields(output.text, self._parse_completion(request, output)),
-            "finish_reason": output.finish_reason,
-            "completion_tokens": len(output.token_ids),
+    def _format_completion(self, completion: Completion) -> Line:
+        fields: Line = {
+            **build_completion_fields(completion.text, completion.parsed),
+            "finish_reason": completion.finish_reason,
+            "completion_tokens": completion.completion_tokens,
         }
         if self._config.token_ids:
-            fields["token_ids"] = list(output.token_ids)
-        if output.logprobs is not None:
+            fields["token_ids"] = completion.token_ids
+        if completion.logprobs is not None:
             fields["logprobs"] = [
-                self._format_logprobs(token, candidates)
-                for token, candidates in zip(output.token_ids, output.logprobs, strict=True)
+                {**_format_logprob(token), "top": list(map(_format_logprob, token.top))}
+                for token in completion.logprobs
             ]
         return fields
-
-    def _format_logprobs(self, token: int, candidates: dict[int, Any]) -> dict[str, Any]:
-        """Returns the log-probability of a token and of the top tokens. candidates: token id -> vLLM's Logprob."""
-        max_rank = self._config.logprobs or 0
-        top = [
-            candidate for candidate in candidates.values() if candidate.rank is not None and candidate.rank <= max_rank
-        ]
-        top.sort(key=lambda candidate: candidate.rank)
-        return {
-            "token": candidates[token].decoded_token,
-            "logprob": _clamp_logprob(candidates[token].logprob),
-            "top": [
-                {"token": candidate.decoded_token, "logprob": _clamp_logprob(candidate.logprob)} for candidate in top
-            ],
-        }
 
 
 def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> PromptParser:
@@ -379,15 +253,5 @@ def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> Prom
     )
 
 
-def _clamp_logprob(logprob: float) -> float:
-    """Replaces minus infinity, which JSON does not support, with the limit that vLLM's server uses.
-
-    Tokens that a structure excludes have this log-probability.
-    """
-    return max(logprob, -9999.0)
-
-
-def _exit_if_broken(loop: EngineLoop) -> None:
-    """Exits this process if a process of the engine has died. Ray starts another one and repeats its batches."""
-    if loop.has_lost_worker:
-        os._exit(1)
+def _format_logprob(token: TokenLogprob) -> dict[str, str | float]:
+    return {"token": token.token, "logprob": token.logprob}

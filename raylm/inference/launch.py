@@ -49,19 +49,19 @@ def load_backend(config: InferenceConfig) -> Engine:
 
         return ServerBackend(config)
     if config.backend == "vllm":
-        from raylm.engines.generation.vllm_backend import VllmBackend
+        from raylm.engines.generation.vllm_backend import VllmBackend, start_vllm
 
-        return VllmBackend(config)
+        return VllmBackend(config, start_vllm(config))
     from raylm.engines.generation.transformers_backend import TransformersBackend
 
     return TransformersBackend(config)
 
 
 def log_loading(plan: EnginePlan) -> None:
-    """Logs which model is about to load."""
+    """Logs which model is about to load, and on which backend."""
     if plan.model:
-        note = " and starting vLLM, which can take minutes" if plan.config.backend == "vllm" else ""
-        logger.info("loading %s%s", plan.model, note)
+        reason = f", since {plan.backend_reason}" if plan.backend_reason else ""
+        logger.info("loading %s with backend=%s%s", plan.model, plan.config.backend, reason)
 
 
 def count_local_cpus(config: InferenceConfig) -> int:

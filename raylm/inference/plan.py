@@ -1,6 +1,5 @@
 """Decides how a command runs its models: which files, on which backend, and where. Nothing is loaded yet."""
 
-import logging
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -26,8 +25,6 @@ from raylm.models.template_defaults import read_default_system, read_default_var
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.remote_path import to_location
-
-logger = logging.getLogger(__name__)
 
 MAX_SMALL_REQUESTS = 64
 MAX_SMALL_TOKENS = 64 * 512
@@ -66,11 +63,13 @@ class EnginePlan:
         config: The settings as any node can use them. `model` and `adapter` name the files to load, `revision` is a
             commit, and `backend`, `use_gpu` and `load_in_4bit` are no longer `auto`. A server's are unchanged.
         in_process: Whether it runs in this process, without Ray.
+        backend_reason: Why `backend=auto` chose as it did.
     """
 
     model: ResolvedModel | None
     config: InferenceConfig
     in_process: bool = True
+    backend_reason: str = ""
 
 
 def plan_engines(configs: Sequence[InferenceConfig], load: GenerationLoad) -> list[EnginePlan]:
@@ -133,14 +132,14 @@ def _plan_local_models(configs: Sequence[InferenceConfig], load: GenerationLoad)
         hardware = find_hardware(last.placement, use_gpu=use_gpu)
     placed = [plan.config.model_copy(update={"use_gpu": use_gpu}) for plan in located]
     fitted = fit_models(models, placed, hardware, is_here=is_here, can_split=load.num_requests > 0)
-    backend = _choose_backend(fitted, load) if load.num_requests else "transformers"
+    backend, reason = _choose_backend(fitted, load) if load.num_requests else ("transformers", "")
     # vLLM needs its own process, for its environment variables and to give its memory back.
     in_process = is_here and backend == "transformers" and last.num_replicas == 1 and not last.placement.selects_nodes
     plans = []
     for model, config in zip(models, fitted, strict=True):
         planned = _add_trained_prompt(config.model_copy(update={"backend": backend}))
         check_engine(planned, generates=load.num_requests > 0, is_here=is_here)
-        plans.append(EnginePlan(model, planned, in_process))
+        plans.append(EnginePlan(model, planned, in_process, reason))
     return plans
 
 
@@ -189,8 +188,8 @@ def _add_trained_prompt(config: InferenceConfig) -> InferenceConfig:
     return config.model_copy(update={"system": system, "chat_template_kwargs": variables})
 
 
-def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad) -> str:
-    """Returns and logs the backend for all models. Raises ConfigError if it couldn't apply a setting."""
+def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad) -> tuple[str, str]:
+    """Returns the backend for all models, and why. Raises ConfigError if it couldn't apply a setting."""
     settings = [f"engine.{key}" for config in configs for key in config.engine]
     settings += ["speculation" for config in configs if config.speculation]
     vllm_setting = load.vllm_setting or next(iter(settings), "")
@@ -199,29 +198,24 @@ def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad) ->
         if vllm_setting or chosen == "vllm":
             problem = "needs vLLM, but the model is loaded in 4 bits with Transformers."
             raise ConfigError(vllm_setting or "backend", problem, "Remove it, or set load_in_4bit=false.")
-        return _announce("transformers", "the model is loaded in 4 bits")
+        return "transformers", "the model is loaded in 4 bits"
     if chosen == "transformers" and vllm_setting:
         raise ConfigError(vllm_setting, "needs vLLM.", "Remove it, or remove backend=transformers.")
     if chosen != "auto":
-        return chosen
+        return chosen, ""
     if vllm_setting:
-        return _announce("vllm", f"{vllm_setting} needs it")
+        return "vllm", f"{vllm_setting} needs it"
     if explain_missing_vllm():
-        return _announce("transformers", "vLLM isn't installed")
+        return "transformers", "vLLM isn't installed"
     for config in configs:
         config_json = read_config_json(resolve_model_folder(config.model), config.revision)
         if reason := explain_need_for_vllm(config_json, use_gpu=bool(config.use_gpu)):
-            return _announce("vllm", reason)
+            return "vllm", reason
     if load.is_small:
-        return _announce("transformers", "the job is small")
+        return "transformers", "the job is small"
     try:
         for config in configs:
             check_vllm_adapter(config)
     except ModelError:
-        return _announce("transformers", "vLLM can't apply the adapter")
-    return _announce("vllm", "the job is large")
-
-
-def _announce(backend: str, reason: str) -> str:
-    logger.info("using backend=%s, since %s", backend, reason)
-    return backend
+        return "transformers", "vLLM can't apply the adapter"
+    return "vllm", "the job is large"

@@ -11,11 +11,11 @@ import json
 import logging
 import os
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypedDict
 
 from raylm.data.cache import compute_key
 from raylm.errors import DataError, RunDirError
@@ -30,6 +30,23 @@ logger = logging.getLogger(__name__)
 
 Line = dict[str, Any]
 """The JSON object in one line of an input or output file."""
+
+
+class ResultBatch(TypedDict):
+    """The results for the rows [start, stop) of an input file, as one line of the log."""
+
+    file: int
+    start: int
+    stop: int
+    num_rows: int
+    """The file's number of rows, or -1 if it isn't known yet."""
+    rows: Sequence[Line]
+    failed: Mapping[str, int]
+    """Kind of error -> number of rows."""
+    completions: int
+    prompt_tokens: int
+    tokens: int
+    seconds: float
 
 
 @dataclass(slots=True)
@@ -115,8 +132,8 @@ class ResultLog:
         }
         return [file for file, rows in finished_rows.items() if rows != self._num_rows.get(file)]
 
-    def add(self, batch: dict[str, Any]) -> None:
-        """Stores a batch from `BatchGenerator.generate`, so that it survives if the run is killed.
+    def add(self, batch: ResultBatch) -> None:
+        """Stores a batch, so that it survives if the run is killed.
 
         Skips a batch that Ray repeats.
 
@@ -143,17 +160,26 @@ class ResultLog:
         done = [range(*part) for part in self.list_finished_ranges(0)]
         return [start for start in range(0, num_rows, batch_rows) if not any(start in part for part in done)]
 
-    def add_lines(self, start: int, lines: Sequence[dict[str, Any]], num_rows: int) -> None:
+    def add_lines(self, start: int, lines: Sequence[Line], num_rows: int) -> None:
         """Stores results of an output with a single input.
 
         Args:
             start: Row of the first one. A failed row has `error` and `error_kind`.
         """
         failed = Counter(line["error_kind"] for line in lines if "error" in line)
-        counts = {"failed": failed, "completions": len(lines) - failed.total(), "prompt_tokens": 0}
-        tokens = sum(line.get("tokens", 0) for line in lines)
-        rows = {"file": 0, "start": start, "stop": start + len(lines), "num_rows": num_rows, "rows": lines}
-        self.add({**rows, **counts, "tokens": tokens})
+        batch = ResultBatch(
+            file=0,
+            start=start,
+            stop=start + len(lines),
+            num_rows=num_rows,
+            rows=lines,
+            failed=failed,
+            completions=len(lines) - failed.total(),
+            prompt_tokens=0,
+            tokens=sum(line.get("tokens", 0) for line in lines),
+            seconds=0.0,
+        )
+        self.add(batch)
 
     def finish(self, files: Iterable[int]) -> None:
         """Writes the output. Raises RunDirError if rows are missing."""
@@ -238,7 +264,7 @@ class ResultLog:
             offset += len(line)
         return offset
 
-    def _index_batch(self, batch: dict[str, Any], offset: int) -> None:
+    def _index_batch(self, batch: ResultBatch, offset: int) -> None:
         if batch["num_rows"] >= 0:
             self._num_rows[batch["file"]] = batch["num_rows"]
         if batch["stop"] == batch["start"]:
@@ -251,7 +277,7 @@ class ResultLog:
         for kind, rows in batch["failed"].items():
             self.totals.failed[kind] = self.totals.failed.get(kind, 0) + rows
 
-    def _iterate_rows(self) -> Iterator[dict[str, Any]]:
+    def _iterate_rows(self) -> Iterator[Line]:
         """Yields all results in the order of the input."""
         assert self._log is not None
         for file in sorted(self._batch_index):

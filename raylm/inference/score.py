@@ -33,16 +33,17 @@ from raylm.data.tokenization.encoder import TokenSequence
 from raylm.errors import ModelError
 from raylm.inference.batches import (
     READ_CPUS,
+    RowBatch,
     decode_batches,
     encode_batches,
+    iterate_results,
     make_stopped_batch,
-    raise_if_stopped,
     read_unfinished_batches,
 )
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
-from raylm.inference.result_log import ResultLog
+from raylm.inference.result_log import ResultBatch, ResultLog
 from raylm.models.files.folder import resolve_model_folder
 from raylm.runs.resolve import resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
@@ -114,7 +115,7 @@ def _check_model(config: ScoreConfig) -> int:
     from raylm.objectives.load import check_model_use
     from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
 
-    model_config = ModelConfig(path=config.model, trust_remote_code=config.trust_remote_code)
+    model_config = ModelConfig(path=config.model, revision=config.revision, trust_remote_code=config.trust_remote_code)
     hf_config = check_model_use(make_command_model_use(model_config, config.max_seq_len, scores=True))
     return config.max_seq_len or get_max_positions(hf_config) or MAX_FORWARD_TOKENS
 
@@ -149,16 +150,10 @@ def _score_all(
             num_gpus=int(use_gpu),
             **placement.to_options(),
         )
-        dataset.context.enable_progress_bars = False
-        # One batch per block, so that each batch is logged as soon as it is scored.
-        dataset.context.target_max_block_size = 1
-        for table in dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=1):
-            for batch in decode_batches(table):
-                raise_if_stopped(batch)
-                result_log.add(batch)
-                if batch["rows"]:
-                    failed = sum(totals.failed.values())
-                    progress.update(totals.rows, totals.prompt_tokens, failed, batch["seconds"])
+        for batch in iterate_results(dataset):
+            result_log.add(batch)
+            if batch["rows"]:
+                progress.update(totals.rows, totals.prompt_tokens, sum(totals.failed.values()), batch["seconds"])
 
 
 class ScoreStage:
@@ -175,7 +170,7 @@ class ScoreStage:
 
         if not use_gpu:
             torch.set_num_threads(config.num_cpus)
-        source = TokenizerSource(folder, config.model, trust_remote_code=config.trust_remote_code)
+        source = TokenizerSource(folder, config.model, config.revision, config.trust_remote_code)
         tokenizer = source.load()
         warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
         data_config = DataConfig(
@@ -190,7 +185,7 @@ class ScoreStage:
             files, data_config, source, tokenizer, text_only=True, allow_fallback=False
         )
         self._encoder = BoundedEncoder(tokenizer, max_seq_len)
-        model_config = ModelConfig(path=folder, trust_remote_code=config.trust_remote_code)
+        model_config = ModelConfig(path=folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
         use = make_command_model_use(model_config, config.max_seq_len, scores=True)
         # Loads on first use, because Ray keeps only the text of an error in a constructor.
         self._load_model = cache(lambda: RewardModel(use, torch.device("cuda" if use_gpu else "cpu"), config.precision))
@@ -202,7 +197,7 @@ class ScoreStage:
         except ModelError as error:
             return encode_batches([make_stopped_batch(error)])
 
-    def _score(self, batch: dict[str, Any]) -> dict[str, Any]:
+    def _score(self, batch: RowBatch) -> ResultBatch:
         model = self._load_model()
         start_time = time.monotonic()
         rows = [self._tokenize_row(batch["file"], RawRow(*raw)) for raw in batch["rows"]]
@@ -223,7 +218,9 @@ class ScoreStage:
             else:
                 lines.append({**row, "scores": values})
         return {
-            **batch,
+            "file": batch["file"],
+            "num_rows": batch["num_rows"],
+            "start": batch["start"],
             "stop": batch["start"] + len(rows),
             "rows": lines,
             "failed": failed,

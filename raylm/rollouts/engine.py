@@ -20,9 +20,9 @@ from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.engines.defaults import fit_gpu_share
+from raylm.engines.generation.protocol import derive_seed
 from raylm.engines.vllm_engine import (
     check_vllm,
-    derive_seed,
     load_engine,
     make_engine_environment,
     make_final_only_params,

@@ -43,14 +43,14 @@ def generate(
     overwrite: bool = DEFAULT,
     **settings: Any,
 ) -> GenerateResult:
-    """Batch inference: generates completions for prompts or a dataset with vLLM (docs/generate.md).
+    """Batch inference: generates completions for prompts or a dataset (docs/generate.md).
 
     If it's interrupted, call it again to resume.
 
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `GenerateConfig`.
         prompts: One or more prompts, each sent as a user message.
-        model: Hub ID, folder, URI, GGUF file or run.
+        model: Hub ID, folder, URI, GGUF file, adapter, run, or a server's URL.
         data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
         output: JSON Lines file. Default: generations.jsonl with `data`, and no file for `prompts` alone.
         adapter: Folder of a LoRA adapter to apply.

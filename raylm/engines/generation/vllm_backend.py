@@ -1,0 +1,144 @@
+"""Generates text with vLLM, which takes longer to start than Transformers, and is much faster on large jobs.
+
+It needs a process of its own, with the variables of `make_engine_environment`.
+"""
+
+import os
+import secrets
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from raylm.config.inference import InferenceConfig
+from raylm.engines.generation.codec import EncodedPrompt, TextCodec
+from raylm.engines.generation.protocol import Completion, Refusal, Request, TokenLogprob
+from raylm.engines.generation.vllm_loop import EngineLoop, Submission
+from raylm.engines.speculative import make_speculation_options
+from raylm.engines.vllm_engine import load_engine, make_model_options, make_sampling_params
+from raylm.engines.vllm_errors import is_about_nan_logits
+from raylm.errors import DataError, ModelError, RaylmError, explain_non_finite, first_line
+from raylm.models.files.download import fetch_model
+from raylm.models.files.folder import resolve_model_folder
+from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
+
+if TYPE_CHECKING:
+    from vllm import CompletionOutput, RequestOutput, TokensPrompt
+
+_MIN_LOGPROB = -9999.0
+"""Stands for minus infinity, which JSON lacks, as on vLLM's server."""
+
+
+class VllmBackend:
+    """An `Engine` on a vLLM engine from `start_vllm`."""
+
+    def __init__(self, config: InferenceConfig, loop: EngineLoop) -> None:
+        self._model = config.model
+        self._loop = loop
+        self._codec = TextCodec(config)
+
+    def generate(self, requests: Sequence[Request]) -> Generator[tuple[int, Completion | Refusal], None, None]:
+        """See `Engine.generate`."""
+        submissions = {}
+        for index, request in enumerate(requests):
+            prompt = self._codec.encode(request, self._loop.max_model_len)
+            if isinstance(prompt, Refusal):
+                yield index, prompt
+            else:
+                submissions[index] = self._make_submission(request, prompt, streams=False)
+        with closing(self._run(submissions)) as outputs:
+            for index, output in outputs:
+                yield index, output if isinstance(output, Refusal) else self._read_output(requests[index], output)
+
+    def stream(self, request: Request) -> Generator[str, None, None]:
+        """See `Engine.stream`."""
+        prompt = self._codec.encode(request, self._loop.max_model_len)
+        if isinstance(prompt, Refusal):
+            raise DataError("the conversation", prompt.problem)
+        with closing(self._run({0: self._make_submission(request, prompt, streams=True)})) as outputs:
+            yield from self._codec.stream(request, prompt.ids, _iterate_tokens(output for _, output in outputs))
+
+    def close(self) -> None:
+        """Does nothing, since only the end of its process frees a vLLM engine."""
+
+    def _make_submission(self, request: Request, prompt: EncodedPrompt, *, streams: bool) -> Submission:
+        inputs: TokensPrompt = {"prompt_token_ids": prompt.ids}
+        if prompt.images:
+            inputs["multi_modal_data"] = {"image": list(prompt.images)}
+        options = {
+            **request.sampling.model_dump(mode="json", exclude_none=True),
+            "max_tokens": prompt.max_tokens,
+            "stop_token_ids": list(self._codec.end_token_ids),
+            "logprobs": request.logprobs,
+        }
+        return Submission(inputs, make_sampling_params(options, request.structured_outputs, streams=streams))
+
+    def _run(
+        self, submissions: Mapping[int, Submission]
+    ) -> Generator[tuple[int, "RequestOutput | Refusal"], None, None]:
+        try:
+            yield from self._loop.run(submissions)
+        except RaylmError:
+            raise
+        except Exception as error:
+            if is_about_nan_logits(error):
+                raise explain_non_finite(self._model, "fp16", "precision=fp32") from None
+            if self._loop.has_lost_worker:
+                os._exit(1)  # Ray Data starts another actor, and repeats its batches
+            problem = f"its engine has stopped: {type(error).__name__}: {first_line(error)}"
+            raise ModelError(self._model, problem, "Run the same command again to resume.") from None
+
+    def _read_output(self, request: Request, output: "RequestOutput") -> Completion:
+        (generated,) = output.outputs
+        return replace(
+            self._codec.decode(request, output.prompt_token_ids, list(generated.token_ids)),
+            finish_reason="length" if generated.finish_reason == "length" else "stop",
+            logprobs=None if request.logprobs is None else _read_logprobs(generated, request.logprobs),
+        )
+
+
+def start_vllm(config: InferenceConfig) -> EngineLoop:
+    """Loads a planned model, with its adapter and its draft model.
+
+    Raises:
+        ConfigError: vLLM doesn't know an `engine` argument.
+        ModelError: vLLM isn't installed, or can't load the model.
+    """
+    from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
+
+    folder = resolve_model_folder(config.model)
+    use_gpu = config.use_gpu is True
+    options = make_speculation_options(config.speculation, folder, use_gpu=use_gpu, engine=config.engine)
+    adapter = None
+    if config.adapter:
+        adapter = fetch_model(config.adapter, weights=True)
+        rank = round_up_lora_rank(check_adapter_folder(config.adapter, folder))
+        options |= {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
+    llm = load_engine(
+        resolve_engine_folder(folder, config.revision),
+        dtype=config.dtype,
+        max_model_len=config.max_model_len,
+        seed=secrets.randbits(31),  # for requests without their own
+        use_gpu=use_gpu,
+        options=make_model_options(config.source, options | config.engine),
+    )
+    return EngineLoop(llm.llm_engine, adapter)
+
+
+def _iterate_tokens(outputs: Iterable["RequestOutput | Refusal"]) -> Iterator[int]:
+    for output in outputs:
+        if isinstance(output, Refusal):
+            raise DataError("the conversation", output.problem)
+        yield from output.outputs[0].token_ids
+
+
+def _read_logprobs(generated: "CompletionOutput", num_top: int) -> list[TokenLogprob]:
+    logprobs = []
+    for token, candidates in zip(generated.token_ids, generated.logprobs, strict=True):
+        converted = {
+            token_id: TokenLogprob(candidate.decoded_token, max(candidate.logprob, _MIN_LOGPROB))
+            for token_id, candidate in candidates.items()
+        }
+        top = sorted(converted.values(), key=lambda candidate: candidate.logprob, reverse=True)
+        logprobs.append(replace(converted[token], top=top[:num_top]))
+    return logprobs
