@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+BITSANDBYTES = "bitsandbytes"
+"""The `quantization` with which vllm-bnb-plugin loads a model in 4 bits, as QLoRA does."""
 _DEFAULT_TOKENS = 16384
 """Context to leave room for without `max_model_len`. A model's full context could take several times the GPUs."""
 _PREFILL_TOKENS = 8192
@@ -77,14 +79,17 @@ def estimate_footprint(
     precision = choose_precision(arguments.get("dtype") or "auto", config, on_gpu=True, has_bf16=has_bf16)
     value_bytes = 4 if precision in ("fp32", "float32") else 2
     quantization = get_quantization(config_json)
+    num_tables = 1 if getattr(config, "tie_word_embeddings", False) else 2
+    num_in_tables = num_tables * getattr(config, "vocab_size", 0) * config.hidden_size
     if quantization.get("load_in_4bit"):  # vLLM gets its bf16 form, in which all but the embeddings grow fourfold
-        num_tables = 1 if getattr(config, "tie_word_embeddings", False) else 2
-        file_bytes += 3 * (file_bytes - 2 * num_tables * config.vocab_size * config.hidden_size)
+        file_bytes += 3 * (file_bytes - 2 * num_in_tables)
         quantization = {}
     weight_bytes = file_bytes
     if not quantization:
         stored_bytes = 4 if "float32" in (config_json.get("dtype"), config_json.get("torch_dtype")) else 2
         weight_bytes = file_bytes // stored_bytes * (1 if arguments.get("quantization") else value_bytes)
+        if arguments.get("quantization") == BITSANDBYTES:  # half a byte per weight, except in the embeddings
+            weight_bytes = (weight_bytes - num_in_tables) // 2 + num_in_tables * value_bytes
     if str(arguments.get("kv_cache_dtype")).startswith("fp8"):
         value_bytes = 1
     own_length = getattr(config, "max_position_embeddings", None) or _DEFAULT_TOKENS

@@ -82,7 +82,7 @@ class _PendingRow:
 class GenerateStage:
     """The Ray Data actor, which processes one batch per call, from several threads at once.
 
-    An error that the user can fix is returned as data, because Ray keeps only the text of an exception in a constructor.
+    An error that the user can fix is returned as data, because Ray keeps only the text of a constructor's error.
     """
 
     def __init__(self, config: GenerateConfig, files: Sequence[SourceFile]) -> None:

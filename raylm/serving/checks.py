@@ -2,19 +2,26 @@
 
 import logging
 import os
+import shlex
 import ssl
 from collections.abc import Sequence
 from dataclasses import replace
+from importlib.util import find_spec
 
+from raylm.cluster.hardware import Hardware
 from raylm.cluster.placement import Demand, Node, find_shortage, raise_or_wait
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs
+from raylm.engines.footprint import BITSANDBYTES, read_footprint
 from raylm.engines.precision import find_probe
+from raylm.engines.tensor_parallel import Split
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_cpu_kernels
-from raylm.errors import ConfigError, ServingError
+from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.files.folder import read_config_json
+from raylm.runs.resolve import resolve_model
 from raylm.serving.engine_check import describe_template_mismatch
+from raylm.utils.formatting import format_count, format_gib
 from raylm.utils.sockets import bind_port
 
 logger = logging.getLogger(__name__)
@@ -26,6 +33,10 @@ _PURPOSES = {
     "int-quantized": "8-bit weights work best at high concurrency, on GPUs from Turing to Hopper.",
 }
 """What each format of quantized weights is good for."""
+_INSTALL_PLUGIN = "pip install --no-deps vllm-bnb-plugin==0.0.3"
+"""Its dependencies would replace the installed build of vLLM."""
+_MAX_WEIGHT_SHARE = 0.9
+"""Share of an engine's memory up to which the weights leave room for activations and a KV cache."""
 
 
 def check_quantization(model: str, folder: str, *, use_gpu: bool) -> None:
@@ -35,6 +46,47 @@ def check_quantization(model: str, folder: str, *, use_gpu: bool) -> None:
         logger.info("%s: %s", model, _PURPOSES[quantization_format])
     if not use_gpu:
         check_cpu_kernels(model, folder)
+
+
+def check_4bit_support(args: ModelArgs) -> None:
+    """Raises ModelError if a model is to be loaded in 4 bits, and this machine's vLLM can't do that."""
+    if args.engine.get("quantization") == BITSANDBYTES and not find_spec("vllm_bnb_plugin"):
+        raise ModelError("engine.quantization", "needs a vLLM plugin for bitsandbytes.", f"Run: {_INSTALL_PLUGIN}")
+
+
+def check_weights_fit(args: ModelArgs, split: Split, hardware: Hardware) -> None:
+    """Raises ModelError if the weights alone exceed the GPUs' memory, with a command that serves a smaller form."""
+    gpu = hardware.gpu
+    if not (gpu and split.needs) or hardware.can_grow:
+        return
+    room = split.size * max(gpu.memory_bytes, gpu.idle_bytes) * split.needs.gpu_memory_utilization
+    weight_bytes = split.needs.models[0].weight_bytes
+    if weight_bytes > room:
+        gpus = format_count(split.size, gpu.name)
+        problem = f"has {format_gib(weight_bytes)} GiB of weights, but {format_gib(room)} GiB fit on {gpus}."
+        raise ModelError(args.model, problem, _suggest_smaller_form(args, room, has_bf16=gpu.capability >= (8, 0)))
+
+
+def _suggest_smaller_form(args: ModelArgs, room: float, *, has_bf16: bool) -> str:
+    """Returns advice to serve a run as its base with its adapter, or any model in 4 bits, if that fits."""
+    model = resolve_model(args.model)
+    path = args.model
+    adapter = args.adapter
+    revision = args.engine.get("revision")
+    if model.adapter and model.base and not adapter:
+        path = model.base
+        adapter = model.adapter
+        revision = model.base_revision
+    for quantization in (None, BITSANDBYTES):
+        footprint = read_footprint(path, {"revision": revision, "quantization": quantization}, has_bf16=has_bf16)
+        if footprint is None or footprint.weight_bytes > _MAX_WEIGHT_SHARE * room:
+            continue
+        settings = {"adapter": adapter, "engine.revision": revision, "engine.quantization": quantization}
+        command = shlex.join(["raylm", "serve", path, *(f"{key}={value}" for key, value in settings.items() if value)])
+        if quantization and not find_spec("vllm_bnb_plugin"):
+            command = f"{_INSTALL_PLUGIN} && {command}"
+        return f"This form of it fits: {command}"
+    return "Use more or larger GPUs, or fewer replicas."
 
 
 def warn_about_model(args: ModelArgs, folder: str) -> None:

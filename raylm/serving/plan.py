@@ -36,10 +36,12 @@ from raylm.models.rope import check_lengths, get_max_positions
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files
 from raylm.runs.resolve import resolve_models
 from raylm.serving.checks import (
+    check_4bit_support,
     check_cluster,
     check_placement_group,
     check_quantization,
     check_tls,
+    check_weights_fit,
     warn_about_model,
 )
 from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name, resolve_template
@@ -264,6 +266,8 @@ def _plan_model(
     else:
         num_gpus = 0.0
     check_placement_group(entry, num_gpus)
+    if is_local(address):
+        check_4bit_support(entry)
     check_quantization(entry.model, folder, use_gpu=num_gpus > 0)
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
     if entry.dtype != "auto":  # only for its errors; each replica chooses for its own device
@@ -306,7 +310,7 @@ def _plan_replica_split(args: ModelArgs, folder: str, address: str | None, runni
         for old in running
         if args.name in old.names and old.args.placement == args.placement and old.args.num_gpus == args.num_gpus
     )
-    return plan_split(
+    split = plan_split(
         folder,
         arguments,
         hardware,
@@ -314,6 +318,8 @@ def _plan_replica_split(args: ModelArgs, folder: str, address: str | None, runni
         max_gpus=math.inf if args.num_gpus == "auto" else args.num_gpus,
         running=next(predecessors, None),
     )
+    check_weights_fit(args, split, hardware)
+    return split
 
 
 def _build_local_argv(model: PlannedModel) -> list[str]:

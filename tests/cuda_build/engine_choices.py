@@ -58,10 +58,8 @@ def generate(model: str) -> Any:
     from raylm.config.generate import GenerateConfig
     from raylm.inference.generate_stage import GenerateStage
 
-    config = GenerateConfig(model=model, prompts=("hello",), output="unused")
-    return _intercept(
-        "vllm.LLM", lambda **arguments: EngineArgs(**arguments), lambda: GenerateStage(config, model, [], True)
-    )
+    config = GenerateConfig(model=model, prompts=("hello",), output="unused", backend="vllm", use_gpu=True)
+    return _intercept("vllm.LLM", lambda **arguments: EngineArgs(**arguments), lambda: GenerateStage(config, []))
 
 
 def roll_out(model: str, gpu_fraction: float, **engine: Any) -> Any:

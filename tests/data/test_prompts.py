@@ -11,7 +11,6 @@ import pyarrow as pa
 import pytest
 
 from raylm.config.data import SourceConfig
-from raylm.config.generate import GenerateConfig
 from raylm.data.prompts import DatasetPrompt, PromptParser
 from raylm.data.schema import IMAGE_MARK, RowProblem, as_row_problem
 from raylm.data.sources import readers
@@ -19,7 +18,8 @@ from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import list_files
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.engines.vllm_engine import derive_seed, make_sampling_params
+from raylm.engines.generation.protocol import derive_seed
+from raylm.engines.vllm_engine import make_sampling_params
 from raylm.errors import ConfigError
 from raylm.inference.batches import decode_batches, read_file_batches, split_into_batches
 from raylm.inference.progress import ProgressLogger
@@ -296,6 +296,5 @@ def test_max_rows_counts_over_files_whatever_is_done(tmp_path: Path) -> None:
 
 def test_sampling_that_vllm_refuses_is_a_fault_of_the_configuration() -> None:
     """vLLM's own errors are not ValueErrors."""
-    config = GenerateConfig(model="m", prompts=("a",), n=10**7, temperature=1.0)
     with pytest.raises(ConfigError, match="sampling: vLLM rejected it"):
-        make_sampling_params(config)
+        make_sampling_params({"n": 10**7}, {})

@@ -2,6 +2,7 @@
 
 import json
 import logging
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,11 +14,14 @@ from transformers import AutoModelForCausalLM
 from raylm.cluster.hardware import Gpu, Hardware
 from raylm.cluster.placement import Node
 from raylm.config.generate import GenerateConfig
-from raylm.config.serving import ServeConfig
+from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.engines.footprint import estimate_footprint, read_footprint
 from raylm.engines.tensor_parallel import plan_split
-from raylm.inference.generate import _fit_to_cluster
+from raylm.errors import ModelError
+from raylm.inference.fit import fit_models
 from raylm.models.files.weight_sizes import read_weight_sizes
+from raylm.runs.resolve import resolve_model
+from raylm.serving.checks import check_weights_fit
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.upgrade import check_upgrade
 from raylm.storage.safetensors_header import encode_header
@@ -60,6 +64,7 @@ def write_model(folder: Path, config: dict[str, Any], gib: int) -> str:
         (LLAMA_8B | {"dtype": "float32"}, 30, {}, L4, 1, True),
         (LLAMA_70B, 132, {}, H100, 4, True),
         (LLAMA_70B, 132, {"quantization": "fp8"}, H100, 2, True),
+        (LLAMA_70B, 132, {"quantization": "bitsandbytes"}, H100, 1, True),
         (LLAMA_8B | BNB, 5, {}, L4, 1, True),
         (LLAMA_70B | BNB, 37, {}, H100, 4, True),
         (LLAMA_70B | AWQ, 37, {"quantization": "awq"}, L4, 4, True),
@@ -165,9 +170,17 @@ def test_an_upgrade_chooses_again_only_if_the_needs_change(tmp_path: Path) -> No
     assert running.model_dump_json()
 
 
-def test_generation_is_split_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.inference.generate.find_hardware", lambda *_, **__: H100)
+def test_generation_is_split_too(tmp_path: Path) -> None:
     model = write_model(tmp_path, LLAMA_70B, 132)
     for engine, size in (({}, 4), ({"tensor_parallel_size": 8}, 8)):
         config = GenerateConfig(model=model, prompts=("Hi",), output="out.jsonl", use_gpu=True, engine=engine)
-        assert _fit_to_cluster(config, model).engine == {"tensor_parallel_size": size}
+        (fitted,) = fit_models([resolve_model(model)], [config], H100, is_here=False, can_split=True)
+        assert fitted.engine == {"tensor_parallel_size": size}
+
+
+@pytest.mark.parametrize(("gib", "advice"), [(22, None), (15, "engine.quantization=bitsandbytes"), (4, "GPUs")])
+def test_a_server_whose_weights_cannot_fit_is_refused(tmp_path: Path, gib: int, advice: str | None) -> None:
+    model = write_model(tmp_path, LLAMA_8B, 15)
+    hardware = Hardware(Gpu("GPU", gib * GIB), (1,), (1,))
+    with pytest.raises(ModelError, match=advice) if advice else nullcontext():
+        check_weights_fit(ModelArgs(model=model), plan_split(model, {}, hardware), hardware)

@@ -1,9 +1,7 @@
 """The generation stage with a fake engine: from rows to prompts, and from outputs to rows."""
 
 import json
-from collections.abc import Iterator
-from concurrent.futures import Future
-from contextlib import nullcontext
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,52 +11,51 @@ from PIL import Image
 import raylm
 from raylm.cli import main
 from raylm.config.generate import GenerateConfig
-from raylm.data.sources.readers import RawRow, read_rows
+from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
-from raylm.engines.vllm_engine import derive_seed
+from raylm.engines.generation.protocol import derive_seed
+from raylm.engines.generation.vllm_backend import VllmBackend
+from raylm.engines.generation.vllm_loop import Submission
 from raylm.errors import DataError
 from raylm.inference.batches import split_into_batches
-from raylm.inference.generate_stage import PROMPTS, BatchGenerator
+from raylm.inference.generate_stage import BatchGenerator
 from raylm.models.tokenizer import load_tokenizer
 from tests.support.tiny_model import build_tokenizer
 
 Lines = list[dict[str, Any]]
 INFINITY = float("inf")
+Y = build_tokenizer().convert_tokens_to_ids("y")
 
 
 class Loop:
-    """Replaces `EngineLoop`. Answers every prompt with the same token. seeds: seeds of the requests so far."""
+    """Replaces `EngineLoop`. Answers every prompt with the token `y`, and records seeds and images."""
 
     max_model_len = 128
     has_lost_worker = False
 
-    def __init__(self, logprobs: dict[int, float] | None = None, finish_reason: str = "stop") -> None:
+    def __init__(self, logprobs: dict[int, float] | None = None) -> None:
         self.seeds: list[int] = []
         self.images: list[tuple[int, int]] = []
         self._logprobs = logprobs
-        self._finish_reason = finish_reason
 
-    def check(self, params: Any) -> None:
-        pass
+    def run(self, submissions: Mapping[int, Submission]) -> Iterator[tuple[int, Any]]:
+        for key, submission in submissions.items():
+            yield key, self._answer(submission)
 
-    def submit(self, prompt_token_ids: list[int], params: Any, images: Any) -> "Future[Any]":
+    def _answer(self, submission: Submission) -> Any:
         from vllm.logprobs import Logprob
         from vllm.outputs import CompletionOutput, RequestOutput
 
-        self.seeds.append(params.seed)
-        self.images += [image.size for image in images]
+        self.seeds.append(submission.params.seed)
+        self.images += [image.size for image in submission.prompt.get("multi_modal_data", {}).get("image", ())]
         places = None
         if self._logprobs is not None:
             ranked = sorted(self._logprobs, key=lambda token: -self._logprobs[token])  # type: ignore[index]
             places = [
                 {token: Logprob(self._logprobs[token], rank + 1, f"t{token}") for rank, token in enumerate(ranked)}
             ]
-        one = CompletionOutput(
-            0, "yes", [40], cumulative_logprob=None, logprobs=places, finish_reason=self._finish_reason
-        )
-        future: Future[Any] = Future()
-        future.set_result(RequestOutput("0", None, prompt_token_ids, None, [one], finished=True))
-        return future
+        one = CompletionOutput(0, "y", [Y], cumulative_logprob=None, logprobs=places, finish_reason="stop")
+        return RequestOutput("0", None, submission.prompt["prompt_token_ids"], None, [one], finished=True)
 
 
 def answered(folder: Path, files: dict[str, str], loop: Loop, tokenizer: Any, **settings: Any) -> Lines:
@@ -67,9 +64,12 @@ def answered(folder: Path, files: dict[str, str], loop: Loop, tokenizer: Any, **
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
     data = [{"path": str(folder / name)} for name in files]
-    config = GenerateConfig.model_validate({"model": "tiny", "data": data, "max_tokens": 4, **settings})
+    model = folder / "model"
+    tokenizer.save_pretrained(model)
+    (model / "config.json").write_text('{"model_type": "llama"}')
+    config = GenerateConfig.model_validate({"model": str(model), "data": data, "max_tokens": 4, **settings})
     found = list_files(config.data)
-    generator = BatchGenerator(loop, config, tokenizer, found)  # type: ignore[arg-type]
+    generator = BatchGenerator(VllmBackend(config, loop), config, found)  # type: ignore[arg-type]
     batches = [
         batch for number, file in enumerate(found) for batch in split_into_batches(read_rows(file.path), number, (), 4)
     ]
@@ -85,9 +85,9 @@ def test_thinking_that_the_prompt_opens_is_no_final_answer(tmp_path: Path, token
     template = "Q: {input_text} A: <think>\n"
     texts = {"a.jsonl": json.dumps({"turns": ["hello", "again"]}) + "\n"}
     (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template)
-    assert (line["completion"], line["full_completion"], line["final_answer"]) == ("yes", "<think>\nyes", "")
+    assert (line["completion"], line["full_completion"], line["final_answer"]) == ("y", "<think>\ny", "")
     assert line["messages"][1] == {"role": "assistant", "content": ""}
-    (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template, structured_outputs={"choice": ["yes"]})
+    (line,) = answered(tmp_path, texts, Loop(), tokenizer, template=template, structured_outputs={"choice": ["y"]})
     assert not {"full_completion", "final_answer"} & line.keys()
 
 
@@ -96,9 +96,9 @@ def test_half_of_a_surrogate_pair_in_an_id_ends_no_batch(tmp_path: Path, tokeniz
     loop = Loop()
     texts = {"a.jsonl": '{"id": "x\\ud83d", "question": "hello"}\n' + row(id="whole")}
     broken, whole = answered(tmp_path, texts, loop, tokenizer, temperature=1.0, seed=3)
-    assert (broken["id"], broken["completion"]) == ("x\ud83d", "yes")
-    assert (whole["id"], whole["completion"]) == ("whole", "yes")
-    assert loop.seeds == [derive_seed(3, "x\ud83d"), derive_seed(3, "whole")]
+    assert (broken["id"], broken["completion"]) == ("x\ud83d", "y")
+    assert (whole["id"], whole["completion"]) == ("whole", "y")
+    assert loop.seeds == [derive_seed(3, "x\ud83d#0#0"), derive_seed(3, "whole#0#0")]
     assert derive_seed(3, "x\ud83d") != derive_seed(3, "x\ud83e")
 
 
@@ -121,52 +121,32 @@ def test_a_template_that_fails_on_a_row_fails_that_row(tmp_path: Path, template:
     assert (failed["completion"], failed["error_kind"]) == (None, "template")
     assert says in failed["error"]
     assert "\n" not in failed["error"]
-    assert (fine["completion"], fine["prompt_tokens"]) == ("yes", len(tokenizer("who are you?")["input_ids"]))
+    assert (fine["completion"], fine["prompt_tokens"]) == ("y", len(tokenizer("who are you?")["input_ids"]))
 
 
-@pytest.fixture
-def without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Runs `raylm.generate` in this process, with one row per batch."""
-
-    def generate_batches(config: GenerateConfig, folder: str, files: Any, result_log: Any) -> Iterator[Any]:
-        generator = BatchGenerator(Loop(finish_reason="length"), config, load_tokenizer(folder), files)  # type: ignore[arg-type]
-        if config.prompts:
-            raw = (RawRow(index, 0, json.dumps({"text": text})) for index, text in enumerate(config.prompts))
-            yield from map(generator.generate, split_into_batches(raw, PROMPTS, [], 1))
-            return
-        finished = result_log.list_finished_ranges(0)
-        yield from map(generator.generate, split_into_batches(read_rows(files[0].path), 0, finished, 1))
-
-    monkeypatch.setattr("raylm.inference.generate._generate_batches", generate_batches)
-    monkeypatch.setattr("raylm.inference.generate.connect_to_ray", lambda *_, **__: nullcontext())
-
-
-@pytest.mark.usefixtures("without_ray")
 def test_on_error_stop_ends_at_the_first_bad_row_and_can_resume(tmp_path: Path, tiny_model_dir: Path) -> None:
     (tmp_path / "a.jsonl").write_text(row() * 2 + "{broken\n" + row())
     output = tmp_path / "out.jsonl"
     config = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl"), "output": str(output), "max_tokens": 1}
     with pytest.raises(DataError, match=r"a\.jsonl: line 3: .*not valid JSON"):
-        raylm.generate({**config, "on_error": "stop"})
+        raylm.generate({**config, "on_error": "stop", "batch_size": 1})
     assert not output.exists()
     result = raylm.generate({**config, "on_error": "keep"})
     assert (result.resumed, result.prompts, result.failed) == (2, 4, {"malformed": 1})
 
 
-@pytest.mark.usefixtures("without_ray")
 def test_completions_that_the_context_cuts_off_are_one_warning(
     tmp_path: Path, tiny_model_dir: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "a.jsonl").write_text(row() * 3)
-    given = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl")}
-    for max_tokens, warnings in ((1, 0), (4, 1)):
+    given = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl"), "max_model_len": 24}
+    for max_tokens, warnings in ((1, 0), (23, 1)):
         caplog.clear()
         raylm.generate({**given, "max_tokens": max_tokens, "output": str(tmp_path / f"{max_tokens}.jsonl")})
-        said = f"end before max_tokens={max_tokens}: prompt plus completion is limited to 128 tokens"
+        said = f"end before max_tokens={max_tokens}: prompt plus completion is limited to 24 tokens"
         assert caplog.text.count(said) == warnings
 
 
-@pytest.mark.usefixtures("without_ray")
 def test_replies_to_prompts_are_printed_and_leave_no_file(
     tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -182,17 +162,17 @@ def test_replies_to_prompts_are_printed_and_leave_no_file(
 
 def test_impossible_tokens_have_a_finite_log_probability(tmp_path: Path, tokenizer: Any) -> None:
     """JSON has no infinity. vLLM's server returns the same minimum."""
-    loop = Loop({40: -0.5, 41: -INFINITY})
+    loop = Loop({Y: -0.5, 41: -INFINITY})
     (line,) = answered(tmp_path, {"a.jsonl": row()}, loop, tokenizer, logprobs=2)
-    top = [{"token": "t40", "logprob": -0.5}, {"token": "t41", "logprob": -9999.0}]
-    assert line["logprobs"] == [{"token": "t40", "logprob": -0.5, "top": top}]
-    (line,) = answered(tmp_path, {"a.jsonl": row()}, Loop({40: -INFINITY}), tokenizer, logprobs=1)
+    top = [{"token": f"t{Y}", "logprob": -0.5}, {"token": "t41", "logprob": -9999.0}]
+    assert line["logprobs"] == [{"token": f"t{Y}", "logprob": -0.5, "top": top}]
+    (line,) = answered(tmp_path, {"a.jsonl": row()}, Loop({Y: -INFINITY}), tokenizer, logprobs=1)
     assert line["logprobs"][0]["logprob"] == -9999.0
 
 
 def test_token_ids_are_returned_on_request(tmp_path: Path, tokenizer: Any) -> None:
-    (line,) = answered(tmp_path, {"a.jsonl": row()}, Loop({40: -0.5}), tokenizer, token_ids=True)
-    assert line["token_ids"] == [40]
+    (line,) = answered(tmp_path, {"a.jsonl": row()}, Loop({Y: -0.5}), tokenizer, token_ids=True)
+    assert line["token_ids"] == [Y]
 
 
 def test_files_of_the_same_name_draw_apart_and_rows_with_ids_by_these(tmp_path: Path, tokenizer: Any) -> None:
@@ -219,5 +199,5 @@ def test_rows_with_images(tmp_path: Path, vision_model_dir: Path) -> None:
     tokenizer = load_tokenizer(str(vision_model_dir))
     good, bad = answered(tmp_path, {"a.jsonl": "\n".join(map(json.dumps, rows))}, loop, tokenizer)
     assert loop.images == [(30, 20)]
-    assert (good["completion"], good["messages"]) == ("yes", [{"role": "user", "content": parts}])
+    assert (good["completion"], good["messages"]) == ("y", [{"role": "user", "content": parts}])
     assert "b.png cannot be read: there is no such file" in bad["error"]

@@ -24,28 +24,24 @@ class Holder:
     """An engine, and a stage for each configuration."""
 
     def __init__(self, folder: str) -> None:
-        from raylm.engines.engine_loop import EngineLoop
+        from raylm.engines.generation.vllm_loop import EngineLoop
         from raylm.engines.vllm_engine import load_engine
-        from raylm.models.tokenizer import load_tokenizer
 
         # Random weights would write white space for ever, which JSON allows.
         options = {"structured_outputs_config": {"backend": "xgrammar", "disable_any_whitespace": True}}
         llm = load_engine(folder, dtype="float32", max_model_len=MAX_MODEL_LEN, seed=0, use_gpu=False, options=options)
         self._loop = EngineLoop(llm.llm_engine)
-        self._tokenizer = load_tokenizer(folder)
 
     def generate_batches(self, config: GenerateConfig, batch_size: int, done: list[tuple[int, int]]) -> Any:
         """Generates several batches at the same time. Returns them and the mean number of requests per engine step, or
         a RaylmError."""
         from concurrent.futures import ThreadPoolExecutor
 
+        from raylm.engines.generation.vllm_backend import VllmBackend
         from raylm.inference.generate_stage import PROMPTS, BatchGenerator
 
         files = list_files(config.data)
-        try:
-            generator = BatchGenerator(self._loop, config, self._tokenizer, files)
-        except RaylmError as error:
-            return error
+        generator = BatchGenerator(VllmBackend(config, self._loop), config, files)
         batches = [
             batch
             for number, file in enumerate(files)
@@ -55,7 +51,10 @@ class Holder:
         steps = self._loop.steps
         scheduled = self._loop.scheduled
         with ThreadPoolExecutor(8) as pool:
-            found = list(pool.map(generator.generate, batches))
+            try:
+                found = list(pool.map(generator.generate, batches))
+            except RaylmError as error:
+                return error
         return found, (self._loop.scheduled - scheduled) / max(1, self._loop.steps - steps)
 
 

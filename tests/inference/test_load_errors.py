@@ -10,7 +10,6 @@ from tests.support.vllm_programs import VllmPrograms
 PROGRAM = """
 import shutil
 import sys
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -18,16 +17,15 @@ import pytest
 import raylm
 from raylm.errors import ConfigError, ModelError
 from raylm.inference import generate
-from raylm.inference.batches import decode_batches, encode_batches
+from raylm.inference.batches import decode_batches, encode_batches, raise_if_stopped
 from raylm.inference.generate_stage import GenerateStage
 
-def run_stage_without_ray(config, folder, files, result_log):
-    stage = GenerateStage(config, folder, files, use_gpu=False)
-    yield from decode_batches(stage(encode_batches([{}])))
+def run_stage_without_ray(job, result_log):
+    stage = GenerateStage(job.config, job.files)
+    yield from map(raise_if_stopped, decode_batches(stage(encode_batches([{}]))))
 
-generate._generate_batches = run_stage_without_ray
-generate.connect_to_ray = lambda *_, **__: nullcontext()
-config = {"model": sys.argv[1], "output": sys.argv[2], "prompts": ["hello"], "max_tokens": 4, "overwrite": True}
+generate._generate_on_ray_data = run_stage_without_ray
+config = {"model": sys.argv[1], "output": sys.argv[2], "prompts": ["hello"] * 65, "max_tokens": 4, "overwrite": True}
 with pytest.raises(ModelError, match="vLLM cannot load it: .*max_model_len") as caught:
     raylm.generate({**config, "max_model_len": 100_000, "engine": {"hf_overrides": {}}})
 assert len(str(caught.value).splitlines()) == 1

@@ -36,9 +36,9 @@ from raylm.inference.batches import decode_batches, encode_batches
 from raylm.inference.generate_stage import PROMPTS, GenerateStage
 
 config = GenerateConfig.model_validate_json(sys.argv[1])
-stage = GenerateStage(config, config.model, [], use_gpu=False)
+stage = GenerateStage(config, [])
 rows = [[0, 0, json.dumps({"text": config.prompts[0]})]]
-(batch,) = decode_batches(stage(encode_batches([{"file": PROMPTS, "start": 0, "rows": rows}])))
+(batch,) = decode_batches(stage(encode_batches([{"file": PROMPTS, "start": 0, "num_rows": 1, "rows": rows}])))
 with open(config.output, "w") as file:
     json.dump(batch, file)
 """
@@ -103,9 +103,8 @@ def test_generation_has_the_scaled_positions(vllm: VllmPrograms, model: Path, to
     config = {"model": str(model), "prompts": [TEXT], "template": "none", "output": str(output), "dtype": "float32"}
     settings = {"rope": {"type": "linear", "factor": 4}, "max_tokens": 8, "logprobs": 0, "token_ids": True}
     variables = make_engine_environment(1.0, {}, use_gpu=False)
-    vllm.run(GENERATE, tmp_path, json.dumps({**config, **settings}), **variables)
+    vllm.run(GENERATE, tmp_path, json.dumps({**config, **settings, "backend": "vllm"}), **variables)
     batch = json.loads(output.read_text())
-    assert batch["max_model_len"] == 4 * CONTEXT
     (row,) = batch["rows"]
     ids = tokenizer.encode(TEXT) + row["token_ids"]
     expected = compute_log_probs(model, {"rope_type": "linear", "factor": 4.0}, ids)[-len(row["token_ids"]) :]

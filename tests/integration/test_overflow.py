@@ -115,20 +115,15 @@ def test_nan_scores_are_an_error_and_fp32_is_not_advised_twice(ray_cluster: obje
 
 ENGINE = """
 import asyncio, sys
-from dataclasses import astuple
 import pytest
 import raylm
 
 async def generate(model):
-    from raylm.inference.batches import raise_if_stopped
-    from raylm.inference.generate_stage import GenerateStage
-    from raylm.data.sources.resolve import SourceFile
-    from raylm.data.sources.readers import RawRow
+    from raylm.engines.generation.protocol import Request
+    from raylm.inference.launch import load_backend
 
-    config = raylm.GenerateConfig(model=model, prompts=("hi",), dtype="float16", max_tokens=2, max_model_len=64)
-    stage = GenerateStage(config, model, [SourceFile("rows.jsonl")], False)
-    row = RawRow(index=0, line=1, text='{"prompt": "hi"}')
-    raise_if_stopped(stage._generate({"file": 0, "start": 0, "rows": [astuple(row)]}))
+    config = raylm.ChatConfig(model=model, backend="vllm", dtype="float16", max_tokens=2, max_model_len=64)
+    list(load_backend(config).generate([Request("hi", config.sampling)]))
 
 async def serve(model):
     from raylm.config.serving import ModelArgs
