@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from raylm.errors import ConfigError
 
@@ -177,3 +178,8 @@ def redact_secrets(text: str) -> str:
 def is_server_url(model: str) -> bool:
     """Returns whether a model is given as a server's URL."""
     return model.lower().startswith(("http://", "https://"))
+
+
+def is_loopback_url(url: str) -> bool:
+    """Returns whether a URL points to this machine, which a proxy couldn't reach."""
+    return urlsplit(url).hostname in (*LOOPBACK, *ALL_INTERFACES)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from PIL import Image
+from raylm.serving.client import connect_to_server
 
 import raylm
 from raylm.cli import main
@@ -22,7 +23,6 @@ from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.template_defaults import set_default_system
 from raylm.serving.chat.remote import configure_chat_server
 from raylm.serving.chat.session import open_chat
-from raylm.serving.client import connect_to_server
 from tests.support.http_server import serve_http
 from tests.support.tiny_model import CHATML
 

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from raylm.evaluation.api_client import ApiClient
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from raylm.errors import ConfigError, ServingError
-from raylm.evaluation.api_client import ApiClient
 from raylm.evaluation.report import read_results
 from raylm.inference.result_log import ResultLog
 from raylm.models.template_defaults import set_default_system

@@ -14,12 +14,12 @@ from typing import Any
 
 import httpx
 import pytest
+from raylm.serving.client import connect_to_server
 from safetensors.torch import save_file
 
 import raylm
 from raylm.cli import main
 from raylm.errors import ServingError
-from raylm.serving.client import connect_to_server
 from raylm.serving.deploy import Deployment, delete_deployment, list_deployments
 from raylm.serving.locks import claim_application, read_owner
 from raylm.serving.proxy import find_proxy

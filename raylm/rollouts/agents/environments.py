@@ -3,7 +3,6 @@
 import asyncio
 import inspect
 import json
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial, partialmethod
@@ -15,6 +14,7 @@ from openai.types.chat import ChatCompletion
 from transformers.utils import get_json_schema
 
 from raylm.config.rollout import RolloutConfig
+from raylm.engines.generation.server_backend import to_openai_format
 from raylm.errors import ConfigError, first_line
 from raylm.rollouts.agents.runner import CONTEXT_IS_FULL, Assignment
 from raylm.rollouts.agents.supervisor import AgentContext
@@ -187,25 +187,6 @@ def _converse(
         else:
             messages += reply
     context.report_limit("rollout.max_turns")
-
-
-def to_openai_format(messages: Sequence[Message]) -> list[Message]:
-    """Returns the messages with JSON-encoded tool arguments, and ids that link each tool call to its result."""
-    converted = list[Message]()
-    ids = deque[str]()
-    for message in map(dict, messages):
-        if calls := message.get("tool_calls"):
-            message["tool_calls"] = []
-            for call in calls:
-                ids.append(call.get("id") or f"call-{len(converted)}-{len(ids)}")
-                function = dict(call["function"])
-                if not isinstance(function["arguments"], str):
-                    function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
-                message["tool_calls"].append({"id": ids[-1], "type": "function", "function": function})
-        elif message["role"] == "tool" and ids:
-            message = {"tool_call_id": ids.popleft(), **message}
-        converted.append(message)
-    return converted
 
 
 def _call_tool(tools: Tools, name: str, arguments_json: str, context: AgentContext) -> str:

@@ -5,9 +5,9 @@ import pickle
 from pathlib import Path
 
 import pytest
+from raylm.serving.client import read_client_key
 
 from raylm.errors import ServingError
-from raylm.serving.client import read_client_key
 from raylm.serving.middleware.api_keys import ApiKey, find_key, hash_key, read_api_key, read_api_keys
 
 

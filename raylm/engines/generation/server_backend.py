@@ -1,0 +1,264 @@
+"""Generates text through an OpenAI-compatible server, which applies its own chat template."""
+
+import json
+import logging
+import re
+import threading
+from collections import deque
+from collections.abc import Generator, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+
+from raylm.config.engine import check_no_secrets
+from raylm.config.inference import InferenceConfig
+from raylm.data.formats.images import as_content_parts, as_data_url, locate_image
+from raylm.data.schema import Message, RowProblem
+from raylm.data.templates.reasoning import ParsedCompletion, parse_server_completion
+from raylm.engines.generation.client import CLIENT_OPTIONS, TOKENIZE, ApiClient, JsonObject, RequestFailed
+from raylm.engines.generation.protocol import Completion, Refusal, Request, TokenLogprob, add_system_prompt
+from raylm.errors import ConfigError, DataError, ServingError
+
+logger = logging.getLogger(__name__)
+
+_RESERVED_OPTIONS = ("model", "messages", "prompt", "n", "stream", "echo")
+_PROMPT_FIELDS = ("model", "messages", "prompt", "tools", "chat_template_kwargs")
+_FAILED_FINISHES = ("content_filter", "abort", "error")
+_CONTROL_TOKEN = re.compile(r"<\|\w+\|?>|<\w+\|>|<\uff5c[^<>\s]+\uff5c>|\[/?THINK]")
+"""The usual spellings, since no route lists a model's control tokens. `<s>` is left out, because it's also HTML."""
+_UNFINISHED_MARKER = re.compile(r"(<[\w/|:]*|\[[A-Z/]*|<\|channel\|?>\w*)\Z")
+
+
+class ServerBackend:
+    """An `Engine` for the server in `config.model`."""
+
+    def __init__(self, config: InferenceConfig, *, key_setting: str = "api_key_env") -> None:
+        """Finds the model on the server. The arguments are `ApiClient`'s.
+
+        Raises:
+            RaylmError: A setting is invalid, or the server doesn't respond or lacks the model.
+        """
+        self._config = config
+        self._options = _select_body_options(config.request_options)
+        self._client = ApiClient(config, key_setting=key_setting)
+        self._model = self._client.model
+        self._accepts_settings = False
+        self._trial_lock = threading.Lock()
+
+    def generate(self, requests: Sequence[Request]) -> Generator[tuple[int, Completion | Refusal], None, None]:
+        """See `Engine.generate`."""
+        with closing(self._client.map_unordered(self._complete, requests)) as results:
+            for index, result in results:
+                if isinstance(result, Refusal) and result.kind == "refused":
+                    self._check_settings(requests[index])
+                yield index, result
+
+    def stream(self, request: Request) -> Generator[str, None, None]:
+        """See `Engine.stream`."""
+        try:
+            body = self._build_body(request)
+        except RowProblem as problem:
+            raise DataError("the conversation", str(problem)) from None
+        content = ""
+        shown = ""
+        has_thought = False
+        with closing(self._client.stream(_get_route(body), body)) as events:
+            for choice in (choice for event in events for choice in event.get("choices") or ()):
+                if choice.get("finish_reason") in _FAILED_FINISHES:
+                    raise ServingError(self._client.url, f"stopped the reply: {choice['finish_reason']}.")
+                part, reasoning = _read_message(choice.get("delta") or {"content": choice.get("text")})
+                content += part
+                parsed = self._parse(content)
+                if (reasoning or parsed.reasoning) and not has_thought:
+                    has_thought = True
+                    logger.info("thinking")
+                answer = parsed.answer.lstrip()
+                if not shown.startswith(answer) and not _UNFINISHED_MARKER.search(content):
+                    yield answer.removeprefix(shown)
+                    shown = answer
+        answer = self._parse(content).answer.lstrip()
+        if has_thought and not answer:
+            logger.warning("the reply ended before the model finished thinking: raise max_tokens or max_model_len")
+        if not shown.startswith(answer):
+            yield answer.removeprefix(shown)
+
+    def close(self) -> None:
+        """See `Engine.close`."""
+        self._client.close()
+
+    def _check_settings(self, refused: Request) -> None:
+        """Raises ServingError if the server refuses a trivial prompt too, since the rows aren't at fault then."""
+        greeting: Message = {"role": "user", "content": "Hi"}
+        prompt = greeting["content"] if isinstance(refused.prompt, str) else [greeting]
+        with self._trial_lock:
+            if not self._accepts_settings:
+                self._send(self._build_body(replace(refused, prompt=prompt, tools=(), chat_template_kwargs={})))
+
+    def _complete(self, request: Request) -> Completion | Refusal:
+        try:
+            return self._read_response(request, self._send(self._build_body(request)))
+        except RowProblem as problem:
+            return Refusal("template", str(problem))
+        except RequestFailed as error:
+            if error.refusal is None:
+                raise
+            return error.refusal
+
+    def _send(self, body: JsonObject) -> JsonObject:
+        """Returns the response. Like the local backends, it lowers `max_tokens` to fit the context, if it can."""
+        try:
+            response = self._client.post(_get_route(body), body)
+        except RequestFailed as error:
+            room = self._measure_room(body) if error.refusal and error.refusal.kind == "too_long" else 0
+            if not 0 < room < body.get("max_tokens", 0):
+                raise
+            response = self._client.post(_get_route(body), {**body, "max_tokens": room})
+        self._accepts_settings = True
+        return response
+
+    def _measure_room(self, body: JsonObject) -> int:
+        """Returns how many tokens fit after the prompt, or 0 if the server doesn't say."""
+        if self._client.is_vllm:
+            prompt = {key: body[key] for key in _PROMPT_FIELDS if key in body}
+            with suppress(ServingError):
+                counted = self._client.post(TOKENIZE, prompt, required="max_model_len")
+                return int(counted["max_model_len"] - counted["count"])
+        return 0
+
+    def _build_body(self, request: Request) -> JsonObject:
+        body = {"model": self._model, **request.sampling.model_dump(mode="json"), **self._build_constraint(request)}
+        body["stop"] = body["stop"] or None
+        if isinstance(request.prompt, str):
+            body |= {"prompt": request.prompt, "logprobs": request.logprobs}
+        else:
+            body |= self._build_chat_fields(request, request.prompt)
+        if self._client.is_llama_cpp:
+            body["repeat_penalty"] = body.pop("repetition_penalty")
+        if body["seed"] and not self._client.is_vllm:
+            body["seed"] %= 2**31  # many servers take only 32 bits
+        if "max_completion_tokens" in self._options:  # OpenAI's newer models need it instead
+            del body["max_tokens"]
+        return {key: value for key, value in (body | self._options).items() if value is not None}
+
+    def _build_chat_fields(self, request: Request, conversation: Sequence[Message]) -> JsonObject:
+        messages = add_system_prompt(conversation, self._config.system)
+        variables = {**self._config.chat_template_kwargs, **request.chat_template_kwargs}
+        variables.pop("strftime_now", None)  # the server has its own clock
+        fields: JsonObject = {
+            "messages": to_openai_format([_embed_images(message, request.file) for message in messages]),
+            "tools": list(request.tools) or None,
+            "chat_template_kwargs": variables or None,
+        }
+        if request.logprobs is not None:
+            fields |= {"logprobs": True, "top_logprobs": request.logprobs}
+        if self._client.is_vllm:  # some models mark their thinking with control tokens
+            fields |= {"skip_special_tokens": False, "spaces_between_special_tokens": False}
+        return fields
+
+    def _build_constraint(self, request: Request) -> JsonObject:
+        structure = dict(request.structured_outputs)
+        if self._client.is_vllm or not structure:
+            return {"structured_outputs": structure or None}
+        if not isinstance(structure.get("json"), dict) or isinstance(request.prompt, str):
+            problem = f"{self._client.url} isn't a vLLM server, so it only supports a JSON schema in a chat."
+            raise ConfigError("structured_outputs", problem, "Use {json: SCHEMA}, or a model from raylm serve.")
+        schema = {"name": "answer", "schema": structure["json"], "strict": True}
+        return {"response_format": {"type": "json_schema", "json_schema": schema}}
+
+    def _read_response(self, request: Request, response: JsonObject) -> Completion | Refusal:
+        choice: JsonObject = next(iter(response["choices"]), {})
+        finish_reason = choice.get("finish_reason")
+        if finish_reason in _FAILED_FINISHES:
+            return Refusal("refused", f"the server stopped the completion: {finish_reason}.")
+        reply = choice.get("text" if isinstance(request.prompt, str) else "message")
+        if reply is None:
+            raise ServingError(self._client.url, "its response has no completion.", "Check the URL.")
+        if request.logprobs is not None and not choice.get("logprobs"):
+            raise ConfigError("logprobs", f"{self._client.url} doesn't return them.", "Remove it.")
+        content, reasoning = (reply, None) if isinstance(reply, str) else _read_message(reply)
+        parsed = self._parse(content, reasoning, is_truncated=finish_reason == "length")
+        usage = response.get("usage") or {}
+        return Completion(
+            text=self._remove_control_tokens(parsed.text if reasoning else content),
+            parsed=parsed,
+            finish_reason="length" if finish_reason == "length" else "stop",
+            prompt_tokens=usage.get("prompt_tokens") or 0,
+            completion_tokens=usage.get("completion_tokens") or 0,
+            logprobs=None if request.logprobs is None else _read_logprobs(choice["logprobs"], request.logprobs),
+        )
+
+    def _parse(self, content: str, reasoning: str | None = None, *, is_truncated: bool = False) -> ParsedCompletion:
+        parsed = parse_server_completion(content, reasoning, is_truncated=is_truncated)
+        answer = self._remove_control_tokens(parsed.answer)
+        return ParsedCompletion(answer if parsed.reasoning is None else parsed.text, parsed.reasoning, answer)
+
+    def _remove_control_tokens(self, text: str) -> str:
+        return _CONTROL_TOKEN.sub("", text) if self._client.is_vllm else text
+
+
+def to_openai_format(messages: Sequence[JsonObject]) -> list[JsonObject]:
+    """Returns the messages with JSON-encoded tool arguments, and ids that link each tool call to its result."""
+    converted = list[JsonObject]()
+    ids = deque[str]()
+    for message in map(dict, messages):
+        if calls := message.get("tool_calls"):
+            message["tool_calls"] = []
+            for call in calls:
+                ids.append(call.get("id") or f"call-{len(converted)}-{len(ids)}")
+                function = dict(call["function"])
+                if not isinstance(function["arguments"], str):
+                    function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
+                message["tool_calls"].append({"id": ids[-1], "type": "function", "function": function})
+        elif message["role"] == "tool" and ids:
+            message = {"tool_call_id": ids.popleft(), **message}
+        converted.append(message)
+    return converted
+
+
+def _select_body_options(options: JsonObject) -> JsonObject:
+    """Returns the `request_options` for a request's body. Raises ConfigError for secrets and reserved parameters."""
+    check_no_secrets(options, "request_options")
+    merged = options | (options.get("extra_body") or {})
+    for key in _RESERVED_OPTIONS:
+        if key in merged:
+            raise ConfigError(f"request_options.{key}", "is set by raylm for each request.", "Remove it.")
+    return {key: value for key, value in merged.items() if key not in (*CLIENT_OPTIONS, "extra_body")}
+
+
+def _get_route(body: JsonObject) -> str:
+    return "chat/completions" if "messages" in body else "completions"
+
+
+def _embed_images(message: Message, dataset: str) -> JsonObject:
+    """Returns a message with its images as data URLs, since a server can't read this machine's files."""
+    embedded = message.copy()
+    embedded.pop("train", None)
+    if "images" in message:
+        embedded["images"] = [as_data_url(locate_image(str(image), dataset)) for image in message["images"]]
+    return as_content_parts(embedded)
+
+
+def _read_message(message: JsonObject) -> tuple[str, str | None]:
+    """Returns a reply's text, including its tool calls, and any thinking that the server has separated from it."""
+    parts = [message.get("content"), message.get("refusal"), *map(_format_tool_call, message.get("tool_calls") or ())]
+    return "\n".join(filter(None, parts)), message.get("reasoning") or message.get("reasoning_content")
+
+
+def _format_tool_call(call: JsonObject) -> str:
+    """Returns a tool call as Qwen and Hermes write it. The server has removed the model's own text."""
+    arguments = call["function"].get("arguments")
+    with suppress(ValueError, TypeError):  # a truncated call stays text
+        arguments = json.loads(arguments)
+    text = json.dumps({"name": call["function"].get("name"), "arguments": arguments}, ensure_ascii=False)
+    return f"<tool_call>\n{text}\n</tool_call>"
+
+
+def _read_logprobs(logprobs: JsonObject, num_top: int) -> list[TokenLogprob]:
+    """Reads the format of chat completions, or the older format of text completions."""
+    tokens = []
+    for entry in logprobs.get("content") or ():
+        top = [TokenLogprob(other["token"], other["logprob"]) for other in entry.get("top_logprobs") or ()]
+        tokens.append(TokenLogprob(entry["token"], entry["logprob"], top))
+    for position, token in enumerate(logprobs.get("tokens") or ()):
+        top = [TokenLogprob(*other) for other in logprobs["top_logprobs"][position].items()] if num_top else []
+        tokens.append(TokenLogprob(token, logprobs["token_logprobs"][position], top))
+    return [replace(token, top=sorted(token.top, key=lambda other: -other.logprob)[:num_top]) for token in tokens]
