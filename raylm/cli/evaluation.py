@@ -25,7 +25,7 @@ def add(commands: Commands) -> None:
     evaluate.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
     add_settings(evaluate, "raylm.config.evaluation:EvaluateConfig", raylm.evaluate)
     summary = "compare two models' completions with an LLM judge"
-    judge = add_command(commands, "judge", _judge, summary, "old.jsonl new.jsonl model=gpt-4.1-mini")
+    judge = add_command(commands, "judge", _judge, summary, "old.jsonl new.jsonl model=Qwen/Qwen3-8B")
     judge.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
     first = ("OLD NEW", "two models' completions for the same data, from raylm generate; or a YAML file with settings")
     add_settings(judge, "raylm.config.evaluation:JudgeConfig", raylm.judge, first=first)

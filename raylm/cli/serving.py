@@ -41,7 +41,7 @@ def add(commands: Commands) -> None:
     )
     verify.add_argument("url", metavar="URL", help="server URL; append #NAME to pick one of its models")
     verify.add_argument("model", metavar="RUN_OR_MODEL", help="run directory, or an exported model or adapter folder")
-    verify.add_argument("--api-key-file", help="file containing the server's API key")
+    verify.add_argument("--api-key-env", metavar="NAME", help="environment variable with the server's API key")
 
 
 def _serve(options: Namespace) -> None:
@@ -110,9 +110,7 @@ def _print_result(result: dict[str, Any], options: Namespace) -> None:
 
 
 def _verify(options: Namespace) -> int:
-    from raylm.serving.client import read_client_key
-
-    result = raylm.verify(options.url, options.model, read_client_key(options.url, options.api_key_file))
+    result = raylm.verify(options.url, options.model, api_key_env=options.api_key_env)
     text = f"Is {result.model} the trained model from {options.model}? {result.verdict}: {result.text}."
     print(json.dumps(dataclasses.asdict(result)) if options.json else text)
     return {"yes": 0, "no": 3, "cannot tell": 4}[result.verdict]

@@ -6,6 +6,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location, Mark
 from raylm.config.data import EvalSourceConfig, EvalSources, wrap_in_list, wrap_path_in_section
+from raylm.config.inference import BatchSamplingConfig, InferenceConfig
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.rollout import RewardSources
 from raylm.config.shared import RopeConfig
@@ -216,11 +217,11 @@ class EvaluateConfig(ActorPlacementConfig):
         return bool(self.data) and not self.rewards and has_row_metric
 
 
-class JudgeConfig(BaseConfig):
+class JudgeConfig(BatchSamplingConfig, InferenceConfig):
     """Configuration for `raylm judge`: two files of completions for the same prompts, and the LLM judge.
 
     Example:
-        config = raylm.JudgeConfig(old="old.jsonl", new="new.jsonl", model="gpt-4.1-mini")
+        config = raylm.JudgeConfig(old="old.jsonl", new="new.jsonl", model="Qwen/Qwen3-8B")
     """
 
     ARGUMENTS = ("old", "new")
@@ -229,19 +230,10 @@ class JudgeConfig(BaseConfig):
     """The old model's completions, written by `raylm generate`."""
     new: Location = Field(min_length=1)
     """The new model's completions for the same data."""
-    url: str = "https://api.openai.com/v1"
-    """URL of an OpenAI-compatible endpoint, such as `raylm serve`."""
-    model: str = Field(min_length=1)
-    """The judge's model name at that endpoint."""
-    api_key_env: str | None = None
-    """Environment variable with the API key. Default: OPENAI_API_KEY for OpenAI and OPENAI_BASE_URL, VLLM_API_KEY for
-    localhost, and no key for other servers."""
     criteria: str = "Judge whether it is correct, helpful and clear, not its length."
     """Tells the judge what makes a completion better."""
-    options: dict[str, Any] = {"temperature": 0}
-    """Extra request parameters. Use {} if the judge doesn't support temperature."""
-    num_requests: int = Field(default=8, ge=1)
-    """Number of concurrent requests."""
+    max_tokens: int = Field(default=2048, ge=1)
+    """Maximum tokens per verdict, including the judge's thinking."""
     output: LocalPath = Field(default="verdicts.jsonl", pattern=r"\.jsonl$")
     """JSON Lines file for the verdicts and the judge's reasoning."""
     overwrite: bool = False

@@ -1,4 +1,4 @@
-"""`raylm judge`: an LLM judge compares the completions of two models, through any OpenAI-compatible server.
+"""`raylm judge`: an LLM judge compares two models' completions.
 
 Judges tend to prefer the first completion (position bias). So each pair is judged in both orders, and opposite verdicts
 are a tie.
@@ -7,25 +7,26 @@ are a tie.
 import json
 import logging
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from pydantic import JsonValue
 
-from raylm.config.base import BaseConfig
 from raylm.config.data import SourceConfig
 from raylm.config.evaluation import JudgeConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.templates.reasoning import get_final_answer, split_reasoning
-from raylm.errors import ConfigError, DataError
-from raylm.evaluation.api_client import ApiClient, RowRefused, check_request_options, is_server_url
+from raylm.engines.generation.client import strip_url_secrets
+from raylm.engines.generation.protocol import Completion, Engine, Refusal, Request, make_row_sampling
+from raylm.errors import DataError
 from raylm.evaluation.statistics import compute_mcnemar_p_value
 from raylm.evaluation.tasks import read_source_rows
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
 from raylm.inference.fingerprint import fingerprint_inference
+from raylm.inference.launch import open_engine
+from raylm.inference.plan import GenerationLoad, check_settings_apply, plan_engines
 from raylm.inference.result_log import Line, ResultLog
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
@@ -44,6 +45,7 @@ Answer B:
 {second}
 
 Give your reason in one or two sentences. The last line must be only A, B or tie."""
+_ORDERS = (("new", "old"), ("old", "new"))
 _POINTS = {"A": 1.0, "TIE": 0.5, "B": 0.0}
 _LABEL_WORDS = (
     "the|my|our|i|prefer|preferred|choose|choice|final|overall|so|thus|therefore|better|best|verdict|decision|judge?ment"
@@ -105,10 +107,7 @@ class JudgeResult(ReadableResult):
 
 def run_judge(config: JudgeConfig) -> JudgeResult:
     """Judges all pairs, resuming if an earlier call was interrupted. Raises RaylmError."""
-    check_request_options(config.options, "options")
-    if not is_server_url(config.url):
-        raise ConfigError("url", "does not begin with http:// or https://.", "Write http://HOST:PORT/v1.")
-    client = ApiClient(config.url, config.api_key_env, "options")
+    check_settings_apply(config)
     files = list_files([SourceConfig(path=path) for path in (config.old, config.new)], "the completion files")
     old, new = ([json.loads(row.raw.text or "{}") for row in read_source_rows([file], None)] for file in files)
     if [_format_turns(line, with_assistant=False) for line in old] != [
@@ -116,11 +115,17 @@ def run_judge(config: JudgeConfig) -> JudgeResult:
     ]:
         raise DataError(config.new, f"has different prompts from {config.old}.", "Run both models on the same data.")
     pairs = [{"id": index, **_build_pair(*lines)} for index, lines in enumerate(zip(old, new, strict=True))]
-    fingerprint = fingerprint_inference(BaseConfig(), [client.url], files)
-    fingerprint["settings"] |= config.model_dump(include={"model", "criteria", "options"})
+    num_requests = len(_ORDERS) * len(pairs)
+    (plan,) = plan_engines([config], GenerationLoad(num_requests, num_requests * config.max_tokens))
+    model = strip_url_secrets(plan.config.model)
+    judge = config.model_copy(update={"model": model, "revision": plan.config.revision, "old": "", "new": ""})
+    fingerprint = fingerprint_inference(judge, list(filter(None, (model, plan.config.adapter))), files)
+    if config.is_server:
+        fingerprint["settings"]["model"] = model
     with ResultLog(config.output, fingerprint, overwrite=config.overwrite) as result_log:
         if not result_log.is_finished:
-            _judge_all(client, config, pairs, result_log)
+            with open_engine(plan) as engine:
+                _judge_all(engine, config, pairs, result_log)
             result_log.finish([0])
     with open(Path(config.output).expanduser(), encoding="utf-8") as file:
         return _summarize(config.output, [json.loads(line) for line in file])
@@ -151,15 +156,26 @@ def _summarize(output: str, lines: Sequence[Line]) -> JudgeResult:
     return JudgeResult(output, wins, points[0.5], losses, p_value, num_failed, verdict, group_unused(lines), check)
 
 
-def _judge_all(client: ApiClient, config: JudgeConfig, pairs: Sequence[Line], result_log: ResultLog) -> None:
-    finished = result_log.list_finished_ranges(0)
-    waiting = [pair for index, pair in enumerate(pairs) if not any(start <= index < stop for start, stop in finished)]
-    num_tokens = (
-        sum(len(_build_judge_prompt(config, pair, "old", "new")) for pair in waiting) // 2
-    )  # two orders, 4 characters per token
-    requests = format_count(2 * len(waiting), "request")
-    logger.info("sending %s with about %s to %s", requests, format_count(num_tokens, "prompt token"), config.model)
-    client.request_all(pairs, partial(_judge_pair, client, config), result_log, config.num_requests)
+def _judge_all(engine: Engine, config: JudgeConfig, pairs: Sequence[Line], result_log: ResultLog) -> None:
+    """Judges the pairs without a result, and logs each one as soon as both of its replies are in."""
+    waiting = []
+    for row in result_log.list_missing_batches(len(pairs), 1):
+        if pairs[row]["old"] is None or pairs[row]["new"] is None:
+            line = {**pairs[row], "error": "a completion is missing.", "error_kind": "no completion"}
+            result_log.add_lines(row, [line], len(pairs))
+        else:
+            waiting.append(row)
+    prompts = [_build_judge_prompt(config, pairs[row], *order) for row in waiting for order in _ORDERS]
+    tokens = format_count(sum(map(len, prompts)) // 4, "prompt token")
+    logger.info("sending %s with about %s to the judge", format_count(len(prompts), "request"), tokens)
+    requests = [Request([{"role": "user", "content": text}], make_row_sampling(config, text)) for text in prompts]
+    replies: dict[int, dict[int, Completion | Refusal]] = defaultdict(dict)
+    for index, reply in engine.generate(requests):
+        position, order = divmod(index, len(_ORDERS))
+        row = waiting[position]
+        replies[row][order] = reply
+        if len(replies[row]) == len(_ORDERS):
+            result_log.add_lines(row, [_judge_pair(pairs[row], [replies[row][0], replies[row][1]])], len(pairs))
 
 
 def _build_pair(old: Line, new: Line) -> Line:
@@ -176,22 +192,17 @@ def _build_pair(old: Line, new: Line) -> Line:
     return {"question": prompt, **completions, "reference": new.get("reference")}
 
 
-def _judge_pair(client: ApiClient, config: JudgeConfig, pair: Line) -> Line:
+def _judge_pair(pair: Line, replies: Sequence[Completion | Refusal]) -> Line:
     """Returns the verdict about a pair. `points` is 1 if the new completion is better, 0.5 for a tie, else 0."""
-    if pair["old"] is None or pair["new"] is None:
-        return {**pair, "error": "a completion is missing.", "error_kind": "no completion"}
-    choices = []
-    for order in (("new", "old"), ("old", "new")):
-        messages = [{"role": "user", "content": _build_judge_prompt(config, pair, *order)}]
-        try:
-            choices.append(client.complete(config.model, messages, config.options))
-        except RowRefused as refusal:
-            return {**pair, **refusal.result}
-    texts = [choice.message.content or "" for choice in choices]
-    line = {**pair, "reasons": texts}
-    if any(choice.finish_reason == "length" for choice in choices):
-        return {**line, "error": "the judge's reply is truncated.", "error_kind": "no verdict"}
-    first, second = (_read_points(split_reasoning(text).answer) for text in texts)
+    completions = []
+    for reply in replies:
+        if isinstance(reply, Refusal):
+            return {**pair, "error": reply.problem, "error_kind": reply.kind}
+        completions.append(reply)
+    line = {**pair, "reasons": [completion.text for completion in completions]}
+    if any(completion.finish_reason == "length" for completion in completions):
+        return {**line, "error": "the judge's reply is truncated. Raise max_tokens.", "error_kind": "no verdict"}
+    first, second = (_read_points(completion.parsed.answer) for completion in completions)
     if first is None or second is None:
         return {
             **line,

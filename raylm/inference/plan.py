@@ -13,6 +13,7 @@ from raylm.cluster.placement import should_use_gpus
 from raylm.config.engine import check_engine_keys, make_engine_paths_absolute
 from raylm.config.inference import InferenceConfig
 from raylm.data.templates.resolve import PLAIN
+from raylm.engines.generation.server_backend import select_body_options
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.speculative import make_draft_path_absolute
 from raylm.errors import ConfigError, ModelError
@@ -92,6 +93,7 @@ def check_settings_apply(config: InferenceConfig, allowed: Sequence[str] = ()) -
     Args:
         allowed: Settings that the command itself uses in both cases.
     """
+    select_body_options(config.request_options)  # refuses secrets before a fingerprint stores them
     changed = config.model_dump(include=InferenceConfig.model_fields.keys() - allowed, exclude_defaults=True)
     if config.template == PLAIN:
         changed.pop("template", None)

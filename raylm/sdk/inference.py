@@ -288,8 +288,7 @@ def judge(
     *,
     old: str | Path = DEFAULT,
     new: str | Path = DEFAULT,
-    model: str = DEFAULT,
-    url: str = DEFAULT,
+    model: str | Path = DEFAULT,
     criteria: str = DEFAULT,
     output: str | Path = DEFAULT,
     **settings: Any,
@@ -303,8 +302,7 @@ def judge(
         overrides: More settings, as in `train`.
         old: The old model's completions, from `generate`.
         new: The new model's completions for the same data.
-        model: The judge's name at `url`.
-        url: An OpenAI-compatible endpoint. Default: OpenAI's.
+        model: The judge, as for `generate`: a model to load, or a server's `URL#NAME`.
         criteria: What makes a completion better.
         output: JSON Lines file. Default: verdicts.jsonl.
         settings: Any other setting (docs/configuration.md#raylm-judge).
@@ -317,7 +315,7 @@ def judge(
         ServingError: The judge does not respond.
 
     Example:
-        print(raylm.judge(old="old.jsonl", new="new.jsonl", model="gpt-4.1-mini").verdict)
+        print(raylm.judge(old="old.jsonl", new="new.jsonl", model="Qwen/Qwen3-8B").verdict)
     """
     from raylm.config.evaluation import JudgeConfig
     from raylm.config.load import load_config

@@ -199,13 +199,13 @@ def serve_ui(
     return run_ui(resolved)
 
 
-def verify(url: str, model: Model, api_key: str | None = None) -> Verification:
+def verify(url: str, model: Model, *, api_key_env: str | None = None) -> Verification:
     """Checks that a server has the weights, tokenizer and chat template you trained (docs/serving.md).
 
     Args:
         url: URL of a raylm or vLLM server. Append `#NAME` to pick one of its models.
         model: Run directory, or folder of an exported model or adapter.
-        api_key: The server's API key, if it needs one.
+        api_key_env: Environment variable with the server's API key. Default: VLLM_API_KEY for localhost.
 
     Returns:
         The verdict, which is `yes`, `no` or `cannot tell`. The result is truthy only for `yes`.
@@ -219,4 +219,4 @@ def verify(url: str, model: Model, api_key: str | None = None) -> Verification:
     from raylm.serving.verify import verify_server
     from raylm.storage.remote_path import parse_path
 
-    return verify_server(url, parse_path(os.fspath(model)), api_key)
+    return verify_server(url, parse_path(os.fspath(model)), api_key_env)

@@ -4,24 +4,20 @@ It uses only vLLM's client-facing routes, so it works behind the gateway and wit
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
 
-import openai
-from openai.types import Model
-
-from raylm.errors import ModelError, ServingError, first_line
+from raylm.config.inference import InferenceConfig
+from raylm.engines.generation.client import ApiClient, ModelCard, RequestFailed
+from raylm.errors import ModelError
 from raylm.models.export.comparison import Comparison, Verdict, compare_with_trainer
 from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.runs.resolve import resolve_model
-from raylm.serving.client import connect_to_server
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
-from raylm.storage.urls import hide_secrets
 from raylm.utils.display import ReadableResult
 
-_RETRIES = 4
-"""For requests that a rate limit or a starting replica refuses."""
 _LOGIT_STEP = 2.0**-13
 """Logits with 16 bits are multiples of it, unless they are near 0."""
 
@@ -50,7 +46,7 @@ class Verification(ReadableResult):
         return self.verdict == "yes"
 
 
-def verify_server(model_url: str, model: AnyPath, api_key: str | None) -> Verification:
+def verify_server(model_url: str, model: AnyPath, api_key_env: str | None) -> Verification:
     """Compares a server's models against an exported model or adapter, and returns the best match.
 
     Args:
@@ -58,19 +54,19 @@ def verify_server(model_url: str, model: AnyPath, api_key: str | None) -> Verifi
     """
     if not model.is_dir():
         raise ModelError(str(model), "is not a folder.", "Use a run directory, or an exported model or adapter.")
-    url, _, requested_name = model_url.partition("#")
-    client, first_name = connect_to_server(url, api_key, requested_name or None)
-    probes = find_probes(model)
-    if not probes:
-        return Verification("cannot tell", first_name, None, f"it has no {PROBE_FILE}, which `raylm export` writes")
+    config = InferenceConfig(model=model_url, api_key_env=api_key_env)
     results = []
-    with client:
-        client.max_retries = _RETRIES
-        for card in client.models.list():
-            if requested_name and card.id != first_name:
-                continue
+    with closing(ApiClient(config, key_setting="--api-key-env")) as client:
+        cards = client.list_models()
+        if client.requested_name:
+            cards = [card for card in cards if card.id == client.model] or [ModelCard(id=client.model)]
+        probes = find_probes(model)
+        if not probes:
+            reason = f"it has no {PROBE_FILE}, which `raylm export` writes"
+            return Verification("cannot tell", cards[0].id, None, reason)
+        for card in cards:
             for probe in probes:
-                comparison = _compare_model(client, card, probe, hide_secrets(url))
+                comparison = _compare_model(client, card, probe)
                 result = Verification(comparison.verdict, card.id, comparison.difference, comparison.text)
                 results.append(replace(result, kept_ratio=probe.kept_ratio))
                 if result:
@@ -92,11 +88,11 @@ def _make_sort_key(result: Verification) -> tuple[bool, bool, float]:
     return was_skipped, is_refused, float("inf") if result.difference is None else result.difference
 
 
-def _compare_model(client: openai.OpenAI, card: Model, probe: Probe, url: str) -> Comparison:
+def _compare_model(client: ApiClient, card: ModelCard, probe: Probe) -> Comparison:
     """Compares one model of a server. card: its entry in the list of models."""
     if reason := probe.explain_unusable():
         return Comparison("cannot tell", None, reason)
-    max_model_len = getattr(card, "max_model_len", None) or 2**31
+    max_model_len = card.max_model_len or 2**31
     probe = probe.shorten(max_model_len - 1)
     difference = None
     try:
@@ -110,22 +106,19 @@ def _compare_model(client: openai.OpenAI, card: Model, probe: Probe, url: str) -
             return weights
         difference = weights.difference
         return _compare_encodings(client, card.id, probe.encodings, max_model_len, weights)
-    except (openai.APIConnectionError, openai.AuthenticationError) as error:
-        problem = f"is not responding: {first_line(error).rstrip('.')}."
-        raise ServingError(url, problem, "Check the URL and the API key.") from None
-    except openai.APIStatusError as error:
-        if "out of vocabulary" in error.message:
+    except RequestFailed as error:
+        if error.status in (None, 401):
+            raise
+        if "out of vocabulary" in error.problem:
             return Comparison("no", None, "the served model has a smaller vocabulary")
-        return Comparison("cannot tell", difference, f"the server rejected the requests: {first_line(error)}")
+        return Comparison("cannot tell", difference, f"the server {error.problem.rstrip('.')}")
 
 
-def _fetch_prompt_logprobs(client: openai.OpenAI, name: str, probe: Probe) -> list[Mapping[str, Any]] | None:
+def _fetch_prompt_logprobs(client: ApiClient, name: str, probe: Probe) -> list[Mapping[str, Any]] | None:
     """Returns vLLM's `prompt_logprobs` of all tokens except the first ones, or None if the server sends none."""
-    response = client.completions.create(
-        model=name, prompt=probe.prompts, max_tokens=1, extra_body={"prompt_logprobs": 2}
-    )
-    choices = sorted(response.choices or (), key=lambda choice: choice.index)
-    positions = [position for choice in choices for position in (getattr(choice, "prompt_logprobs", None) or [])[1:]]
+    body = {"model": name, "prompt": probe.prompts, "max_tokens": 1, "prompt_logprobs": 2}
+    choices = sorted(client.post("completions", body)["choices"], key=lambda choice: choice["index"])
+    positions = [position for choice in choices for position in (choice.get("prompt_logprobs") or [])[1:]]
     return positions if len(positions) == len(probe.written) else None
 
 
@@ -141,7 +134,7 @@ def _is_fp32(positions: Sequence[Mapping[str, Any]]) -> bool:
 
 
 def _compare_encodings(
-    client: openai.OpenAI, name: str, encodings: Sequence[Encoding], max_model_len: int, weights: Comparison
+    client: ApiClient, name: str, encodings: Sequence[Encoding], max_model_len: int, weights: Comparison
 ) -> Comparison:
     """Adds the tokenizer and chat template comparison to the weight comparison."""
     result = weights
@@ -167,16 +160,20 @@ def _compare_encodings(
     return result
 
 
-def _fetch_token_ids(client: openai.OpenAI, name: str, prompt: str | list[dict[str, Any]]) -> list[int] | None:
+def _fetch_token_ids(client: ApiClient, name: str, prompt: str | list[dict[str, Any]]) -> list[int] | None:
     """Returns the token ids into which the server encodes a text or messages.
 
     Empty if it refuses them, for example without a chat template. None if it does not return ids.
     """
-    options: dict[str, Any] = {"model": name, "max_tokens": 1, "extra_body": {"return_token_ids": True}}
+    body = {"model": name, "max_tokens": 1, "return_token_ids": True}
     try:
         if isinstance(prompt, str):
-            return getattr(client.completions.create(prompt=prompt, **options).choices[0], "prompt_token_ids", None)
-        response = client.chat.completions.create(messages=prompt, **options)
-        return getattr(response, "prompt_token_ids", None)
-    except openai.BadRequestError:
+            response = client.post("completions", {**body, "prompt": prompt})["choices"][0]
+        else:
+            response = client.post("chat/completions", {**body, "messages": prompt})
+    except RequestFailed as error:
+        if error.status != 400:
+            raise
         return []
+    ids: list[int] | None = response.get("prompt_token_ids")
+    return ids

@@ -180,6 +180,17 @@ def is_server_url(model: str) -> bool:
     return model.lower().startswith(("http://", "https://"))
 
 
+def bypass_proxy(*hosts: str) -> None:
+    """Adds loopback and `hosts` to this process's no_proxy, for clients that Ray or the user's code builds."""
+    from urllib.request import getproxies
+
+    direct_hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY") or ""
+    if getproxies().keys() & {"http", "all"} and direct_hosts != "*":
+        names = dict.fromkeys([*direct_hosts.split(","), "127.0.0.1", *hosts])
+        direct_hosts = ",".join(filter(None, names))
+        os.environ.update(no_proxy=direct_hosts, NO_PROXY=direct_hosts)
+
+
 def is_loopback_url(url: str) -> bool:
     """Returns whether a URL points to this machine, which a proxy couldn't reach."""
     return urlsplit(url).hostname in (*LOOPBACK, *ALL_INTERFACES)

@@ -9,11 +9,13 @@ from huggingface_hub import HfApi, ModelInfo
 import raylm
 from raylm.cluster.placement import Node
 from raylm.config.engine import make_engine_paths_absolute
+from raylm.config.inference import InferenceConfig
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.config.train import TrainConfig
 from raylm.engines.vllm_engine import check_hub_weights
 from raylm.errors import ConfigError, ModelError
+from raylm.inference.plan import check_settings_apply
 from raylm.runs.fingerprint import fingerprint_engine_files
 from raylm.serving.plan import plan_server
 from raylm.training.resolve import make_inputs_absolute
@@ -40,9 +42,8 @@ def test_secrets_are_refused_wherever_arguments_are_written_to_files(
         raylm.generate({"model": "m", "prompts": ["a"], "output": str(tmp_path / "a.jsonl"), "engine": engine})
     with pytest.raises(ConfigError, match=message):
         plan_server(load_config(ServeConfig, {"model": "org/m", "engine": engine}), [Node({"CPU": 8})])
-    files = {"old": "old.jsonl", "new": "new.jsonl", "model": "judge"}
-    with pytest.raises(ConfigError, match=rf"options.extra_body.{path}: looks like a secret"):
-        raylm.judge({**files, "options": {"extra_body": engine}})
+    with pytest.raises(ConfigError, match=rf"request_options.extra_body.{path}: looks like a secret"):
+        check_settings_apply(InferenceConfig(model="http://host#m", request_options={"extra_body": engine}))
 
 
 def test_other_arguments_about_tokens_are_accepted() -> None:

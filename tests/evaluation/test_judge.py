@@ -11,7 +11,7 @@ import pytest
 
 import raylm
 from raylm.cli import main
-from raylm.errors import ConfigError, DataError, ServingError
+from raylm.errors import ConfigError, DataError, RunDirError, ServingError
 from tests.support.http_server import serve_http
 
 
@@ -50,7 +50,7 @@ def url() -> Iterator[str]:
     Endpoint.requests = []
     Endpoint.fails_after = 1000
     with serve_http(Endpoint) as address:
-        yield f"{address}/v1"
+        yield f"{address}#judge"
 
 
 def _answers(path: Path, answers: list[str | None]) -> str:
@@ -64,14 +64,16 @@ def _answers(path: Path, answers: list[str | None]) -> str:
 def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp_path: Path) -> None:
     old = _answers(tmp_path / "old.jsonl", ["yes"] * 20 + ["no", "longer", None, "?"])
     new = _answers(tmp_path / "new.jsonl", ["much longer"] * 20 + ["ok", "short", "yes", "yes"])
-    config = {"old": old, "new": new, "url": url, "model": "judge", "output": str(tmp_path / "verdicts.jsonl")}
+    config = {"old": old, "new": new, "model": url, "output": str(tmp_path / "verdicts.jsonl")}
     Endpoint.fails_after = 40
     with pytest.raises(ServingError, match=r"127.0.0.1:\d+/v1/?: rejected the request .* run the same command again"):
-        raylm.judge(config)
+        raylm.judge(config, concurrency=1)
+    with pytest.raises(RunDirError):
+        raylm.judge(config, model=url.replace("#", "#other/"))
     Endpoint.requests = []
     Endpoint.fails_after = 1000
     result = raylm.judge(config)
-    assert len(Endpoint.requests) == 2 * (24 - 16 - 1)  # without the first batch, and the pair without an answer
+    assert len(Endpoint.requests) == 2 * (24 - 20 - 1)  # without the finished pairs, and the pair without an answer
     assert (result.wins, result.ties, result.losses, result.failed) == (20, 1, 1, 2)
     assert "better in 20 pairs, equal in 1 and worse in 1\nresult: better (p = 2.1e-05)" in str(result)
     assert "1 pair not used, no completion (id 22)" in str(result)
@@ -116,7 +118,7 @@ def test_a_sentence_is_understood_or_no_verdict(
     monkeypatch.setattr(Endpoint, "verdict", staticmethod(lambda first, second: verdicts[first]))
     old = _answers(tmp_path / "old.jsonl", ["old"])
     new = _answers(tmp_path / "new.jsonl", ["new"])
-    raylm.judge({"old": old, "new": new, "url": url, "model": "judge", "output": str(tmp_path / "verdicts.jsonl")})
+    raylm.judge({"old": old, "new": new, "model": url, "output": str(tmp_path / "verdicts.jsonl")})
     assert json.loads((tmp_path / "verdicts.jsonl").read_text()).get("points") == points
 
 
@@ -130,7 +132,7 @@ def test_the_judge_sees_no_thinking(url: str, tmp_path: Path) -> None:
     for name, fields in answers.items():
         (tmp_path / f"{name}.jsonl").write_text(json.dumps({"messages": messages, **fields}) + "\n")
     files = {name: str(tmp_path / f"{name}.jsonl") for name in answers}
-    assert raylm.judge({**files, "url": url, "model": "judge", "output": str(tmp_path / "verdicts.jsonl")}).wins == 1
+    assert raylm.judge({**files, "model": url, "output": str(tmp_path / "verdicts.jsonl")}).wins == 1
     assert "secret" not in json.dumps(Endpoint.requests)
 
 
@@ -141,19 +143,27 @@ def test_conversations_are_judged_with_their_reference_answers(url: str, tmp_pat
         line = {"id": 81, "messages": history, "reference": ["It is 4.", "It is 8."], "completion": texts[1]}
         (tmp_path / f"{name}.jsonl").write_text(json.dumps(line) + "\n")
     files = {name: str(tmp_path / f"{name}.jsonl") for name in ("old", "new")}
-    raylm.judge({**files, "url": url, "model": "judge", "output": str(tmp_path / "verdicts.jsonl")})
-    first = Endpoint.requests[0]["messages"][0]["content"]
+    raylm.judge({**files, "model": url, "output": str(tmp_path / "verdicts.jsonl")})
+    first = "".join(request["messages"][0]["content"] for request in Endpoint.requests)
     assert (
         "Request:\nuser: 2 + 2?\n\nuser: Double it.\n\nCorrect answer, for comparison:\nIt is 4.\n\nIt is 8.\n" in first
     )
     assert "assistant: four\n\nuser: Double it.\n\nassistant: it is eight\n\nAnswer B:" in first
 
 
+def test_a_local_model_can_judge(tiny_model_dir: Path, tmp_path: Path) -> None:
+    old = _answers(tmp_path / "old.jsonl", ["no"])
+    new = _answers(tmp_path / "new.jsonl", ["yes"])
+    result = raylm.judge(old=old, new=new, model=tiny_model_dir, max_tokens=2, output=tmp_path / "verdicts.jsonl")
+    line = json.loads(Path(result.output).read_text())
+    assert (line["error_kind"], len(line["reasons"])) == ("no verdict", 2)
+
+
 def test_completions_of_other_prompts_are_refused(url: str, tmp_path: Path) -> None:
     old = _answers(tmp_path / "old.jsonl", ["yes"])
     new = _answers(tmp_path / "new.jsonl", ["yes", "no"])
     with pytest.raises(DataError, match="has different prompts from"):
-        raylm.judge({"old": old, "new": new, "url": url, "model": "judge"})
+        raylm.judge({"old": old, "new": new, "model": url})
     with pytest.raises(ConfigError, match=r"output='folder' is not valid"):
         raylm.judge({"old": old, "new": new, "model": "judge", "output": "folder"})
 
@@ -172,7 +182,7 @@ def test_fail_if_has_three_results(
     url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], old: list[Any], new: list[Any], code: int, text: str
 ) -> None:
     files = [_answers(tmp_path / "old.jsonl", old), _answers(tmp_path / "new.jsonl", new)]
-    settings = [f"url={url.replace('//', '//jo:CANARY@')}", "model=judge", f"output={tmp_path}/verdicts.jsonl"]
+    settings = [f"model={url.replace('//', '//jo:CANARY@')}", f"output={tmp_path}/verdicts.jsonl"]
     assert main(["judge", *files, *settings, "--fail-if", "worse"]) == code
     assert text in capsys.readouterr().out
     assert not any(b"CANARY" in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())

@@ -38,7 +38,7 @@ TAKE_URIS = {
     "generate": "model adapter data.path output",
     "score": "model data.path output",
     "evaluate": "model against tokenizer data.path rewards.path",
-    "judge": "old new",
+    "judge": "old new model adapter speculation.model",
     "ui": "models",
     "vocab extend": "model corpus.path",
 }

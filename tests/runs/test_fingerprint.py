@@ -126,6 +126,10 @@ ROWS = [
     Row("evaluate", "task_data", ".", "rows.jsonl", {"data": [], "tasks": "folder.yaml"}),
     Row("evaluate", "rewards", FUNCTION, HELPER),
     Row("evaluate", "rewards", "second", SECOND),
+    Row("judge", "model", "model", WEIGHTS),
+    Row("judge", "adapter", "adapters/polite", ADAPTER),
+    Row("judge", "template", "template.yaml", "template.yaml"),
+    Row("judge", "engine", {"tokenizer": "second"}, "second/tokenizer_config.json"),
     Row("judge", "old", "answers.jsonl", "answers.jsonl"),
     Row("judge", "new", "newer.jsonl", "newer.jsonl"),
 ]
@@ -137,7 +141,6 @@ WITHOUT_ROW = {
     "is compared with the identity of the run that it names": "training.resume rollout.replay",
     "is read at every start, and no result is reused": "evaluation.tasks evaluation.task_data",
     "is read by the proxy, which has no version": "tls_cert_file tls_key_file",
-    "is a server, see tests/evaluation/test_judge.py": "url",
     "belongs to a server, whose finished results are never reused": "tokenizer",
     "has the settings of a single model": "models",
 }
@@ -148,7 +151,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "generate": {"model": "model", "data": "rows.jsonl", "max_tokens": 4},
     "score": {"model": "second", "data": "rows.jsonl"},
     "evaluate": {"model": "model", "data": "rows.jsonl"},
-    "judge": {"old": "answers.jsonl", "new": "newer.jsonl", "model": "judge"},
+    "judge": {"old": "answers.jsonl", "new": "newer.jsonl", "model": "model"},
 }
 
 

@@ -243,10 +243,10 @@ def check_chat(cell: Cell) -> None:
 
 def check_verify(cell: Cell) -> None:
     """The near miss of the adapter is its base, and that of the other models is their further training."""
-    result = raylm.verify(cell.address, cell.runs / cell.model.folder, KEY)
+    result = raylm.verify(cell.address, cell.runs / cell.model.folder)
     is_quantized = cell.name in QUANTIZED  # the error of their kernels depends on the CPU
     assert result.verdict == "yes" or (is_quantized and result.verdict == "cannot tell"), result.text
-    near_miss = raylm.verify(cell.address, cell.runs / ("full" if cell.model.adapter else "lora"), KEY)
+    near_miss = raylm.verify(cell.address, cell.runs / ("full" if cell.model.adapter else "lora"))
     assert near_miss.verdict == "no", near_miss.text
 
 

@@ -14,7 +14,6 @@ from typing import Any
 
 import httpx
 import pytest
-from raylm.serving.client import connect_to_server
 from safetensors.torch import save_file
 
 import raylm
@@ -166,11 +165,11 @@ def test_each_application_has_its_routes_below_its_prefix(support: App, tools: A
             assert httpx.get(app.url + route, timeout=60, **PLAIN).status_code == 401, route
         assert "vllm:" in app.get("/metrics").text
         assert f"'{app.prefix}/openapi.json'" in app.get("/docs").text
-        with connect_to_server(app.url, app.key, app.name)[0] as client:
-            messages: list[Any] = [{"role": "user", "content": "a"}]
-            assert client.chat.completions.create(model=app.name, messages=messages, max_tokens=2).choices
-    with pytest.raises(ServingError, match="Check the route prefix"):
-        connect_to_server(f"http://127.0.0.1:{tools.port}", tools.key, None)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("VLLM_API_KEY", app.key)
+            assert isinstance(raylm.chat(f"{app.url}#{app.name}", "a", max_tokens=2), str)
+    with pytest.raises(ServingError, match="route prefix"):
+        raylm.chat(f"http://127.0.0.1:{tools.port}", "a")
 
 
 def test_each_application_has_its_own_keys_models_and_metrics(support: App, tools: App) -> None:

@@ -53,33 +53,39 @@ def server(vllm: VllmPrograms, runs: Path) -> Iterator[Running]:
         yield running
 
 
+@pytest.fixture(autouse=True)
+def keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("VLLM_API_KEY", KEY)
+    monkeypatch.setenv("WRONG_KEY", "wrong")
+
+
 @pytest.mark.parametrize(
     ("name", "code"), [("", 0), ("#right", 0), ("#base", 3), ("#earlier", 3), ("#other", 3), ("#mixed", 4), ("#x", 2)]
 )
 def test_each_verdict_has_its_exit_code(server: Running, runs: Path, name: str, code: int) -> None:
-    assert main(["verify", server.url + name, str(runs / "right"), f"--api-key-file={runs / 'key'}"]) == code
+    assert main(["verify", server.url + name, str(runs / "right"), "--api-key-env=VLLM_API_KEY"]) == code
 
 
 def test_the_right_weights_with_another_template_or_tokenizer_are_refused(
     server: Running, runs: Path, tmp_path: Path
 ) -> None:
-    result = raylm.verify(server.url, runs / "template", KEY)
+    result = raylm.verify(server.url, runs / "template")
     assert (result.verdict, result.model, bool(result)) == ("no", "base:template", False)
     assert "Set engine.chat_template" in result.text
     probe = json.loads((runs / "right/adapter/verify.json").read_text())
     probe["encodings"][0]["ids"][-1] += 1
     (tmp_path / "verify.json").write_text(json.dumps(probe))
-    assert "tokenizer differs" in raylm.verify(f"{server.url}#right", tmp_path, KEY).text
+    assert "tokenizer differs" in raylm.verify(f"{server.url}#right", tmp_path).text
 
 
 def test_files_that_cannot_be_compared_give_no_verdict(server: Running, runs: Path, tmp_path: Path) -> None:
-    assert raylm.verify(server.url, tmp_path, KEY).verdict == "cannot tell"
+    assert raylm.verify(server.url, tmp_path).verdict == "cannot tell"
     probe = json.loads((runs / "right/adapter/verify.json").read_text())
     for content in (json.dumps({key: probe[key] for key in ("prompts", "trained", "base")}), "[1"):
         (tmp_path / "verify.json").write_text(content)
-        assert raylm.verify(server.url, tmp_path, KEY).verdict == "cannot tell"
+        assert raylm.verify(server.url, tmp_path).verdict == "cannot tell"
     with pytest.raises(ServingError, match="API key"):
-        raylm.verify(server.url, runs / "right", "wrong")
+        raylm.verify(server.url, runs / "right", api_key_env="WRONG_KEY")
 
 
 def test_an_adapter_with_the_weights_of_another_run_is_refused(server: Running) -> None:

@@ -88,6 +88,6 @@ def test_the_command_of_an_agent_is_stored_without_secrets(command: str, stored:
 
 @pytest.mark.parametrize("suffix", ["", "/v1#tuned", "/v1?token=s3cret"])
 def test_errors_of_verify_do_not_show_the_password_of_a_url(suffix: str, tmp_path: Path) -> None:
-    with pytest.raises(ServingError, match=r"http://REMOVED@127\.0\.0\.1:1.*is not responding") as raised:
+    with pytest.raises(ServingError, match=r"http://127\.0\.0\.1:1/v1: is not responding") as raised:
         raylm.verify(f"http://ann:s3cret@127.0.0.1:1{suffix}", tmp_path)
     assert "s3cret" not in str(raised.value)

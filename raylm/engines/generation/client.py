@@ -151,7 +151,7 @@ class ApiClient:
             raise ConfigError(self.url, problem, f"Add a name: {self.url}#NAME")
         if matches:
             return matches[0]
-        # Hosted APIs accept unlisted aliases, but servers such as llama.cpp would answer with whichever model they have.
+        # Hosted APIs accept unlisted aliases, but llama.cpp and others would answer with the model they have.
         is_self_hosted = self.is_vllm or self.is_llama_cpp or is_loopback_url(self.url)
         may_be_idle_adapter = self.is_vllm and name.rpartition(":")[0] in names  # unlisted while scaled to zero
         if names and is_self_hosted and not may_be_idle_adapter:

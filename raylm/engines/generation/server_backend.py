@@ -38,7 +38,7 @@ class ServerBackend:
             RaylmError: A setting is invalid, or the server doesn't respond or lacks the model.
         """
         self._config = config
-        self._options = _select_body_options(config.request_options)
+        self._options = select_body_options(config.request_options)
         self._client = ApiClient(config, key_setting=key_setting)
         self._model = self._client.model
         self._accepts_settings = False
@@ -214,7 +214,7 @@ def to_openai_format(messages: Sequence[JsonObject]) -> list[JsonObject]:
     return converted
 
 
-def _select_body_options(options: JsonObject) -> JsonObject:
+def select_body_options(options: JsonObject) -> JsonObject:
     """Returns the `request_options` for a request's body. Raises ConfigError for secrets and reserved parameters."""
     check_no_secrets(options, "request_options")
     merged = options | (options.get("extra_body") or {})

@@ -23,13 +23,13 @@ from functools import partial
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn
-from urllib.request import getproxies
 
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import AgentInfo, AgentOutcome, Assignment, Seeds
 from raylm.rollouts.agents.supervisor import AgentContext, AgentFailure, supervise
 from raylm.rollouts.scores import Status, read_score
+from raylm.storage.urls import bypass_proxy
 from raylm.user_code.code_files import is_user_file
 from raylm.user_code.imports import is_object_name, load_function
 
@@ -122,10 +122,7 @@ def _set_variables(config: RolloutConfig, base_url: str, seeds: Seeds) -> None:
 def _redirect_clients(base_url: str) -> None:
     """Makes OpenAI clients use a URL on this machine, without a proxy."""
     os.environ.update(dict.fromkeys(_URL_VARIABLES, base_url))
-    direct_hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
-    if getproxies().keys() & {"http", "all"} and direct_hosts != "*":
-        direct_hosts = f"{direct_hosts},127.0.0.1" if direct_hosts else "127.0.0.1"
-        os.environ.update(no_proxy=direct_hosts, NO_PROXY=direct_hosts)
+    bypass_proxy()
 
 
 def _build_agent_row(assignment: Assignment) -> dict[str, Any]:

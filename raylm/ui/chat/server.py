@@ -4,6 +4,7 @@ Client headers and addresses are never passed on, and redirects and proxies aren
 HTTP client, so nothing stays open at shutdown and closing it aborts generation. That costs one connection per request.
 """
 
+import os
 import re
 import ssl
 from collections.abc import AsyncIterator
@@ -16,8 +17,9 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from starlette.responses import Response
 
 from raylm.config.ui import UiConfig
+from raylm.engines.generation.client import find_key_variable
 from raylm.errors import ConfigError, ServingError, first_line
-from raylm.serving.client import read_client_key
+from raylm.serving.middleware.api_keys import read_api_key
 from raylm.serving.middleware.asgi import Receive, Scope, Send, make_error_body, run_while_connected, send_json
 from raylm.storage.urls import LOOPBACK
 
@@ -52,7 +54,7 @@ def create_servers(config: UiConfig) -> list["ChatServer"]:
     if len(files) != len(config.servers):
         problem = "doesn't match the number of servers."
         raise ConfigError("server_key_files", problem, "Give one file for all servers, or one per server.")
-    servers = [ChatServer(url, read_client_key(url, file)) for url, file in zip(config.servers, files, strict=True)]
+    servers = [ChatServer(url, _read_key(url, file)) for url, file in zip(config.servers, files, strict=True)]
     return list({server.address: server for server in servers}.values())
 
 
@@ -140,6 +142,10 @@ class ForwardedResponse(Response):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         await run_while_connected(self._server.forward_chat(send, self._request_body), receive)
+
+
+def _read_key(url: str, file: str | None) -> str | None:
+    return os.environ.get(find_key_variable(url) or "") if file is None else read_api_key(file)
 
 
 async def _send_events(send: Send, response: httpx.Response) -> None:

@@ -4,15 +4,19 @@ import shlex
 import sys
 import threading
 from collections.abc import Callable
-from typing import IO, TypeVar
+from typing import IO, TYPE_CHECKING, TypeVar
 
 from raylm.cluster.connection import HEAD
 from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
 from raylm.cluster.ray_jobs import STOP_WAIT_VARIABLE
 from raylm.errors import ClusterError, first_line
 from raylm.serving.application import make_runtime_env
+from raylm.storage.urls import bypass_proxy
 from raylm.ui.fine_tuning.job_folder import JobFolder
 from raylm.ui.process import start_command
+
+if TYPE_CHECKING:
+    from ray.job_submission import JobSubmissionClient
 
 T = TypeVar("T")
 
@@ -75,20 +79,21 @@ def _call_on_head(function: Callable[..., T], *arguments: str) -> T:
 
 
 def _submit(name: str, entrypoint: str) -> None:
-    import ray
-    from ray.job_submission import JobSubmissionClient
-
     runtime_env = make_runtime_env({STOP_WAIT_VARIABLE: str(_STOP_WAIT_S)})
-    client = JobSubmissionClient(ray.get_runtime_context().gcs_address)
-    client.submit_job(entrypoint=entrypoint, submission_id=name, runtime_env=runtime_env)
+    _connect_to_job_server().submit_job(entrypoint=entrypoint, submission_id=name, runtime_env=runtime_env)
 
 
 def _find_end(name: str) -> str | None:
-    import ray
-    from ray.job_submission import JobSubmissionClient
-
-    jobs = JobSubmissionClient(ray.get_runtime_context().gcs_address).list_jobs()
+    jobs = _connect_to_job_server().list_jobs()
     job = next((job for job in jobs if job.submission_id == name), None)
     if job is None:
         return "The cluster has no record of this job and may have been restarted."
     return str(job.message or job.status) if job.status.is_terminal() else None
+
+
+def _connect_to_job_server() -> "JobSubmissionClient":
+    import ray
+    from ray.job_submission import JobSubmissionClient
+
+    bypass_proxy(ray.util.get_node_ip_address())
+    return JobSubmissionClient(ray.get_runtime_context().gcs_address)

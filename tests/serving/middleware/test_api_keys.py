@@ -5,7 +5,6 @@ import pickle
 from pathlib import Path
 
 import pytest
-from raylm.serving.client import read_client_key
 
 from raylm.errors import ServingError
 from raylm.serving.middleware.api_keys import ApiKey, find_key, hash_key, read_api_key, read_api_keys
@@ -120,24 +119,3 @@ def test_a_pickled_api_key_does_not_contain_the_key() -> None:
     assert key.digest.hex()[:8] not in repr(key)
     assert repr(key) == repr(ApiKey("a", hash_key("s3cret")))
     assert repr(key) != repr(ApiKey("a", hash_key("other")))  # a deployment with another key is another one
-
-
-@pytest.mark.parametrize(
-    ("url", "key"),
-    [
-        ("https://api.openai.com/v1#gpt", "openai"),
-        ("https://eu.API.openai.com", "openai"),
-        ("https://gateway.example:443/openai", "openai"),
-        ("http://localhost:8000/v1", "own"),
-        ("http://api.openai.com/v1", None),
-        ("https://api.openai.com.example/v1", None),
-        ("https://api.openai.com@other.example/v1", None),
-        ("https://gateway.example/other/v1", None),
-        ("https://gateway.example:8443/openai/v1", None),
-    ],
-)
-def test_a_default_key_goes_only_to_its_own_server(url: str, key: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OPENAI_BASE_URL", "https://gateway.example/openai/v1/")
-    monkeypatch.setenv("OPENAI_API_KEY", "openai")
-    monkeypatch.setenv("VLLM_API_KEY", "own")
-    assert read_client_key(url, None) == key
