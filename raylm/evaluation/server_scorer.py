@@ -9,7 +9,6 @@ import datetime
 import logging
 import math
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,16 +18,14 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.data.batching.passes import Pass
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
+from raylm.engines.generation.client import TOKENIZE, ApiClient, JsonObject, RequestFailed
 from raylm.errors import ConfigError, ModelError, ServingError
-from raylm.evaluation.api_client import NUM_REQUESTS, ApiClient, RowRefused, connect_to_model
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.evaluation.tasks import build_messages
 from raylm.models.files.folder import resolve_model_folder
 
 logger = logging.getLogger(__name__)
 
-_TOKENIZE = "../tokenize"
-"""vLLM has this route next to /v1."""
 _TRIAL_TEXT = "Hello, who are you?"
 _TRIAL_CHAT = [
     {"role": "user", "content": "Hi"},
@@ -53,21 +50,21 @@ class ServedModel:
     max_model_len: int
 
 
-def locate_served_model(config: EvaluateConfig, url: str) -> ServedModel:
+def locate_served_model(config: EvaluateConfig, client: ApiClient) -> ServedModel:
     """Asks a server about the model in `URL#NAME`.
 
     Raises:
         ConfigError: The server isn't vLLM or the model's files can't be found.
         ServingError: The server fails or doesn't respond.
     """
-    client = connect_to_model(config, url)
-    name = url.partition("#")[2]
+    name = client.model
     if not client.is_vllm:
+        client.list_models()  # raises if the real reason is a wrong key or route
         problem = "is not a vLLM server, so it can't return the log-probabilities that losses and choices need."
         remedy = "Serve the model with `raylm serve`, use generative tasks such as gsm8k, or set rewards."
         raise ConfigError(client.url, problem, remedy)
     # This comes first because it starts a model that is scaled to zero, for which /v1/models has no path.
-    max_model_len = _post(client, config, _TOKENIZE, {"model": name, "prompt": _TRIAL_TEXT}, "max_model_len")
+    max_model_len = _post(client, TOKENIZE, {"model": name, "prompt": _TRIAL_TEXT}, "max_model_len")
     if config.tokenizer:
         folder = resolve_model_folder(config.tokenizer, needs_weights=False)
     elif config.trust_remote_code:  # otherwise the server would choose whose code runs here
@@ -115,8 +112,7 @@ class ServerScorer(LoglikelihoodScorer):
 
     def _score_passes(self, sequences: Sequence[TokenSequence], passes: Sequence[Pass]) -> Iterable[list[Likelihood]]:
         packs = [[sequences[index] for index in planned.members] for planned in passes]
-        with ThreadPoolExecutor(NUM_REQUESTS) as pool:
-            return list(pool.map(self._request_likelihoods, packs))
+        return [scores for _, scores in sorted(self._model.client.map_unordered(self._request_likelihoods, packs))]
 
     def _generate(self, prompts: Sequence[np.ndarray], ends: set[int]) -> list[np.ndarray]:
         from raylm.models.greedy import MAX_TOKENS
@@ -133,8 +129,7 @@ class ServerScorer(LoglikelihoodScorer):
             )
             return np.array(choice["token_ids"], np.int32)
 
-        with ThreadPoolExecutor(NUM_REQUESTS) as pool:
-            return list(pool.map(request_completion, prompts))
+        return [ids for _, ids in sorted(self._model.client.map_unordered(request_completion, prompts))]
 
     def _request_likelihoods(self, sequences: Sequence[TokenSequence]) -> list[Likelihood]:
         """Returns the likelihoods of all sequences, from one request."""
@@ -164,7 +159,7 @@ class ServerScorer(LoglikelihoodScorer):
     def _check_tokenizer(self, text: str) -> None:
         """Raises ConfigError if the server encodes a text into other token ids."""
         body = {"model": self._model.name, "prompt": text}
-        served_ids = _post(self._model.client, self._config, _TOKENIZE, body, "tokens")
+        served_ids = _post(self._model.client, TOKENIZE, body, "tokens")
         if served_ids != self._tokenizer(text, verbose=False)["input_ids"]:
             problem = f"{self._url} has a different tokenizer from {self._model.tokenizer_folder}."
             raise ConfigError("tokenizer", problem, _SET_TOKENIZER)
@@ -181,9 +176,11 @@ class ServerScorer(LoglikelihoodScorer):
         messages = build_messages(_TRIAL_CHAT, self._config.system)
         body = {"model": self._model.name, "messages": messages, "chat_template_kwargs": options}
         try:
-            served_ids = self._model.client.post(_TOKENIZE, body, self._config.request_options, field="tokens")
-        except RowRefused:  # its template rejects the chat, or it has none
-            served_ids = []
+            served_ids = self._model.client.post(TOKENIZE, body, required="tokens")["tokens"]
+        except RequestFailed as error:
+            if error.refusal is None:
+                raise
+            served_ids = []  # its template rejects the chat, or it has none
         today = datetime.date.today()
         days = [today + datetime.timedelta(days=offset) for offset in (0, -1, 1)]  # its time zone may differ
         texts = [render(messages, day.isoformat()) or "" for day in days]
@@ -195,25 +192,27 @@ class ServerScorer(LoglikelihoodScorer):
         remedy = f"{_SET_TOKENIZER} Or start the server with that model's chat_template.jinja as engine.chat_template."
         raise ConfigError("tokenizer", problem, remedy)
 
-    def _complete(self, prompts: list[list[int]], **parameters: Any) -> list[dict[str, Any]]:
+    def _complete(self, prompts: list[list[int]], **parameters: Any) -> list[JsonObject]:
         """Returns the `choices` of a greedy completion, in the order of the prompts."""
         body = {"model": self._model.name, "prompt": prompts, "temperature": 0, **parameters}
-        choices = _post(self._model.client, self._config, "completions", body, "choices")
+        choices = _post(self._model.client, "completions", body, "choices")
         return sorted(choices, key=lambda choice: choice["index"])
 
 
-def _post(client: ApiClient, config: EvaluateConfig, route: str, body: dict[str, Any], field: str) -> Any:
+def _post(client: ApiClient, route: str, body: JsonObject, field: str) -> Any:
     """Returns a field of the response to a request. Only rows that fit are sent, so a refusal is a ServingError."""
     try:
-        return client.post(route, body, config.request_options, field=field)
-    except RowRefused as refusal:
-        problem = f"cannot score text: {refusal.result['error']}"
+        return client.post(route, body, required=field)[field]
+    except RequestFailed as error:
+        if error.refusal is None:
+            raise
+        problem = f"cannot score text: {error.refusal.problem}"
         raise ServingError(client.url, problem, "Change the server's settings, and run the command again.") from None
 
 
 def _find_loaded_folder(client: ApiClient, name: str) -> str:
     """Returns the folder or Hub ID from which the server has loaded a model. Raises ConfigError if it isn't here."""
-    roots = {card.id: getattr(card, "root", None) for card in client.list_models() if not getattr(card, "parent", None)}
+    roots = {card.id: card.root for card in client.list_models() if not card.parent}
     root = roots.get(name)
     if not root:  # the files of its base model would lack the adapter's own template and system prompt
         problem = f"{client.url} doesn't say where the files of {name} are."

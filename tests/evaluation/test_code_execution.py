@@ -152,7 +152,7 @@ def test_a_task_whose_tests_cannot_pass_or_cannot_fail_is_refused(
     tmp_path: Path, tests: str, problem: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A task that is accepted gets as far as the server, which does not exist."""
-    monkeypatch.setattr("raylm.evaluation.api_client.MAX_RETRIES", 0)
+    monkeypatch.setattr("raylm.engines.generation.client.MAX_RETRIES", 0)
     (tmp_path / "rows.jsonl").write_text(json.dumps({"test": tests}) + "\n")
     task = {"data": "rows.jsonl", "prompt": "a", "answer": "1", "code": "def double(x):\n{{ text }}\n{{ test }}\n"}
     (tmp_path / "tasks.yaml").write_text(json.dumps({"tasks": {"mine": task}}))

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raylm.evaluation.api_client import ApiClient
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
+from raylm.engines.generation.client import ApiClient
 from raylm.errors import ConfigError, ServingError
 from raylm.evaluation.report import read_results
 from raylm.inference.result_log import ResultLog
@@ -133,10 +133,10 @@ def test_a_response_without_log_probabilities_is_an_error(
 ) -> None:
     post = ApiClient.post
 
-    def post_and_change(*arguments: Any, field: str) -> Any:
-        response = post(*arguments, field=field)
-        if field == "choices":
-            change(response[0])
+    def post_and_change(*arguments: Any, required: str) -> Any:
+        response = post(*arguments, required=required)
+        if required == "choices":
+            change(response["choices"][0])
         return response
 
     monkeypatch.setattr(ApiClient, "post", post_and_change)
