@@ -1,22 +1,23 @@
 """Detects when an engine's dtype would round away the fine-tuning update (the change training made to the weights).
 
 An export can have a wider dtype than its base model, because bf16 would lose a small change
-(models/export/read_back.py). An engine that casts the weights back loses it too. CPUs then use float32. GPUs get a
-warning, because float32 doubles the memory of the weights and of the KV cache.
+(models/export/read_back.py). An engine that casts the weights back loses it too. So `auto` takes a wider type.
+A server on GPUs only gets a warning, because float32 doubles the memory of the weights and of the KV cache.
 """
 
 import logging
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from raylm.config.inference import InferenceConfig
 from raylm.models.export.comparison import compute_rms_distance
 from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
-from raylm.models.files.folder import fetch_model_files, read_config_json
+from raylm.models.files.folder import fetch_model_files, read_config_json, resolve_model_folder
 from raylm.storage.remote_path import parse_path
 from raylm.utils.formatting import format_percent
 
 if TYPE_CHECKING:
-    import torch
     from transformers import PreTrainedConfig
 
 logger = logging.getLogger(__name__)
@@ -37,21 +38,42 @@ def needs_more_than_bf16(model: str) -> bool:
 
 
 def choose_inference_precision(
-    setting: str, folder: str, model_config: "PreTrainedConfig", device: "torch.device"
+    configs: Sequence[InferenceConfig], *, on_gpu: bool, has_bf16: bool, keep_update: bool = True
 ) -> str:
-    """Returns the precision for inference with Transformers. `auto` avoids rounding away the fine-tuning updates."""
-    from raylm.models.precision import overflows_in_fp16, resolve_precision
+    """Returns bf16, fp16 or fp32: the models' `dtype`, or the fastest precision that suits them all, on any backend.
 
-    precision = resolve_precision(setting, model_config, device)
-    probe = find_probe(folder)
-    if not (probe and probe.loses_change_in(precision)):
-        return precision
-    if setting == "auto":  # the files have this type, so their weights need no more memory
-        allows_fp16 = device.type == "cuda" and not overflows_in_fp16(model_config)
-        return "fp16" if allows_fp16 and not probe.loses_change_in("fp16") else "fp32"
-    percent = format_percent(probe.dtype_ratios[precision])
-    logger.warning("%s: bf16 keeps only %s of the fine-tuning update. Set precision=auto.", folder, percent)
-    return precision
+    Args:
+        keep_update: Whether to avoid precisions that round away a fine-tuning update. Otherwise, it's training's rule.
+    """
+    from raylm.models.precision import overflows_in_fp16
+
+    if configs[-1].dtype != "auto":
+        return SHORT_NAMES[configs[-1].dtype]
+    is_usable = {"bf16": has_bf16, "fp16": on_gpu, "fp32": True}
+    for config in configs:
+        folder = resolve_model_folder(config.model, needs_weights=False)
+        if overflows_in_fp16(describe_model_type(read_config_json(folder, config.revision))):
+            is_usable["fp16"] = False
+        probes = [find_probe(folder, config.revision), find_probe(config.adapter) if config.adapter else None]
+        for precision in ("bf16", "fp16"):
+            if keep_update and any(probe and probe.loses_change_in(precision) for probe in probes):
+                is_usable[precision] = False
+    return next(precision for precision in is_usable if is_usable[precision])
+
+
+def describe_model_type(config_json: Mapping[str, Any]) -> "PreTrainedConfig":
+    """Returns a config with only the model's type, which also works for models that only vLLM can load."""
+    from transformers import PreTrainedConfig
+
+    hf_config = PreTrainedConfig()
+    hf_config.model_type = (config_json.get("text_config") or {}).get("model_type") or config_json.get("model_type", "")
+    return hf_config
+
+
+def has_4bit_weights(config_json: Mapping[str, Any]) -> bool:
+    """Returns whether a model's files have 4-bit integers, which vLLM can't run in float32."""
+    quantization = config_json.get("quantization_config") or {}
+    return quantization.get("format") == "pack-quantized" or quantization.get("quant_method") in ("awq", "gptq")
 
 
 def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:

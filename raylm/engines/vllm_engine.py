@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.engines.defaults import prepare_engine
 from raylm.engines.installation import explain_missing_vllm
-from raylm.engines.precision import needs_more_than_bf16
+from raylm.engines.precision import describe_model_type, has_4bit_weights, needs_more_than_bf16
 from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
 from raylm.models.files.download import ONLY_PICKLE
 from raylm.models.files.folder import read_config_json
@@ -67,21 +67,16 @@ def choose_engine_dtype(dtype: str, folder: str, *, on_gpu: bool, has_bf16: bool
         ConfigError: For 4-bit weights in float32. The engine would start, and die at the first request.
     """
     config = read_config_json(folder)
-    quantization = config.get("quantization_config") or {}
-    is_4bit = quantization.get("format") == "pack-quantized" or quantization.get("quant_method") in ("awq", "gptq")
+    is_4bit = has_4bit_weights(config)
     if is_4bit and dtype == "float32":
         raise ConfigError("dtype", "vLLM cannot run 4-bit weights in float32.", "Use dtype=auto.")
     if dtype != "auto":
         return dtype
 
-    from transformers import PreTrainedConfig
-
     from raylm.models.precision import choose_precision
 
-    model_config = PreTrainedConfig()  # vLLM also runs models that Transformers can't load
-    model_config.model_type = (config.get("text_config") or {}).get("model_type") or config.get("model_type", "")
     has_bf16 = has_bf16 and (on_gpu or not needs_more_than_bf16(folder))
-    if choose_precision(dtype, model_config, on_gpu=on_gpu, has_bf16=has_bf16) == "fp32" and not is_4bit:
+    if choose_precision(dtype, describe_model_type(config), on_gpu=on_gpu, has_bf16=has_bf16) == "fp32" and not is_4bit:
         return "float32"
     return "auto" if on_gpu else "bfloat16"
 

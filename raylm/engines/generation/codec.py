@@ -84,20 +84,15 @@ class TextCodec:
             raise
         except Exception as error:  # a template is a program, and can raise any error for a row
             return Refusal("template", f"its template failed: {type(error).__name__}: {first_line(error)}")
-        if not ids:
-            return Refusal("malformed", "the prompt is empty.")
-        room = context - len(ids)
-        if room < 1:
-            reason = f"the {len(ids)}-token prompt leaves no room for a completion: max_model_len={context}."
-            return Refusal("too_long", reason)
-        return EncodedPrompt(ids, min(request.sampling.max_tokens or room, room), images, text)
+        return fit_prompt(request, ids, context, images, text)
 
     def has_ended(self, request: Request, token_ids: Sequence[int]) -> bool:
-        """Returns whether the generated tokens have reached an end token or a stop string."""
+        """Returns whether the last generated token is an end token or completes a stop string."""
         if token_ids and token_ids[-1] in self.end_token_ids:
             return True
         stops = request.sampling.stop
-        return bool(stops and _find_first_stop(self._detokenize(token_ids), stops))
+        num_recent = 1 + max((len(stop.encode()) for stop in stops), default=0)  # a token has at least one byte
+        return bool(stops and _find_first_stop(self._detokenize(token_ids[-num_recent:]), stops))
 
     def decode(self, request: Request, prompt_ids: Sequence[int], token_ids: Sequence[int]) -> Completion:
         """Returns the completion that the generated tokens make up."""
@@ -145,6 +140,19 @@ class TextCodec:
     def _detokenize(self, ids: Sequence[int]) -> str:
         with self._lock:
             return str(self.tokenizer.decode(list(ids), skip_special_tokens=True, clean_up_tokenization_spaces=False))
+
+
+def fit_prompt(
+    request: Request, ids: list[int], context: int, images: Sequence["Image"] = (), text: str = ""
+) -> EncodedPrompt | Refusal:
+    """Returns the prompt with these tokens, or a refusal if it's empty or fills the context."""
+    if not ids:
+        return Refusal("malformed", "the prompt is empty.")
+    room = context - len(ids)
+    if room < 1:
+        reason = f"the {len(ids)}-token prompt leaves no room for a completion: max_model_len={context}."
+        return Refusal("too_long", reason)
+    return EncodedPrompt(ids, min(request.sampling.max_tokens or room, room), images, text)
 
 
 def locate_tokenizer_files(config: InferenceConfig) -> str:

@@ -1,0 +1,245 @@
+"""Generates text with Transformers, which starts in seconds and can load a model as QLoRA trained it.
+
+Prompts of similar length run together in padded batches, and each batch takes as long as its longest completion.
+"""
+
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from queue import SimpleQueue
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+from transformers import GenerationConfig, LogitsProcessorList, StoppingCriteriaList
+
+from raylm.config.inference import InferenceConfig
+from raylm.engines.generation.codec import EncodedPrompt, TextCodec, fit_prompt
+from raylm.engines.generation.protocol import Completion, Refusal, Request
+from raylm.engines.generation.sampler import BatchSampler
+from raylm.engines.generation.weights import load_network, prepare_device
+from raylm.errors import DataError, ModelError, explain_non_finite, first_line
+from raylm.models.load import check_max_seq_len, check_quantization, hide_transformers_warnings, load_model_config
+from raylm.models.rope import depends_on_batch, get_max_positions
+from raylm.models.tokenizer import load_processor
+from raylm.models.vision import accepts_images
+from raylm.utils.device import release_freed_memory
+
+if TYPE_CHECKING:
+    from transformers import ProcessorMixin
+
+_MAX_BATCH_ROWS = 64
+_MAX_BATCH_TOKENS = {"cpu": 2**14, "cuda": 2**16}
+"""Caps the KV cache, including padding. A GPU can try more, because it recovers from running out of memory."""
+_UNLIMITED_CONTEXT = 2**20
+"""Context length of a model that has no limit, such as Mamba."""
+_PER_ROW_SETTINGS = {"seed", "max_tokens", "stop"}
+
+
+@dataclass(frozen=True, slots=True)
+class _PendingRequest:
+    index: int
+    request: Request
+    prompt: EncodedPrompt
+    image_inputs: dict[str, Tensor] = field(default_factory=dict)
+
+
+class TransformersBackend:
+    """An `Engine` in this process."""
+
+    @hide_transformers_warnings()
+    def __init__(self, config: InferenceConfig) -> None:
+        """Checks the planned settings, and loads the weights. Raises RaylmError if the model can't be used."""
+        self._config = config
+        self._hf_config = load_model_config(config.source, setting="the model name")
+        check_quantization(self._hf_config, config.model)
+        self._context = config.max_model_len or get_max_positions(self._hf_config) or _UNLIMITED_CONTEXT
+        check_max_seq_len(config.source, self._hf_config, self._context, "max_model_len", "extend it with rope")
+        self._codec = TextCodec(config)
+        self._device = prepare_device(config)
+        self._network = load_network(config, self._device, self._codec.tokenizer)
+        self._max_batch_tokens = _MAX_BATCH_TOKENS[self._device.type]
+        self._lock = threading.Lock()
+        self._is_closed = False
+
+    def generate(self, requests: Sequence[Request]) -> Generator[tuple[int, Completion | Refusal], None, None]:
+        """See `Engine.generate`."""
+        groups: dict[str, list[_PendingRequest]] = {}
+        for index, request in enumerate(requests):
+            row = self._encode(index, request)
+            if isinstance(row, Refusal):
+                yield index, row
+            elif row.image_inputs:  # right away, so that only one request's pixels are in memory
+                yield from self._run_in_batches([row])
+            else:
+                groups.setdefault(request.sampling.model_dump_json(exclude=_PER_ROW_SETTINGS), []).append(row)
+        for rows in groups.values():
+            yield from self._run_in_batches(rows)
+
+    def stream(self, request: Request) -> Generator[str, None, None]:
+        """See `Engine.stream`."""
+        row = self._encode(0, request)
+        if isinstance(row, Refusal):
+            remedy = "Shorten it, or start a new one." if row.kind == "too_long" else ""
+            raise DataError("the conversation", row.problem, remedy)
+        with closing(_stream_tokens(partial(self._run, [row]))) as tokens:
+            yield from self._codec.stream(request, row.prompt.ids, tokens)
+
+    def close(self) -> None:
+        """Frees the weights, even if a traceback or an unfinished stream still refers to the model."""
+        self._is_closed = True
+        with self._lock:
+            for tensor in (*self._network.parameters(), *self._network.buffers()):
+                tensor.data = tensor.new_empty(0)
+        release_freed_memory()
+
+    @cached_property
+    @hide_transformers_warnings()
+    def _processor(self) -> "ProcessorMixin":
+        config = self._config
+        processor = load_processor(config.model, revision=config.revision, trust_remote_code=config.trust_remote_code)
+        if config.adapter:
+            processor.tokenizer = self._codec.tokenizer
+        return processor
+
+    def _encode(self, index: int, request: Request) -> _PendingRequest | Refusal:
+        if request.logprobs is not None or request.structured_outputs:
+            return Refusal("refused", "logprobs and structured_outputs need backend=vllm.")
+        prompt = self._codec.encode(request, self._context)
+        if isinstance(prompt, Refusal):
+            return prompt
+        if not prompt.images:
+            return _PendingRequest(index, request, prompt)
+        if not accepts_images(self._hf_config):
+            return Refusal("refused", "it has images, but the model accepts only text.")
+        try:
+            inputs = self._processor(
+                text=[prompt.text], images=[list(prompt.images)], add_special_tokens=False, return_tensors="pt"
+            )
+        except ValueError as error:
+            return Refusal("refused", f"its images don't match its prompt: {first_line(error)}")
+        expanded = fit_prompt(request, inputs["input_ids"][0].tolist(), self._context)
+        if isinstance(expanded, Refusal):
+            return expanded
+        return _PendingRequest(index, request, expanded, dict(inputs.to(self._network.dtype)))  # casts only the pixels
+
+    def _run_in_batches(self, rows: Sequence[_PendingRequest]) -> Generator[tuple[int, Completion], None, None]:
+        waiting = deque(sorted(rows, key=lambda row: len(row.prompt.ids), reverse=True))
+        while waiting:
+            batch = [waiting.popleft()]
+            while waiting and self._can_batch([*batch, waiting[0]]):
+                batch.append(waiting.popleft())
+            try:
+                with self._lock:
+                    outputs = self._run(batch)
+            except torch.OutOfMemoryError:
+                self._max_batch_tokens = len(batch) * _count_columns(batch) // 2
+                waiting.extendleft(reversed(batch))
+                continue
+            for row, token_ids in zip(batch, outputs, strict=True):
+                yield row.index, self._codec.decode(row.request, row.prompt.ids, token_ids)
+
+    def _can_batch(self, batch: Sequence[_PendingRequest]) -> bool:
+        num_columns = _count_columns(batch)  # a row's position keeps growing after it has ended
+        if num_columns > self._context or depends_on_batch(self._hf_config, num_columns):
+            return False
+        return len(batch) <= _MAX_BATCH_ROWS and len(batch) * num_columns <= self._max_batch_tokens
+
+    def _run(
+        self, batch: Sequence[_PendingRequest], on_token: Callable[[int], None] = lambda token: None
+    ) -> list[list[int]]:
+        """Returns each row's generated tokens. Passes on an OOM error if a smaller batch could avoid it."""
+        outputs: list[list[int]] = [[] for _ in batch]
+        has_ended = [False] * len(batch)
+
+        def record_tokens(input_ids: Tensor, scores: Tensor | None) -> Tensor:
+            for position, (row, token) in enumerate(zip(batch, input_ids[:, -1].tolist(), strict=True)):
+                if not has_ended[position]:
+                    ids = outputs[position]
+                    ids.append(token)
+                    has_ended[position] = len(ids) == row.prompt.max_tokens or self._codec.has_ended(row.request, ids)
+                    on_token(token)
+            self._check_open()
+            return torch.tensor(has_ended, device=input_ids.device)
+
+        self._check_open()
+        if self._device.type == "cuda":
+            torch.cuda.set_device(self._device)  # each thread has its own
+        inputs = batch[0].image_inputs or _pad_prompts([row.prompt.ids for row in batch])
+        seeds = [row.request.sampling.seed for row in batch]
+        sampler = BatchSampler(batch[0].request.sampling, seeds, inputs["input_ids"].shape[1], self._device)
+        max_tokens = max(row.prompt.max_tokens for row in batch)
+        try:
+            self._network.generate(
+                **{name: tensor.to(self._device) for name, tensor in inputs.items()},
+                generation_config=GenerationConfig(do_sample=False, max_new_tokens=max_tokens, use_cache=True),
+                logits_processor=LogitsProcessorList([self._check_logits, sampler]),
+                stopping_criteria=StoppingCriteriaList([record_tokens]),
+            )
+        except torch.OutOfMemoryError:
+            if len(batch) > 1:
+                raise
+            problem = f"ran out of GPU memory at {len(batch[0].prompt.ids) + len(outputs[0])} tokens."
+            raise ModelError(self._config.model, problem, "Shorten the prompt, or lower max_tokens.") from None
+        return outputs
+
+    def _check_logits(self, input_ids: Tensor, scores: Tensor) -> Tensor:
+        if not scores.amax(-1).isfinite().all():  # -inf alone only rules out a token
+            raise explain_non_finite(self._config.model, self._network.dtype, "dtype=float32")
+        return scores
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            problem = "was unloaded by another raylm call before its reply ended."
+            raise ModelError(self._config.model, problem, "Read the whole stream first.")
+
+
+def _count_columns(batch: Sequence[_PendingRequest]) -> int:
+    return max(len(row.prompt.ids) for row in batch) + max(row.prompt.max_tokens for row in batch)
+
+
+def _pad_prompts(prompts: Sequence[list[int]]) -> dict[str, Tensor]:
+    """Pads each prompt on the left with its own first token, so that padding doesn't affect the repetition penalty."""
+    length = max(map(len, prompts))
+    return {
+        "input_ids": torch.tensor([ids[:1] * (length - len(ids)) + ids for ids in prompts]),
+        "attention_mask": torch.tensor([[0] * (length - len(ids)) + [1] * len(ids) for ids in prompts]),
+    }
+
+
+def _stream_tokens(generate: Callable[[Callable[[int], None]], object]) -> Generator[int, None, None]:
+    """Yields the tokens of a `generate` call, which needs a thread because it only has callbacks. Unlike with
+    Transformers' TextIteratorStreamer, the model waits for the reader, so an abandoned stream costs no compute."""
+    results: SimpleQueue[int | BaseException | None] = SimpleQueue()
+    should_stop: SimpleQueue[bool] = SimpleQueue()
+
+    def hand_over(token: int) -> None:
+        results.put(token)
+        if should_stop.get():
+            raise GeneratorExit
+
+    def run() -> None:
+        try:
+            with suppress(GeneratorExit):
+                generate(hand_over)
+            results.put(None)
+        except BaseException as error:
+            results.put(error)
+
+    thread = threading.Thread(target=run, name="raylm-chat", daemon=True)
+    thread.start()
+    is_finalizing = sys.is_finalizing  # at exit, this module's globals are cleared before an abandoned stream closes
+    try:
+        while (result := results.get()) is not None:
+            if isinstance(result, BaseException):
+                raise result
+            yield result
+            should_stop.put(False)
+    finally:
+        if not is_finalizing():  # by then, the thread can't run anymore
+            should_stop.put(True)
+            thread.join()
