@@ -110,7 +110,8 @@ class ApiClient:
             raise ConfigError(key_setting, "names an environment variable that isn't set.", remedy)
         self._secrets = [api_key, *query.values()]
         options = config.request_options
-        headers = dict(options.get("extra_headers") or {})
+        headers = _omit_openai_headers(self.url) | (options.get("extra_headers") or {})
+        headers["Authorization"] = f"Bearer {api_key or 'none'}"
         if parts.username or parts.password:
             user = unquote(parts.username or "")
             password = unquote(parts.password or "")
@@ -328,6 +329,16 @@ def strip_url_secrets(model: str) -> str:
         remedy = "Write http://HOST:PORT/v1#NAME. In a password, write # as %23, / as %2F and ? as %3F."
         raise ConfigError("server URL", "is not valid.", remedy)
     return parts._replace(netloc=parts.netloc.rpartition("@")[2], query="").geturl()
+
+
+def _omit_openai_headers(url: str) -> JsonObject:
+    """Turns off the headers that OpenAI's client takes from the environment, unless they're meant for this server."""
+    from openai import omit
+
+    if find_key_variable(url) == "OPENAI_API_KEY":
+        return {}
+    custom = re.findall(r"(?im)^\s*(?!authorization)([\w-]+)\s*:", os.environ.get("OPENAI_CUSTOM_HEADERS", ""))
+    return dict.fromkeys(["OpenAI-Organization", "OpenAI-Project", *custom], omit)
 
 
 def _get_error_message(error: "APIError") -> str:

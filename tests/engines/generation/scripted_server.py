@@ -34,6 +34,7 @@ class Script:
     reply: Callable[[str], Reply] = lambda text: answer()
     models: Reply = field(default_factory=lambda: listing("m"))
     requests: list[dict[str, Any]] = field(default_factory=list)
+    last_headers: str = ""
 
 
 @contextmanager
@@ -47,6 +48,7 @@ def serve_script() -> Iterator[Script]:
         def do_POST(self) -> None:
             text = self.rfile.read(int(self.headers["Content-Length"])).decode()
             script.requests.append({**json.loads(text), "path": self.path, "key": self.headers["Authorization"]})
+            script.last_headers = str(self.headers)
             with suppress(ConnectionError):
                 self._send(*script.reply(text))
 

@@ -89,13 +89,14 @@ def test_a_default_key_goes_only_to_its_own_server(url: str, key: str | None, mo
 
 
 def test_a_named_key_is_sent_but_never_shown(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OPENAI_ADMIN_KEY", "admin")
-    monkeypatch.setenv("OPENAI_CUSTOM_HEADERS", "Authorization: gateway")
+    monkeypatch.setenv("OPENAI_ADMIN_KEY", "foreign")
+    monkeypatch.setenv("OPENAI_CUSTOM_HEADERS", "authorization: foreign\nX-Key: foreign")
     monkeypatch.setenv("MINE", "CANARY\n")
     script.reply = lambda text: error(401, "CANARY is wrong.")
     with pytest.raises(ServingError) as rejected:
         connect(script.url, api_key_env="MINE").post("completions", {})
     assert script.requests[0]["key"] == "Bearer CANARY"
+    assert "foreign" not in script.last_headers
     with pytest.raises(ConfigError) as unset:
         connect(script.url, api_key_env="CANARY")
     assert unset.value.where == "api_key_env"
