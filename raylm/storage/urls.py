@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from raylm.errors import ConfigError
 
@@ -177,3 +178,19 @@ def redact_secrets(text: str) -> str:
 def is_server_url(model: str) -> bool:
     """Returns whether a model is given as a server's URL."""
     return model.lower().startswith(("http://", "https://"))
+
+
+def bypass_proxy(*hosts: str) -> None:
+    """Adds loopback and `hosts` to this process's no_proxy, for clients that Ray or the user's code builds."""
+    from urllib.request import getproxies
+
+    direct_hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY") or ""
+    if getproxies().keys() & {"http", "all"} and direct_hosts != "*":
+        names = dict.fromkeys([*direct_hosts.split(","), "127.0.0.1", *hosts])
+        direct_hosts = ",".join(filter(None, names))
+        os.environ.update(no_proxy=direct_hosts, NO_PROXY=direct_hosts)
+
+
+def is_loopback_url(url: str) -> bool:
+    """Returns whether a URL points to this machine, which a proxy couldn't reach."""
+    return urlsplit(url).hostname in (*LOOPBACK, *ALL_INTERFACES)
