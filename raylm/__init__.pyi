@@ -1,6 +1,5 @@
 # raylm's public names. lazy-loader reads this file at run time, and only accepts relative imports.
 
-from .config.chat import ChatConfig as ChatConfig
 from .config.data import DataConfig as DataConfig
 from .config.data import EvalSourceConfig as EvalSourceConfig
 from .config.data import SourceConfig as SourceConfig
@@ -8,6 +7,7 @@ from .config.evaluation import EvaluateConfig as EvaluateConfig
 from .config.evaluation import JudgeConfig as JudgeConfig
 from .config.evaluation import PeriodicEvaluationConfig as PeriodicEvaluationConfig
 from .config.generate import GenerateConfig as GenerateConfig
+from .config.inference import ChatConfig as ChatConfig
 from .config.metrics import MetricsConfig as MetricsConfig
 from .config.metrics import MlflowConfig as MlflowConfig
 from .config.metrics import WandbConfig as WandbConfig

@@ -13,7 +13,7 @@ from raylm.errors import ConfigError, RaylmError
 from raylm.storage.urls import hide_secrets
 
 if TYPE_CHECKING:
-    from raylm.serving.chat.session import Chat
+    from raylm.inference.chat import Chat
 
 HELP = "/image FILE adds an image, /reset starts over, /quit exits, Ctrl-C stops a reply"
 
@@ -29,7 +29,7 @@ def add(commands: Commands) -> None:
 def _chat(options: Namespace) -> None:
     from raylm.config.inference import ChatConfig
     from raylm.config.load import load_config
-    from raylm.serving.chat.session import attach_images, open_chat, read_images
+    from raylm.inference.chat import attach_images, open_chat, read_images
 
     if len(options.prompts) > 1:
         raise ConfigError(
@@ -65,7 +65,7 @@ def chat_in_terminal(
     write: Callable[[str], None] = _write,
 ) -> None:
     """Runs a conversation until /quit or the end of the input. images: data: URLs for the first message."""
-    from raylm.serving.chat.session import attach_images, read_images
+    from raylm.inference.chat import attach_images, read_images
 
     history: list[Mapping[str, Any]] = []
     pending_images = list(images)

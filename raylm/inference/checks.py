@@ -48,13 +48,16 @@ def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> 
     if config.adapter:
         read_adapter(locate_adapter(config.adapter), config.adapter)
         check_not_merged(config.adapter, folder)
+        warn_if_adapter_is_lost(config.adapter, find_probe(config.adapter), config.dtype)
+    if config.load_in_4bit:
+        _check_4bit(config, is_here=is_here)
     if not generates:
         return
     if has_score_head(read_config_json(folder, config.revision).get("architectures")):
         raise ModelError(config.model, "is a reward model, so it can't generate text.", "Use it with raylm score.")
     if config.backend == "vllm":
         _check_for_vllm(config, folder, is_here=is_here)
-    _check_template(config)
+    check_template(config)
 
 
 def check_vllm_adapter(config: InferenceConfig) -> None:
@@ -67,23 +70,32 @@ def check_vllm_adapter(config: InferenceConfig) -> None:
         check_adapter_folder(config.adapter, folder)
 
 
+def check_template(config: InferenceConfig) -> None:
+    """Raises RaylmError if the chat template can't be used, and warns about variables that it lacks."""
+    tokenizer = load_engine_tokenizer(locate_tokenizer_files(config), config.engine_arguments)
+    template = (config.template, tokenizer, config.model, config.chat_template_kwargs)
+    if config.template != PLAIN and load_chat_template(*template).is_fallback:
+        log_fallback_template(config.model)
+    warn_about_unknown_variables(*template)
+
+
+def _check_4bit(config: InferenceConfig, *, is_here: bool) -> None:
+    from raylm.models.load import load_model_config
+    from raylm.models.nf4 import check_bitsandbytes
+
+    if getattr(load_model_config(config.source), "quantization_config", None):
+        raise ModelError(config.model, "is already quantized.", "Use the original model, or set load_in_4bit=false.")
+    if is_here:
+        check_bitsandbytes("load_in_4bit")
+
+
 def _check_for_vllm(config: InferenceConfig, folder: str, *, is_here: bool) -> None:
     arguments = config.engine_arguments
     check_hub_weights(folder, arguments)
     check_vllm_adapter(config)
-    if config.adapter:
-        warn_if_adapter_is_lost(config.adapter, find_probe(config.adapter), config.dtype)
     check_lengths(folder, config.max_model_len, arguments, load_rope_overrides(folder, config.rope, arguments))
     make_speculation_options(config.speculation, folder, use_gpu=bool(config.use_gpu), engine=config.engine)
     if is_here:
         check_vllm(folder)
         if not config.use_gpu:
             check_cpu_kernels(config.model, folder)
-
-
-def _check_template(config: InferenceConfig) -> None:
-    tokenizer = load_engine_tokenizer(locate_tokenizer_files(config), config.engine_arguments)
-    template = (config.template, tokenizer, config.model, config.chat_template_kwargs)
-    if config.template != PLAIN and load_chat_template(*template).is_fallback:
-        log_fallback_template(config.model)
-    warn_about_unknown_variables(*template)

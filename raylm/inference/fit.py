@@ -1,12 +1,41 @@
-"""Fits a command's models to the memory that they'll run in."""
+"""Fits a command's models to their machines, so that whatever could be trained there can also be used there.
 
-from collections.abc import Sequence
+The first of these that fits is taken: the export, the base with its adapter (if the export needs fp32), several GPUs,
+and a QLoRA run's 4-bit base with its adapter. Models that are compared always get the same precision.
+"""
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from importlib.util import find_spec
+from typing import Any
 
 from raylm.cluster.hardware import Hardware
 from raylm.config.inference import InferenceConfig
+from raylm.engines.defaults import CUDA_BYTES
+from raylm.engines.installation import explain_missing_vllm
+from raylm.engines.precision import SHORT_NAMES, choose_inference_precision, has_4bit_weights
 from raylm.engines.tensor_parallel import has_own_layout, plan_split
-from raylm.models.files.folder import resolve_model_folder
+from raylm.errors import ModelError
+from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.models.resolved import ResolvedModel
+from raylm.utils.cores import read_free_host_bytes
+from raylm.utils.formatting import format_gib
+
+logger = logging.getLogger(__name__)
+
+_WEIGHT_SHARE = 0.85
+"""Weights that take more of the memory leave little for prompts, so they're only used if nothing else fits."""
+_NF4_BYTES = 4.25 / 8
+"""Per weight, including its share of the scales."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Form:
+    """One way to load all the models, and the size of the largest one's weights."""
+
+    configs: list[InferenceConfig]
+    weight_bytes: float
 
 
 def fit_models(
@@ -19,17 +48,195 @@ def fit_models(
 ) -> list[InferenceConfig]:
     """Returns each model's settings with a form, a precision and a number of GPUs that fit.
 
+    `dtype` stays `auto` only if it depends on hardware that's unknown, such as another node's CPU.
+
     Args:
         configs: The models' settings, with their files and `use_gpu` resolved. In a comparison, the new model is last.
         is_here: Whether they run on this machine.
-        can_split: Whether vLLM's tensor parallelism is an option.
+        can_split: Whether vLLM could do all the work, which it can't if the models are also scored.
+
+    Raises:
+        ModelError: The weights alone exceed the memory.
     """
-    fitted = []
-    for config in configs:
-        engine = config.engine
-        if config.use_gpu and can_split and not has_own_layout(engine):
-            arguments = {**config.engine_arguments, "dtype": config.dtype, "max_model_len": config.max_model_len}
-            folder = resolve_model_folder(config.model)
-            engine = engine | plan_split(folder, arguments, hardware, num_replicas=config.num_replicas).arguments
-        fitted.append(config.model_copy(update={"engine": engine, "load_in_4bit": config.load_in_4bit is True}))
-    return fitted
+    last = configs[-1]
+    has_bf16 = _detect_bf16(hardware, use_gpu=bool(last.use_gpu), is_here=is_here)
+    room = _measure_room(hardware, last, is_here=is_here)
+    allows_vllm = can_split and last.backend != "transformers" and not (is_here and explain_missing_vllm())
+    trained = [_as_trained(model, config) for model, config in zip(models, configs, strict=True)]
+    in_4bit = last.load_in_4bit is True
+    preferred = _set_precision(trained if in_4bit else configs, has_bf16, in_4bit=in_4bit, keep_update=not in_4bit)
+    if not room or (allows_vllm and any(map(_needs_vllm, configs))):  # see `fit_to_vllm`
+        return preferred
+    forms = [_measure(preferred)]
+    if forms[0].weight_bytes <= _WEIGHT_SHARE * room:
+        return preferred
+    if not in_4bit:
+        if any(config.adapter for config in trained):
+            forms += [_measure(_set_precision(trained, has_bf16, keep_update=keep)) for keep in (True, False)]
+        is_too_large = forms[-1].weight_bytes > _WEIGHT_SHARE * room
+        if is_too_large and allows_vllm and (split := _split(forms[0], hardware, room)):
+            return split
+        has_qlora = any(model.is_qlora and config.adapter for model, config in zip(models, trained, strict=True))
+        if has_qlora and last.load_in_4bit == "auto":
+            forms.append(_measure(_set_precision(trained, has_bf16, in_4bit=True, keep_update=False)))
+    smallest = min(forms, key=lambda form: form.weight_bytes)
+    chosen = next((form for form in forms if form.weight_bytes <= _WEIGHT_SHARE * room), smallest)
+    name = " and ".join(model.name for model in models)
+    if chosen.weight_bytes > room:
+        problem = f"the weights need {format_gib(chosen.weight_bytes)} GiB, but only {format_gib(room)} GiB is free."
+        raise ModelError(name, problem, _advise(chosen, hardware, room))
+    if chosen is not forms[0]:
+        logger.info(
+            "%s: %s GiB of weights is too much for %s GiB of free memory, so the run is loaded as it was trained: "
+            "its base in %s, with its adapter%s",
+            name,
+            format_gib(forms[0].weight_bytes),
+            format_gib(room),
+            "4 bits" if chosen.configs[-1].load_in_4bit else "16 bits",
+            ". Both models get the same precision" if len(models) > 1 else "",
+        )
+    return chosen.configs
+
+
+def fit_to_vllm(
+    configs: Sequence[InferenceConfig], hardware: Hardware, *, may_change_dtype: bool
+) -> list[InferenceConfig]:
+    """Returns the result of `fit_models` with a dtype that vLLM supports, and enough GPUs for its KV cache."""
+    if may_change_dtype and configs[-1].dtype == "float32" and any(map(has_4bit_weights, map(_read_config, configs))):
+        configs = [config.model_copy(update={"dtype": _get_16bit_dtype(hardware)}) for config in configs]
+    return [_add_split(config, hardware) for config in configs]
+
+
+def explain_need_for_vllm(config_json: Mapping[str, Any], *, use_gpu: bool) -> str:
+    """Returns why the model with this config.json should run on vLLM rather than Transformers, or an empty string."""
+    from transformers.models.auto.auto_mappings import CONFIG_MAPPING_NAMES
+
+    from raylm.models.files.dequantize import get_quantization, needs_conversion  # imports PyTorch
+    from raylm.models.quantized_layers import COMPRESSED_TENSORS
+
+    model_type = config_json.get("model_type")
+    if model_type and model_type not in CONFIG_MAPPING_NAMES and "auto_map" not in config_json:
+        return "Transformers doesn't know the architecture"
+    method = get_quantization(config_json).get("quant_method")
+    is_readable = needs_conversion(config_json) or (method == COMPRESSED_TENSORS and find_spec("compressed_tensors"))
+    # Transformers would dequantize the weights, and a GPU may have no room for that.
+    return "the model is quantized" if method and (use_gpu or not is_readable) else ""
+
+
+def _read_config(config: InferenceConfig) -> dict[str, Any]:
+    return read_config_json(resolve_model_folder(config.model), config.revision)
+
+
+def _needs_vllm(config: InferenceConfig) -> bool:
+    reason = explain_need_for_vllm(_read_config(config), use_gpu=bool(config.use_gpu))
+    return bool(reason or config.engine or config.backend == "vllm")
+
+
+def _detect_bf16(hardware: Hardware, *, use_gpu: bool, is_here: bool) -> bool | None:
+    """Returns whether the device has native bf16, or None if that's unknown."""
+    import torch
+
+    from raylm.utils.device import has_usable_gpu
+    from raylm.utils.dtypes import has_native_bf16
+
+    if hardware.gpu:
+        return hardware.gpu.capability >= (8, 0)
+    if not is_here or (use_gpu and not has_usable_gpu()):
+        return None
+    return has_native_bf16(torch.device("cuda" if use_gpu else "cpu"))
+
+
+def _measure_room(hardware: Hardware, config: InferenceConfig, *, is_here: bool) -> float:
+    """Returns the bytes that one replica can use on its device, or 0 if that's unknown."""
+    if config.use_gpu:
+        return max(1, hardware.gpu.memory_bytes - CUDA_BYTES) if hardware.gpu else 0
+    if is_here:
+        return read_free_host_bytes() / config.num_replicas
+    return 0 if hardware.can_grow else hardware.host_bytes
+
+
+def _as_trained(model: ResolvedModel, config: InferenceConfig) -> InferenceConfig:
+    """Returns the settings for a language model's base and adapter, if it has both."""
+    if (
+        config.adapter
+        or not (model.base and model.adapter)
+        or has_score_head(_read_config(config).get("architectures"))
+    ):
+        return config
+    files = {"model": model.base, "adapter": model.adapter, "revision": model.base_revision}
+    return config.model_copy(update={**files, "rope": config.rope or model.rope})
+
+
+def _set_precision(
+    configs: Sequence[InferenceConfig], has_bf16: bool | None, *, in_4bit: bool = False, keep_update: bool = True
+) -> list[InferenceConfig]:
+    last = configs[-1]
+    precision = choose_inference_precision(
+        configs, on_gpu=bool(last.use_gpu), has_bf16=has_bf16 is not False, keep_update=keep_update
+    )
+    dtype = next(name for name, short_name in SHORT_NAMES.items() if short_name == precision)
+    if has_bf16 is None and precision == "bf16":  # each model's worker will make the same choice
+        dtype = last.dtype
+    return [config.model_copy(update={"dtype": dtype, "load_in_4bit": in_4bit}) for config in configs]
+
+
+def _measure(configs: list[InferenceConfig]) -> _Form:
+    return _Form(configs, max(map(_count_weight_bytes, configs)))
+
+
+def _count_weight_bytes(config: InferenceConfig) -> float:
+    """Returns the size of a model in Transformers, which dequantizes its files."""
+    from raylm.models.experts.quantized import list_expert_matrices
+    from raylm.models.load import build_meta_model
+    from raylm.models.nf4 import find_quantizable_linears
+    from raylm.models.structure import get_decoder_blocks
+
+    try:
+        model = build_meta_model(config.source)
+    except (ModelError, ImportError):  # the loader explains it in the command's own terms
+        return 0
+    num_quantized = 0
+    if config.load_in_4bit:
+        blocks = get_decoder_blocks(model)
+        num_quantized += sum(linear.weight.numel() for linear in find_quantizable_linears(blocks).values())
+        num_quantized += sum(getattr(experts, name).numel() for experts, name in list_expert_matrices(blocks))
+    num_others: int = model.num_parameters() - num_quantized
+    return num_quantized * _NF4_BYTES + num_others * (4 if config.dtype == "float32" else 2)
+
+
+def _get_16bit_dtype(hardware: Hardware) -> str:
+    return "float16" if hardware.gpu and hardware.gpu.capability < (8, 0) else "bfloat16"
+
+
+def _add_split(config: InferenceConfig, hardware: Hardware) -> InferenceConfig:
+    if not config.use_gpu or has_own_layout(config.engine):
+        return config
+    arguments = {**config.engine_arguments, "dtype": config.dtype, "max_model_len": config.max_model_len}
+    split = plan_split(resolve_model_folder(config.model), arguments, hardware, num_replicas=config.num_replicas)
+    return config.model_copy(update={"engine": config.engine | split.arguments})
+
+
+def _fits_on_a_node(form: _Form, hardware: Hardware, room: float) -> bool:
+    return form.weight_bytes <= _WEIGHT_SHARE * room * max(hardware.total_gpus, default=0)
+
+
+def _split(form: _Form, hardware: Hardware, room: float) -> list[InferenceConfig] | None:
+    """Returns the settings with enough tensor parallelism, or None if the GPUs or the models don't allow it."""
+    if not _fits_on_a_node(form, hardware, room):
+        return None
+    configs = [_add_split(config, hardware) for config in form.configs]
+    size = max(config.engine.get("tensor_parallel_size", 1) for config in configs)
+    return configs if form.weight_bytes <= _WEIGHT_SHARE * room * size else None
+
+
+def _advise(form: _Form, hardware: Hardware, room: float) -> str:
+    """Returns the most accurate way to run models that don't fit."""
+    if hardware.gpu and hardware.gpu.is_busy and form.weight_bytes <= hardware.gpu.idle_bytes - CUDA_BYTES:
+        return "Stop the other program on the GPU. If it's a server for this model, pass its URL instead."
+    if _fits_on_a_node(form, hardware, room) and not form.configs[-1].load_in_4bit:
+        return "Start `raylm serve MODEL`, which splits it across GPUs, and pass its URL instead."
+    half = _get_16bit_dtype(hardware)
+    for setting, change in ((f"dtype={half}", {"dtype": half}), ("load_in_4bit=true", {"load_in_4bit": True})):
+        if _measure([config.model_copy(update=change) for config in form.configs]).weight_bytes <= room:
+            return f"Set {setting}, which fits but is less accurate."
+    return "Set cluster_address to a Ray cluster with more memory, or pass a server's URL."

@@ -1,10 +1,8 @@
 """Decides how a command runs its models: which files, on which backend, and where. Nothing is loaded yet."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from importlib.util import find_spec
-from typing import Any
 
 from raylm.cluster.connection import connect_to_ray, is_local, uses_local_ray
 from raylm.cluster.hardware import find_hardware
@@ -18,7 +16,7 @@ from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.speculative import make_draft_path_absolute
 from raylm.errors import ConfigError, ModelError
 from raylm.inference.checks import check_engine, check_vllm_adapter
-from raylm.inference.fit import fit_models
+from raylm.inference.fit import explain_need_for_vllm, fit_models, fit_to_vllm
 from raylm.models.files.folder import locate_model, read_config_json, resolve_commit, resolve_model_folder
 from raylm.models.lora.files import locate_adapter
 from raylm.models.resolved import ResolvedModel
@@ -43,11 +41,13 @@ class GenerationLoad:
         num_requests: 0 if the model is only scored. Counting may stop above MAX_SMALL_REQUESTS.
         num_tokens: The sum of the requests' `max_tokens`.
         vllm_setting: A setting of the command that Transformers doesn't support, such as `logprobs`.
+        is_scored: Whether the likelihood scorer loads it too, which needs it to fit on one device.
     """
 
     num_requests: int = 1
     num_tokens: int = 0
     vllm_setting: str = ""
+    is_scored: bool = False
 
     @property
     def is_small(self) -> bool:
@@ -105,22 +105,6 @@ def check_settings_apply(config: InferenceConfig, allowed: Sequence[str] = ()) -
             raise ConfigError(name, "applies only to a server's URL.", "Remove it.")
 
 
-def explain_need_for_vllm(config_json: Mapping[str, Any], *, use_gpu: bool) -> str:
-    """Returns why the model with this config.json should run on vLLM rather than Transformers, or an empty string."""
-    from transformers.models.auto.auto_mappings import CONFIG_MAPPING_NAMES
-
-    from raylm.models.files.dequantize import get_quantization, needs_conversion  # imports PyTorch
-    from raylm.models.quantized_layers import COMPRESSED_TENSORS
-
-    model_type = config_json.get("model_type")
-    if model_type and model_type not in CONFIG_MAPPING_NAMES and "auto_map" not in config_json:
-        return "Transformers doesn't know the architecture"
-    method = get_quantization(config_json).get("quant_method")
-    is_readable = needs_conversion(config_json) or (method == COMPRESSED_TENSORS and find_spec("compressed_tensors"))
-    # Transformers would dequantize the weights, and a GPU may have no room for that.
-    return "the model is quantized" if method and (use_gpu or not is_readable) else ""
-
-
 def _plan_local_models(configs: Sequence[InferenceConfig], load: GenerationLoad) -> list[EnginePlan]:
     located = [_locate(_select_settings(config)) for config in configs]
     models = [plan.model for plan in located if plan.model]
@@ -133,8 +117,11 @@ def _plan_local_models(configs: Sequence[InferenceConfig], load: GenerationLoad)
             use_gpu = should_use_gpus(last.placement, find_nodes(address), noun="engine", setting="use_gpu")
         hardware = find_hardware(last.placement, use_gpu=use_gpu)
     placed = [plan.config.model_copy(update={"use_gpu": use_gpu}) for plan in located]
-    fitted = fit_models(models, placed, hardware, is_here=is_here, can_split=load.num_requests > 0)
+    can_split = load.num_requests > 0 and not load.is_scored
+    fitted = fit_models(models, placed, hardware, is_here=is_here, can_split=can_split)
     backend, reason = _choose_backend(fitted, load) if load.num_requests else ("transformers", "")
+    if backend == "vllm":
+        fitted = fit_to_vllm(fitted, hardware, may_change_dtype=last.dtype == "auto")
     # vLLM needs its own process, for its environment variables and to give its memory back.
     in_process = is_here and backend == "transformers" and last.num_replicas == 1 and not last.placement.selects_nodes
     plans = []
@@ -173,6 +160,7 @@ def _locate(config: InferenceConfig) -> EnginePlan:
         "model": locate_model(path).path,
         "adapter": None if model.weights else to_location(locate_adapter(str(model.adapter))),
         "revision": resolve_commit(path, revision),
+        "rope": config.rope if model.weights else config.rope or model.rope,
         "template": make_yaml_absolute(config.template),
         "engine": make_engine_paths_absolute(config.engine),
         "speculation": config.speculation and make_draft_path_absolute(resolve_models(config.speculation)),

@@ -45,11 +45,11 @@ _QUANT_TYPE = "raylm_quant_type"
 """Attribute of a linear module from a bitsandbytes checkpoint: nf4, fp4, or None if it wasn't quantized."""
 
 
-def check_bitsandbytes() -> None:
+def check_bitsandbytes(setting: str = "training.method=qlora") -> None:
     """Raises ModelError if bitsandbytes cannot be imported."""
     problem = find_package_problem("bitsandbytes", "bitsandbytes")
     if problem:
-        raise ModelError("training.method=qlora", f"needs {problem}.", suggest_extra("quantization"))
+        raise ModelError(setting, f"needs {problem}.", suggest_extra("quantization"))
 
 
 def adopt_published_quantization(model: "PreTrainedModel", config: ModelConfig) -> None:

@@ -3,6 +3,7 @@
 import shlex
 from dataclasses import dataclass
 
+from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError
 from raylm.storage.filesystem import format_path
 
@@ -36,6 +37,10 @@ class ResolvedModel:
     """The model that training started from. None if it's unknown, deleted or known to have been replaced."""
     base_revision: str | None = None
     """The commit of `base` on the Hub."""
+    rope: RopeConfig | None = None
+    """The scaling that training applied to `base`. `weights` already have it."""
+    is_qlora: bool = False
+    """Whether `base` was in 4 bits during training."""
     run: str | None = None
     """The run directory that holds the model."""
     step: int | None = None

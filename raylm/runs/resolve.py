@@ -13,6 +13,7 @@ from pathlib import Path
 
 from raylm.config.base import ConfigT, Mark
 from raylm.config.names import map_marked
+from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError, NotExportedError, RunDirError, StorageError
 from raylm.models.export.probe import Probe, read_probe
 from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
@@ -126,7 +127,14 @@ def _add_run(model: ResolvedModel, run: AnyPath, probe: Probe | None, own_run: A
     """Returns a model with what its run directory knows about it."""
     model = replace(model, run=own_run.location, ancestors=_list_ancestors(own_run))
     if attempt := _read_last_attempt(run):
-        model = replace(model, base=_find_base(run, attempt), base_revision=attempt.settings["model"]["revision"])
+        source = attempt.settings["model"]
+        model = replace(
+            model,
+            base=_find_base(run, attempt),
+            base_revision=source["revision"],
+            rope=source["rope"] and RopeConfig.model_validate(source["rope"]),
+            is_qlora=attempt.settings["training"]["method"] == "qlora",
+        )
     if probe is None:
         return model
     adapter_probe = read_probe(run / "adapter")

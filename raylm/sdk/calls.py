@@ -1,6 +1,7 @@
 """What every function of the Python API does before its own work."""
 
 import functools
+import sys
 from collections.abc import Callable
 
 from raylm.utils.display import Arguments, ResultT, shows_log
@@ -12,9 +13,8 @@ def api_function(function: Callable[Arguments, ResultT]) -> Callable[Arguments, 
 
     @functools.wraps(function)
     def call(*arguments: Arguments.args, **options: Arguments.kwargs) -> ResultT:
-        from raylm.serving.chat.session import free_chat_model
-
-        free_chat_model()
+        if chat := sys.modules.get("raylm.inference.chat"):  # importing it would slow down every command
+            chat.free_chat_model()
         return function(*arguments, **options)
 
     return shows_log(call)

@@ -88,7 +88,7 @@ def chat(
         stream: Return the reply chunk by chunk, as it's generated. The model loads when you start iterating.
         images: Image files for the last message.
         system: System prompt. Default: the one the model was trained with.
-        adapter: Folder of a LoRA adapter to apply. With a URL, its name on the server.
+        adapter: A LoRA adapter to apply: its folder, or a run. For a server's adapter, use `URL#NAME`.
         max_tokens: Maximum length of the reply. Default: the rest of the context.
         temperature: Sampling temperature; 0 is greedy.
         top_p: Sample only from the most likely tokens whose probabilities add up to this value.
@@ -106,14 +106,14 @@ def chat(
         ConfigError: A setting is unknown or invalid, or an image cannot be read.
         DataError: The conversation is invalid, or too long for the model.
         ModelError: The model cannot be loaded, or doesn't generate text.
-        ServingError: The server cannot start, does not respond, or refuses the request.
+        ServingError: The server doesn't respond, or refuses the request.
 
     Example:
         print(raylm.chat("runs/mine", "Where is my order?", temperature=0))
     """
     from raylm.config.inference import ChatConfig
     from raylm.config.load import load_config
-    from raylm.serving.chat.session import attach_images, read_images
+    from raylm.inference.chat import attach_images, read_images
 
     keywords = drop_defaults(
         system=system,
@@ -139,7 +139,7 @@ def chat(
 
 
 def _stream_reply(config: ChatConfig, messages: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    from raylm.serving.chat.session import open_chat
+    from raylm.inference.chat import open_chat
 
     with open_chat(config) as session:
         yield from session.stream(messages)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from PIL import Image
+from raylm.serving.chat.remote import configure_chat_server
 from raylm.serving.client import connect_to_server
 
 import raylm
@@ -20,9 +21,8 @@ from raylm.config.inference import ChatConfig
 from raylm.config.serving import ServeConfig
 from raylm.data.formats.images import as_data_url
 from raylm.errors import ConfigError, ModelError, ServingError
+from raylm.inference.chat import open_chat
 from raylm.models.template_defaults import set_default_system
-from raylm.serving.chat.remote import configure_chat_server
-from raylm.serving.chat.session import open_chat
 from tests.support.http_server import serve_http
 from tests.support.tiny_model import CHATML
 

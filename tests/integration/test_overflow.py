@@ -15,10 +15,10 @@ from raylm.config.shared import ModelConfig
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
 from raylm.evaluation.local_scorer import LocalScorer
+from raylm.inference.chat import free_chat_model
 from raylm.objectives.reward_scoring import RewardModel
 from raylm.objectives.roles import make_command_model_use
 from raylm.serving.application import make_replica_environment
-from raylm.serving.chat.session import free_chat_model
 from tests.data.support import chat
 from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
 from tests.support.families import FAMILIES, build_random_model

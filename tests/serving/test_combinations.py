@@ -21,6 +21,7 @@ import torch
 import yaml
 from openai import OpenAI
 from PIL import Image
+from raylm.serving.chat import remote
 from transformers import AutoModelForCausalLM
 
 import raylm
@@ -28,7 +29,6 @@ from examples.vision.tiny import COLORS
 from raylm.cluster.connection import connect_to_ray
 from raylm.data.formats.images import as_data_url
 from raylm.engines.vllm_engine import cpu_lacks
-from raylm.serving.chat import remote
 from tests.serving.servers import KEY, PLAIN
 from tests.support import in_process
 from tests.support.ports import free_port

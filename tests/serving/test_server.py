@@ -23,7 +23,7 @@ from raylm.data.templates.presets import PRESETS
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.errors import ServingError
-from raylm.serving.chat.session import open_chat
+from raylm.inference.chat import open_chat
 from raylm.serving.server import run_server
 from tests.data.support import bot, call, chat, result
 from tests.serving.admission_support import LIMITED_KEY, SENTINEL, self_signed

@@ -40,7 +40,7 @@ class ServerBackend:
         self._config = config
         self._options = select_body_options(config.request_options)
         self._client = ApiClient(config, key_setting=key_setting)
-        self._model = self._client.model
+        self.model = self._client.model
         self._accepts_settings = False
         self._trial_lock = threading.Lock()
 
@@ -125,7 +125,7 @@ class ServerBackend:
         return 0
 
     def _build_body(self, request: Request) -> JsonObject:
-        body = {"model": self._model, **request.sampling.model_dump(mode="json"), **self._build_constraint(request)}
+        body = {"model": self.model, **request.sampling.model_dump(mode="json"), **self._build_constraint(request)}
         body["stop"] = body["stop"] or None
         if isinstance(request.prompt, str):
             body |= {"prompt": request.prompt, "logprobs": request.logprobs}

@@ -32,7 +32,7 @@ NOT_RUN = {
 }
 """The commands that no test of this folder runs, with the reason."""
 TESTED_ELSEWHERE = {
-    "run_chatbot.sh": "serving/chat/test_session.py::test_a_run_replies_like_transformers",
+    "run_chatbot.sh": "inference/test_chat.py::test_a_run_replies_like_transformers",
     "chatbot_gradio.py": "serving/test_observed_options.py::test_an_adapter_chats_with_the_template_from_a_file",
     "position interpolation at inference": "inference/test_rope.py::test_generation_has_the_scaled_positions",
     "speculative_decoding": "serving/test_speculation.py::test_greedy_completions_are_those_without_speculation",

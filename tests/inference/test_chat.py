@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 import torch
 from PIL import Image
+from raylm.serving.chat import session
+from raylm.serving.chat.weights import explain_need_for_vllm
 from transformers import AutoModelForImageTextToText, AutoProcessor, AutoTokenizer
 
 import raylm
 from raylm.config.inference import ChatConfig
 from raylm.models.template_defaults import set_default_system
-from raylm.serving.chat import session
-from raylm.serving.chat.weights import explain_need_for_vllm
 from tests.serving.lora.support import merged_model
 from tests.support.suites import skip_without_vllm
 from tests.support.tiny_model import CHATML, build_tiny_model

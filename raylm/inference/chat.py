@@ -1,0 +1,163 @@
+"""One user's conversation with a model. A model that runs in this process stays loaded for the next chat."""
+
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from raylm.config.inference import ChatConfig, InferenceConfig
+from raylm.data.formats.images import as_data_url
+from raylm.data.formats.parse_prompts import parse_prompt_row
+from raylm.data.schema import RowProblem
+from raylm.engines.generation.codec import read_generation_defaults
+from raylm.engines.generation.protocol import Engine, Request, add_system_prompt
+from raylm.engines.llama_cpp import needs_llama_cpp, serve_gguf
+from raylm.errors import ConfigError, DataError
+from raylm.inference.checks import check_template
+from raylm.inference.launch import load_backend, log_loading, open_engine
+from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, plan_engines
+from raylm.models.files.download import read_model_version
+from raylm.models.files.folder import derive_model_name, list_model_files, locate_model
+from raylm.runs.resolve import resolve_model
+from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.urls import hide_secrets, to_local_path
+
+_DEFAULTED = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
+"""The settings that a vLLM server reads from generation_config.json, besides the length. It ignores `do_sample`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Chat:
+    """A model that's ready to reply. Its `title` has the model's name, and its server if it has one."""
+
+    title: str
+    _engine: Engine
+    _config: ChatConfig
+
+    def stream(self, messages: Sequence[Mapping[str, Any]]) -> Generator[str, None, None]:
+        """Like `Engine.stream`, for a conversation in OpenAI's format."""
+        config = self._config
+        try:
+            conversation = parse_prompt_row({"messages": list(messages)}, "conversation", {}).fields
+        except RowProblem as error:
+            raise DataError("the conversation", error.problem, error.remedy) from None
+        prompt = add_system_prompt(conversation["messages"], config.system)
+        return self._engine.stream(Request(prompt, config.sampling, chat_template_kwargs=config.chat_template_kwargs))
+
+
+@dataclass(slots=True)
+class _OpenModel:
+    plan: EnginePlan
+    engine: Engine
+    checked_variables: frozenset[str] = frozenset()
+
+
+_kept: dict[str, _OpenModel] = {}
+"""The loaded model, if any, under the result of `_identify_model`."""
+
+
+@contextmanager
+def open_chat(config: ChatConfig) -> Iterator[Chat]:
+    """Loads a model or connects to its server. Only a model that runs with Transformers in this process outlasts the
+    block.
+
+    Raises:
+        RaylmError: The model can't be loaded, or its server can't be reached.
+    """
+    check_settings_apply(config)
+    with ExitStack() as stack:
+        if config.is_server:
+            yield _connect(config, stack)
+        elif config.backend == "auto" and needs_llama_cpp(config.model):
+            yield _connect(_start_llama_cpp(config, stack), stack)
+        else:
+            yield _load(config, stack)
+
+
+def free_chat_model() -> None:
+    """Frees the memory of the model that the last chat loaded."""
+    if _kept:
+        _kept.popitem()[1].engine.close()
+
+
+def attach_images(message: Mapping[str, Any], images: Sequence[str]) -> Mapping[str, Any]:
+    """Returns a message with images before its content. images: results of `read_images`."""
+    if not images:
+        return message
+    content = message["content"]
+    parts = [{"type": "text", "text": content}] if isinstance(content, str) else content
+    return {**message, "content": [*({"type": "image_url", "image_url": {"url": url}} for url in images), *parts]}
+
+
+def read_images(paths: Sequence[str], where: str) -> list[str]:
+    """Returns image files as data: URLs. where: the argument's name, for messages. Raises ConfigError."""
+    try:
+        return [as_data_url(path) for path in paths]
+    except RowProblem as problem:
+        raise ConfigError(where, problem.problem, problem.remedy) from None
+
+
+def _connect(config: ChatConfig, stack: ExitStack) -> Chat:
+    from raylm.engines.generation.server_backend import ServerBackend
+
+    server = stack.enter_context(closing(ServerBackend(config)))
+    return Chat(f"{server.model} at {hide_secrets(config.model.partition('#')[0])}", server, config)
+
+
+def _start_llama_cpp(config: ChatConfig, stack: ExitStack) -> ChatConfig:
+    """Serves a GGUF file, and returns the settings with the server's URL."""
+    unsupported = InferenceConfig.model_fields.keys() - {"model", "system", "chat_template_kwargs", "max_model_len"}
+    if changed := config.model_dump(include=unsupported, exclude_defaults=True):
+        raise ConfigError(min(changed), "doesn't apply to llama.cpp.", "Remove it, or set backend=transformers.")
+    file = to_local_path(locate_model(config.model).path)
+    free_chat_model()
+    return config.model_copy(update={"model": stack.enter_context(serve_gguf(file, context=config.max_model_len or 0))})
+
+
+def _load(config: ChatConfig, stack: ExitStack) -> Chat:
+    # These two go with each request, so they can change without a reload. An empty system prompt turns off the default.
+    loading = config.model_copy(update={"system": "" if config.system == "" else None, "chat_template_kwargs": {}})
+    key = _identify_model(loading)
+    model = _kept.get(key) or _open_model(loading, key, stack)
+    planned = model.plan.config
+    if not model.checked_variables.issuperset(config.chat_template_kwargs):
+        check_template(planned.model_copy(update={"chat_template_kwargs": config.chat_template_kwargs}))
+        model.checked_variables = model.checked_variables.union(config.chat_template_kwargs)
+    title = derive_model_name(config.model) + (f" with {format_path(config.adapter)}" if config.adapter else "")
+    return Chat(title, model.engine, _add_defaults(config, read_generation_defaults(planned)))
+
+
+def _open_model(config: ChatConfig, key: str, stack: ExitStack) -> _OpenModel:
+    from raylm.models.load import hide_transformers_warnings
+
+    free_chat_model()  # before the plan measures the free memory
+    with hide_transformers_warnings():
+        (plan,) = plan_engines([config], GenerationLoad())
+    if not plan.in_process:
+        return _OpenModel(plan, stack.enter_context(open_engine(plan)))
+    log_loading(plan)
+    _kept[key] = _OpenModel(plan, load_backend(plan.config))
+    return _kept[key]
+
+
+def _add_defaults(config: ChatConfig, generation_config: Mapping[str, Any]) -> ChatConfig:
+    defaults = {name: generation_config.get(name) for name in _DEFAULTED}
+    defaults["top_k"] = max(defaults["top_k"] or 0, 0)  # -1 also disables it
+    defaults["max_tokens"] = generation_config.get("max_new_tokens")
+    return config.model_copy(update={name: value for name, value in defaults.items() if getattr(config, name) is None})
+
+
+def _identify_model(config: ChatConfig) -> str:
+    """Returns a text that changes with the files of the model and its adapter, and with how they're loaded."""
+    models = [resolve_model(name) for name in (config.model, config.adapter) if name]
+    paths = [path for model in models for path in (model.weights or model.base, model.adapter) if path]
+    settings = config.model_dump(include=InferenceConfig.model_fields.keys() - {"model", "adapter"})
+    return repr([*map(_read_version, paths), settings])
+
+
+def _read_version(path: str) -> str:
+    if get_scheme(path):
+        return path + read_model_version(path)
+    local = to_local_path(path).resolve()
+    stats = {file: file.stat() for file in ([local] if local.is_file() else sorted(list_model_files(local)))}
+    return repr([(file, stat.st_ino, stat.st_size, stat.st_ctime_ns) for file, stat in stats.items()] or path)
