@@ -19,11 +19,11 @@ from raylm.evaluation.local_scorer import LocalScorer, make_model_config
 from raylm.evaluation.run import BATCH_ROWS
 from raylm.evaluation.tasks import read_source_rows
 from raylm.models.layerwise import upcast_weights
-from raylm.models.load import load_model_config
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.load import FrozenModel, load_checked
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_command_model_use
+from raylm.utils.dtypes import has_native_bf16
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -66,7 +66,8 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
         rows = read_source_rows(files, limit)
     model_config = make_model_config(config, str(folder))
     device = torch.device("cpu")
-    precision = choose_inference_precision(config.precision, str(folder), load_model_config(model_config), device)
+    settings = config.model_copy(update={"model": str(folder)})
+    precision = choose_inference_precision([settings], on_gpu=False, has_bf16=has_native_bf16(device))
     scorer = LocalScorer(config, files)
     scorer.load_tokenizer(model_config, needs_chat=False)
     use = make_command_model_use(model_config, config.max_seq_len, scores=False)

@@ -11,14 +11,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from raylm.config.evaluation import EvaluateConfig
+from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.passes import Pass
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
+from raylm.engines.generation.codec import locate_tokenizer_files
 from raylm.engines.precision import choose_inference_precision
 from raylm.errors import ModelError, explain_non_finite
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
-from raylm.models.files.folder import has_score_head, read_config_json
+from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.utils.cores import count_cores
 
 if TYPE_CHECKING:
@@ -51,8 +53,8 @@ class LocalScorer(LoglikelihoodScorer):
         self._non_finite_error: ModelError | None = None
         """None for a model that the caller has loaded, so that a task can't end a training run."""
 
-    def load(self, folder: str, needs_chat: bool) -> None:
-        """Loads a model in place of the previous one.
+    def load(self, config: InferenceConfig, needs_chat: bool) -> None:
+        """Loads a planned model in place of the previous one.
 
         Args:
             needs_chat: Whether a task needs the chat template.
@@ -61,35 +63,34 @@ class LocalScorer(LoglikelihoodScorer):
             ModelError: The model can't be used. If possible, this is found before reading the weights.
             ClusterError: The GPU cannot be used.
         """
-        import torch
-
-        from raylm.models.load import load_model_config
-        from raylm.objectives.load import freeze_model, load_checked
+        from raylm.engines.generation.weights import adapt_and_quantize, explain_full_gpu, prepare_device
+        from raylm.objectives.load import FrozenModel, freeze_model, load_checked
         from raylm.objectives.roles import make_command_model_use
-        from raylm.utils.device import check_gpu
+        from raylm.utils.dtypes import DTYPES, has_native_bf16
 
-        if self._needs_gpu:
-            check_gpu("raylm evaluate")
-        model_config = make_model_config(self._config, folder)
-        self._is_reward_model = has_score_head(read_config_json(folder).get("architectures"))
-        self.load_tokenizer(model_config, needs_chat)
-        precision = choose_inference_precision(
-            self._config.precision, folder, load_model_config(model_config), self._device
-        )
+        device = prepare_device(config)
+        precision = choose_inference_precision([config], on_gpu=device.type == "cuda", has_bf16=has_native_bf16(device))
+        config_json = read_config_json(resolve_model_folder(config.model), config.revision)
+        self._is_reward_model = has_score_head(config_json.get("architectures"))
+        self.load_tokenizer(config.source, needs_chat, files=locate_tokenizer_files(config))
         # Frees the memory of the previous model, to which both refer.
         self._module = None
         self._run = None
-        use = make_command_model_use(model_config, self._config.max_seq_len, scores=self._is_reward_model)
-        try:
-            module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
-        except torch.OutOfMemoryError:
-            remedy = "Run `raylm serve MODEL`, which splits it across GPUs, and evaluate the URL."
-            raise ModelError(folder, "does not fit in one GPU's free memory.", remedy) from None
-        self.use_module(module, module, precision, self._device)
-        self._non_finite_error = explain_non_finite(folder, precision, use.role.fp32_setting)
+        use = make_command_model_use(config.source, config.max_model_len, scores=self._is_reward_model)
+        if config.load_in_4bit is True:  # stays memory-mapped until it's quantized
+            use = replace(use, kept_rows=lambda shape: slice(None))
 
-    def load_tokenizer(self, model_config: ModelConfig, needs_chat: bool) -> None:
-        """Checks the configuration of a model, and loads its tokenizer and chat template. Raises ModelError."""
+        def place(model: "PreTrainedModel") -> FrozenModel:
+            network = adapt_and_quantize(model, config, self._tokenizer, device, DTYPES[precision])
+            return freeze_model(network, precision)
+
+        with explain_full_gpu(config):
+            module = load_checked(use, device, precision, place).module
+        self.use_module(module, module, precision, device)
+        self._non_finite_error = explain_non_finite(config.model, precision, use.role.fp32_setting)
+
+    def load_tokenizer(self, model_config: ModelConfig, needs_chat: bool, *, files: str | None = None) -> None:
+        """Checks a model's config, and loads the tokenizer and chat template from the model or from `files`."""
         from raylm.data.batching.prefetch import BatchReader
         from raylm.models.rope import get_max_positions
         from raylm.objectives.load import check_model_use, locate_tokenizer
@@ -100,7 +101,8 @@ class LocalScorer(LoglikelihoodScorer):
             make_command_model_use(model_config, config.max_seq_len, scores=self._is_reward_model)
         )
         max_seq_len = config.max_seq_len or get_max_positions(pretrained_config) or MAX_FORWARD_TOKENS
-        self._use_tokenizer(locate_tokenizer(model_config), max_seq_len, needs_chat=needs_chat, text_only=False)
+        source = locate_tokenizer(model_config.model_copy(update={"path": files or model_config.path}))
+        self._use_tokenizer(source, max_seq_len, needs_chat=needs_chat, text_only=False)
         self._image_reader = BatchReader(model_config)
 
     def use_module(

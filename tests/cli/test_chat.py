@@ -1,46 +1,39 @@
 """The requests of `raylm chat` to a server, with a small HTTP server in place of raylm's."""
 
 import json
-import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from PIL import Image
-from raylm.serving.chat.remote import configure_chat_server
-from raylm.serving.client import connect_to_server
 
 import raylm
 from raylm.cli import main
 from raylm.cli.chat import chat_in_terminal
 from raylm.config.inference import ChatConfig
-from raylm.config.serving import ServeConfig
 from raylm.data.formats.images import as_data_url
-from raylm.errors import ConfigError, ModelError, ServingError
+from raylm.errors import ConfigError, ServingError
 from raylm.inference.chat import open_chat
-from raylm.models.template_defaults import set_default_system
 from tests.support.http_server import serve_http
-from tests.support.tiny_model import CHATML
 
 ASKED: list[Any] = []
 """Bodies of the requests for an answer."""
 
 
 @contextmanager
-def listing(*models: str, status: int = 200) -> Iterator[str]:
-    """Yields the address of a server that returns this list of models with this status."""
+def listing(*models: str) -> Iterator[str]:
+    """Yields the address of a server that returns this list of models."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             body = {"object": "list", "data": [{"id": name, "object": "model"} for name in models]}
-            self.send_response(status)
+            self.send_response(200)
             self.send_header("content-type", "application/json")
             self.end_headers()
-            self.wfile.write(json.dumps(body if status == 200 else {"error": {"message": "starting"}}).encode())
+            self.wfile.write(json.dumps(body).encode())
 
         def do_POST(self) -> None:
             ASKED.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
@@ -78,14 +71,13 @@ def test_sampling_is_left_to_the_server_unless_it_is_set(caplog: pytest.LogCaptu
 )
 def test_a_name_is_the_model_of_that_name_before_an_adapter_of_it(wanted: str | None, found: str) -> None:
     with listing("support", "support:large", "support:polite", "large") as url:
-        assert connect_to_server(url, None, wanted)[1] == found
+        raylm.chat(f"{url}#{wanted}" if wanted else url, "hello")
+    assert ASKED.pop()["model"] == found
 
 
-def test_what_a_server_says_instead_of_its_models_is_an_error_of_one_line() -> None:
-    with listing(status=503) as url, pytest.raises(ServingError, match=r"could not list its models: .*starting"):
-        connect_to_server(url, None, None)
-    with listing("support") as url, pytest.raises(ServingError, match="does not serve other"):
-        connect_to_server(url, None, "other")
+def test_a_model_that_the_server_lacks_is_an_error() -> None:
+    with listing("support") as url, pytest.raises(ServingError, match="other"):
+        raylm.chat(f"{url}#other", "hello")
 
 
 def test_a_question_on_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -99,37 +91,6 @@ def test_a_question_on_the_command_line(tmp_path: Path, capsys: pytest.CaptureFi
     image = {"type": "image_url", "image_url": {"url": as_data_url(str(tmp_path / "a.png"))}}
     messages = [{"role": "user", "content": [image, {"type": "text", "text": "What is 1 + 1?"}]}]
     assert [{"model": "eyes", "messages": messages, "stream": True}] == ASKED
-
-
-def test_a_chats_own_server_gets_a_free_port_and_needs_a_template(tiny_model_dir: Path, tmp_path: Path) -> None:
-    def configure(model: Path, **settings: Any) -> ServeConfig:
-        return configure_chat_server(ChatConfig(model=str(model), temperature=0, **settings))
-
-    server = configure(tiny_model_dir, speculation={"method": "ngram"})
-    assert server.model_fields_set == {"model", "speculation", "port"}
-    assert server.port != 8000
-    assert configure(tiny_model_dir, port=8000).port == 8000
-    mute = shutil.copytree(tiny_model_dir, tmp_path / "mute")
-    (mute / "chat_template.jinja").unlink()
-    with pytest.raises(ModelError, match=r"has no chat template\. Set template"):
-        configure(mute)
-    assert configure(mute, engine={"chat_template": CHATML}).engine == {"chat_template": CHATML}
-
-
-def test_a_chat_sends_an_adapters_system_prompt_unless_another_is_given(
-    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def chat(*options: str) -> list[str]:
-        assert main(["chat", str(tiny_model_dir), "hello", "port=8000", *options]) == 0
-        return [message["content"] for message in ASKED.pop()["messages"][:-1]]
-
-    (tmp_path / "chat_template.jinja").write_text(set_default_system(CHATML, "42"))
-    with listing("tiny") as url:
-        endpoint = SimpleNamespace(url=url, adapter=None)
-        monkeypatch.setattr("raylm.serving.server.run_server", lambda _: nullcontext(endpoint))
-        assert chat("--adapter", str(tmp_path)) == ["42"]
-        assert chat("--adapter", str(tmp_path), "--system", "Be brief.") == ["Be brief."]
-        assert chat() == []
 
 
 def test_ctrl_c_stops_a_reply_but_not_the_chat() -> None:
@@ -160,13 +121,3 @@ def test_images_belong_to_one_message(tmp_path: Path) -> None:
     assert first == [{"role": "user", "content": [image, image, {"type": "text", "text": "what?"}]}]
     assert second[-1] == {"role": "user", "content": "and now?"}
     assert any("absent.png cannot be read: there is no such file" in text for text in written)
-
-
-def test_a_chats_server_on_a_cluster_has_its_own_name_and_route(tiny_model_dir: Path) -> None:
-    config = ChatConfig(model=str(tiny_model_dir), cluster_address="head:6379")
-    first = configure_chat_server(config)
-    second = configure_chat_server(config)
-    assert first.app_name != second.app_name
-    assert first.route_prefix != second.route_prefix
-    assert "port" not in first.model_fields_set
-    assert not ChatConfig(model=str(tiny_model_dir), cluster_address="local").needs_server

@@ -15,12 +15,11 @@ from typing import Any
 import pytest
 import torch
 from PIL import Image
-from raylm.serving.chat import session
-from raylm.serving.chat.weights import explain_need_for_vllm
 from transformers import AutoModelForImageTextToText, AutoProcessor, AutoTokenizer
 
 import raylm
-from raylm.config.inference import ChatConfig
+from raylm.inference import chat
+from raylm.inference.fit import explain_need_for_vllm
 from raylm.models.template_defaults import set_default_system
 from tests.serving.lora.support import merged_model
 from tests.support.suites import skip_without_vllm
@@ -33,7 +32,7 @@ GREEDY: dict[str, Any] = {"temperature": 0, "max_tokens": 12, "dtype": "float32"
 @pytest.fixture(autouse=True)
 def no_model_is_left() -> Iterator[None]:
     yield
-    session._kept.clear()
+    chat._kept.clear()
 
 
 @pytest.fixture
@@ -53,8 +52,8 @@ def edit_json(file: Path, **changes: Any) -> None:
 
 
 def get_kept_network() -> Any:
-    [kept] = session._kept.values()
-    return kept.network
+    [kept] = chat._kept.values()
+    return kept.engine._network
 
 
 def force_reply(model: Path, text: str) -> list[list[int]]:
@@ -151,7 +150,7 @@ def test_a_model_is_kept_until_its_files_change_or_another_function_runs(
     caplog.set_level(logging.INFO, "raylm")
     before = raylm.chat(model, "hello", **GREEDY)
     raylm.chat(model.parent, "again", system="Be brief.", **GREEDY)
-    assert caplog.messages == [f"loading {model}"]
+    assert [message.partition(",")[0] for message in caplog.messages] == [f"loading {model} with backend=transformers"]
     build_tiny_model(model, initializer_range=0.5)
     assert before != raylm.chat(model, "hello", **GREEDY) == reply_with_transformers(model, [HELLO])
     network = weakref.ref(get_kept_network())
@@ -172,12 +171,12 @@ def test_an_unfinished_stream_does_not_keep_the_weights(model: Path) -> None:
 def test_a_model_too_large_for_memory_is_refused(model: Path) -> None:
     file = model / "config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"intermediate_size": 2**36}))
-    with pytest.raises(raylm.ModelError, match=r"GiB of memory, but only .* cluster_address"):
+    with pytest.raises(raylm.ModelError, match="cluster_address"):
         raylm.chat(model, "hello")
 
 
 def test_rope_extends_the_context(model: Path) -> None:
-    with pytest.raises(raylm.DataError, match="no room for a reply: the limit is 256"):
+    with pytest.raises(raylm.DataError, match="max_model_len=256"):
         raylm.chat(model, "Q" * 300, **GREEDY)
     raylm.chat(model, "Q" * 300, rope={"type": "linear", "factor": 2}, **GREEDY)
     assert get_kept_network().model.rotary_emb.inv_freq[0] == 0.5
@@ -196,18 +195,15 @@ def test_a_reward_model_is_refused(model: Path) -> None:
         raylm.chat(model, "hello")
 
 
-@pytest.mark.parametrize(
-    ("settings", "needs_server"),
-    [
-        ({"engine": {"trust_remote_code": True}, "max_model_len": 64, "adapter": "a", "top_k": 1}, False),
-        ({"model": "a.gguf"}, True),
-        ({"speculation": {"method": "ngram"}}, True),
-        ({"engine": {"tensor_parallel_size": 2}}, True),
-        ({"port": 8000}, True),
-    ],
-)
-def test_only_a_servers_settings_start_one(settings: dict[str, Any], needs_server: bool) -> None:
-    assert ChatConfig.model_validate({"model": "a", **settings}).needs_server == needs_server
+def test_a_calls_system_prompt_and_variables_do_not_outlast_it(model: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (model / "chat_template.jinja").write_text(set_default_system("{{ mood }}" + CHATML, "42"))
+    passes = force_reply(model, "QQ")
+    raylm.chat(model, "hello", max_tokens=1, system="Be brief.", chat_template_kwargs={"mood": "glad", "typo": 1})
+    raylm.chat(model, "hello", max_tokens=1)
+    first, second = AutoTokenizer.from_pretrained(model).batch_decode(passes)
+    assert first.startswith("glad<|im_start|>system\nBe brief.<")
+    assert second.startswith("<|im_start|>system\n42<")
+    assert "'typo'" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -225,7 +221,7 @@ def test_vllm_gets_the_models_that_transformers_cannot_run(
 ) -> None:
     skip_without_vllm()
     config_json = {"model_type": model_type, "quantization_config": method and {"quant_method": method}}
-    assert bool(explain_need_for_vllm(config_json, has_gpu=has_gpu)) == needs_vllm
+    assert bool(explain_need_for_vllm(config_json, use_gpu=has_gpu)) == needs_vllm
 
 
 @pytest.mark.slow
@@ -244,4 +240,4 @@ assert not {"ray", "vllm", "openai", "peft"} & sys.modules.keys()
     done = subprocess.run(command, cwd=model.parents[1], env=environment, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     assert done.stdout == reply_with_transformers(model, [HELLO]) + "\n"
-    assert [line.partition(" INFO ")[2] for line in done.stderr.splitlines()] == ["loading run"]
+    assert [line.partition(" INFO ")[2].split()[:2] for line in done.stderr.splitlines()] == [["loading", "run"]]

@@ -21,13 +21,13 @@ import torch
 import yaml
 from openai import OpenAI
 from PIL import Image
-from raylm.serving.chat import remote
 from transformers import AutoModelForCausalLM
 
 import raylm
 from examples.vision.tiny import COLORS
 from raylm.cluster.connection import connect_to_ray
 from raylm.data.formats.images import as_data_url
+from raylm.engines.generation import server_backend
 from raylm.engines.vllm_engine import cpu_lacks
 from tests.serving.servers import KEY, PLAIN
 from tests.support import in_process
@@ -234,10 +234,8 @@ def check_structure(cell: Cell) -> None:
 def check_chat(cell: Cell) -> None:
     """A reply that's empty because it ends during the thinking comes with a warning."""
     for max_tokens, warns in ((16, False), (2, cell.model.run in REASONING)):
-        options = {"temperature": 0, "max_tokens": max_tokens}
-        server = remote.ServerConnection(cell.client(), cell.url, cell.served_name, options)
-        with patch.object(remote.logger, "warning") as warning:
-            reply = "".join(remote.stream_from_server(server, [{"role": "user", "content": "hello"}]))
+        with patch.object(server_backend.logger, "warning") as warning:
+            reply = raylm.chat(cell.address, "hello", temperature=0, max_tokens=max_tokens)
         assert warning.called == (not reply) == warns
 
 

@@ -108,7 +108,7 @@ def test_a_wrong_setting_is_named_before_anything_starts(
         resolve_adapters(ServeArgs(model=str(served_model_dir), **settings))
 
 
-@pytest.mark.parametrize("command", [("serve",), ("chat", "kv_cache_gib=2"), ("generate", "hello")])
+@pytest.mark.parametrize("command", [("serve",), ("chat", "backend=vllm"), ("generate", "hello", "backend=vllm")])
 def test_the_commands_refuse_a_wrong_adapter_before_anything_starts(
     served_model_dir: Path,
     two_versions: Path,

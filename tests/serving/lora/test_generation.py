@@ -12,11 +12,11 @@ from raylm.config.inference import ChatConfig
 from raylm.config.serving import ModelArgs
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
+from raylm.engines.generation.codec import TextCodec, read_generation_defaults
 from raylm.models.export.save import export_adapter, export_model
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer
-from raylm.serving.chat.weights import LocalModel
 from raylm.serving.lora.generation import AdapterSampling
 from tests.support.tiny_model import merge
 
@@ -32,12 +32,11 @@ def test_an_adapter_is_saved_and_chats_with_its_exports_settings(tiny_model_dir:
     export_adapter(model, tokenizer, tmp_path / "adapter", ends)
     export_model(merge(model), tokenizer, tmp_path / "export", dtype=torch.float32, end_tokens=ends)
     config = ChatConfig(model=source.path, adapter=str(tmp_path / "adapter"))
-    chat = LocalModel(source, config)
-    assert chat.generation_defaults == json.loads((tmp_path / "export" / FILE).read_text())
-    assert 77 in chat.end_token_ids
+    assert read_generation_defaults(config) == json.loads((tmp_path / "export" / FILE).read_text())
+    assert 77 in TextCodec(config).end_token_ids
     (tmp_path / "adapter" / FILE).unlink()
-    assert LocalModel(source, config).generation_defaults["temperature"] == 0.3
-    assert "temperature" not in LocalModel(source, ChatConfig(model=source.path)).generation_defaults
+    assert read_generation_defaults(config)["temperature"] == 0.3
+    assert "temperature" not in read_generation_defaults(ChatConfig(model=source.path))
 
 
 @pytest.mark.parametrize(

@@ -244,13 +244,13 @@ def test_usage_of_an_adapter_comes_once_at_the_end(server: Running) -> None:
     assert not any(chunk.usage for chunk in server.client().chat.completions.create(**request, stream=True))
 
 
-def test_the_terminal_talks_to_an_adapter(server: Running, tmp_path: Path) -> None:
-    (tmp_path / "key").write_text(KEY)
+def test_the_terminal_talks_to_an_adapter(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("VLLM_API_KEY", KEY)
 
     def said(model: str | None) -> str:
         lines = iter(["why", "/quit"])
         out = io.StringIO()
-        config = ChatConfig(model=server.url, api_key_file=str(tmp_path / "key"), max_tokens=8, adapter=model)
+        config = ChatConfig(model=f"{server.url}#{model}" if model else server.url, max_tokens=8)
         with open_chat(config) as chat:
             chat_in_terminal(chat, read=lambda _: next(lines), write=out.write)
         return out.getvalue()

@@ -1,0 +1,94 @@
+"""How a run and its base are loaded, for published models on described machines."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raylm
+from raylm.cluster.hardware import Gpu, Hardware
+from raylm.config.inference import InferenceConfig
+from raylm.errors import ModelError
+from raylm.inference.fit import fit_models, fit_to_vllm
+from raylm.inference.plan import GenerationLoad, plan_engines
+from raylm.models.export.probe import Probe
+from raylm.models.resolved import ResolvedModel
+from tests.engines.test_tensor_parallel import AWQ, write_model
+from tests.support import in_process
+from tests.support.machines import H100, MODELS, RTX_4090, T4
+from tests.support.stages import configure_sft
+
+FILE_GIB = {"Llama 8B": 15, "gpt-oss-20b": 39, "Qwen3 32B": 61, "Llama 70B": 132}
+
+
+def describe_run(folder: Path, name: str, method: str, lost_in: tuple[str, ...] = ()) -> list[ResolvedModel]:
+    """Returns a base, and a run whose export loses its update in the precisions `lost_in`."""
+    base, export = (write_model(folder / part, MODELS[name], FILE_GIB[name]) for part in ("base", "export"))
+    (folder / "adapter").mkdir()
+    Probe([], [], [], kept_ratio=1.0, dtype_ratios=dict.fromkeys(lost_in, 0.5)).write(folder / "export")
+    run = ResolvedModel("run", export, str(folder / "adapter"), base, is_qlora=method == "qlora")
+    return [ResolvedModel("base", base), run]
+
+
+def fit(
+    models: list[ResolvedModel], gpu: Gpu | None, count: int = 1, *, can_split: bool = True, **settings: Any
+) -> list[InferenceConfig]:
+    configs = [InferenceConfig(model=str(model.weights), use_gpu=True, **settings) for model in models]
+    return fit_models(models, configs, Hardware(gpu, (count,), (count,)), is_here=False, can_split=can_split)
+
+
+@pytest.mark.parametrize(
+    ("name", "method", "lost_in", "gpu", "count", "expected"),
+    [
+        ("Llama 8B", "qlora", (), RTX_4090, 1, ("export", "bfloat16", False, 1)),
+        ("Llama 8B", "qlora", (), T4, 1, ("base", "float16", True, 1)),
+        ("Llama 8B", "qlora", (), T4, 2, ("export", "float16", False, 2)),
+        ("gpt-oss-20b", "qlora", (), RTX_4090, 1, ("base", "bfloat16", True, 1)),
+        ("Qwen3 32B", "qlora", (), RTX_4090, 1, ("base", "bfloat16", True, 1)),
+        ("Llama 70B", "lora", (), H100, 8, ("export", "bfloat16", False, 2)),
+        ("Llama 8B", "lora", ("bf16",), H100, 1, ("export", "float16", False, 1)),
+        ("Llama 8B", "lora", ("bf16", "fp16"), H100, 1, ("export", "float32", False, 1)),
+        ("Llama 8B", "lora", ("bf16", "fp16"), RTX_4090, 2, ("base", "bfloat16", False, 1)),
+        ("Llama 8B", "lora", (), None, 1, ("export", "auto", False, 1)),
+        ("Llama 8B", "lora", ("bf16",), None, 1, ("export", "float16", False, 1)),
+    ],
+)
+def test_a_run_gets_the_first_form_that_fits_and_its_base_the_same_precision(
+    tmp_path: Path, name: str, method: str, lost_in: tuple[str, ...], gpu: Gpu | None, count: int, expected: object
+) -> None:
+    base, run = fit(describe_run(tmp_path, name, method, lost_in), gpu, count)
+    assert (Path(run.model).name, run.dtype, run.load_in_4bit, run.engine.get("tensor_parallel_size", 1)) == expected
+    assert bool(run.adapter) == (run.model == base.model)
+    assert (base.dtype, base.load_in_4bit, base.adapter) == (run.dtype, run.load_in_4bit, None)
+
+
+def test_a_model_that_cannot_fit_is_refused_with_advice_that_works(tmp_path: Path) -> None:
+    models = describe_run(tmp_path, "Llama 8B", "lora")[1:]
+    with pytest.raises(ModelError, match="load_in_4bit=true") as raised:
+        fit(models, T4)
+    assert raised.value.where == "run"
+    assert fit(models, T4, load_in_4bit=True)[0].adapter == models[0].adapter
+    with pytest.raises(ModelError, match="raylm serve"):
+        fit(models, T4, 2, can_split=False)
+
+
+def test_vllm_gets_no_4bit_files_in_fp32(tmp_path: Path) -> None:
+    for quantization, dtype in ((AWQ, "bfloat16"), ({}, "float32")):
+        model = write_model(tmp_path, MODELS["Llama 8B"] | quantization, 1)
+        config = InferenceConfig(model=model, dtype="float32", use_gpu=False)
+        assert fit_to_vllm([config], Hardware(), may_change_dtype=True)[0].dtype == dtype
+
+
+def test_a_real_qlora_run_chats_with_its_rope_in_less_memory_than_its_export(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = tmp_path / "run"
+    in_process.train(configure_sft(tiny_model_dir, run), ["method=qlora", "model.rope={type: linear, factor: 2}"])
+    room = 0.9 * (tiny_model_dir / "model.safetensors").stat().st_size
+    monkeypatch.setattr("raylm.inference.fit.read_free_host_bytes", lambda: room)
+    for name in (run, run / "adapter"):
+        (plan,) = plan_engines([InferenceConfig(model=str(name), dtype="float32")], GenerationLoad())
+        assert (plan.config.load_in_4bit, plan.config.rope.factor) == (True, 2)
+    raylm.chat(run, "Q" * 300, max_tokens=2, dtype="float32")
+    with pytest.raises(ModelError):
+        raylm.chat(run, "hello", load_in_4bit=False, dtype="float32")
