@@ -42,7 +42,9 @@ def _evaluate(options: Namespace) -> int:
             result = raylm.compare(*options.compare)
         else:
             config = load_config(EvaluateConfig, options.config, options.overrides)
-            if options.fail_if and not config.against:
+            from raylm.evaluation.candidates import locate_models
+
+            if options.fail_if and len(locate_models(config)) < 2:
                 raise ConfigError("--fail-if worse", "needs a model to compare with.", "Add --against MODEL.")
             result = raylm.evaluate(config)
     print(json.dumps(dataclasses.asdict(result)) if options.json else result)

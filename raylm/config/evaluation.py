@@ -6,9 +6,9 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location, Mark
 from raylm.config.data import EvalSourceConfig, EvalSources, wrap_in_list, wrap_path_in_section
-from raylm.config.placement import ActorPlacementConfig
+from raylm.config.inference import BatchSamplingConfig, InferenceConfig
 from raylm.config.rollout import RewardSources
-from raylm.config.shared import RopeConfig
+from raylm.storage.urls import is_server_url
 
 HARNESS = "lm_eval:"
 """Name prefix for lm-evaluation-harness tasks."""
@@ -93,25 +93,18 @@ class PeriodicEvaluationConfig(BaseConfig):
     """Maximum number of questions per task."""
 
 
-class EvaluateConfig(ActorPlacementConfig):
+class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Configuration for `raylm evaluate`: a model, tasks or datasets, and a model to compare with.
 
     Example:
         config = raylm.EvaluateConfig(model="runs/mine", tasks=("arc_easy",), max_rows=200)
     """
 
-    HINTS = {
-        "limit": "Did you mean max_rows?",
-        "max_model_len": "Did you mean max_seq_len?",
-        "dtype": "Did you mean precision?",
-    }
+    HINTS = {"limit": "Did you mean max_rows?", "overwrite": "Remove it: an evaluation never replaces results."}
 
-    model: Location = Field(min_length=1)
-    """Run directory, Hub ID, folder, GGUF file, or an OpenAI-compatible server's URL with the model name after #, such
-    as `https://api.openai.com/v1#gpt-4.1-mini`."""
-    against: Annotated[Location, Field(min_length=1)] | None = None
-    """Model to compare with, such as the base model. Both get the same questions, and the report shows the
-    differences."""
+    against: Annotated[Location, Field(min_length=1)] | None = "auto"
+    """Model to compare with on the same questions, or null for none. `auto` is the model that a run started from. It
+    gets all of `model`'s settings except `adapter` and `revision`."""
     tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list)] = ()
     """Built-in tasks (listed in docs/evaluation.md), YAML files that define your own, or lm-evaluation-harness tasks
     such as `lm_eval:mmlu`."""
@@ -143,59 +136,31 @@ class EvaluateConfig(ActorPlacementConfig):
     max_rows: int | None = Field(default=None, ge=1)
     """Maximum rows per task or dataset, sampled evenly across the file."""
     output: LocalPath = "runs/evals"
-    """Results folder, with one subfolder per model and one JSON Lines file per task."""
-    overwrite: bool = False
-    """Replace results from a different version of the model, data or task. Results that are still valid are kept."""
+    """Folder for the reports, each model's results, and the cache."""
     resume: bool | Literal["auto"] = False
     """Resume an interrupted evaluation of a server. Set it only if the URL still serves the same model. Other models
     always resume."""
-    template: str = "auto"
-    """Chat template; see `data.template`."""
-    chat_template_kwargs: dict[str, bool | int | float | str] = {}
-    """Chat template variables, such as {enable_thinking: false}. A server gets them with each request."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"
     """Which tokens count toward a conversation's loss; see `data.loss_on`."""
     allow_special_tokens: bool = False
     """When computing losses, tokenize special tokens in messages as control tokens; see `data.allow_special_tokens`."""
-    max_seq_len: Annotated[int, Field(ge=8)] | None = None
+    max_model_len: Annotated[int, Field(ge=8)] | None = None
     """Maximum tokens per row. Longer plain text is scored in chunks; other long rows are skipped and counted. Default:
     the model's or server's limit."""
-    rope: RopeConfig | None = None
-    """Extends the context length of both `model` and `against` with RoPE scaling; see `model.rope`. Default: each
-    model's own scaling. A server needs it at startup instead."""
-    trust_remote_code: bool = False
-    """Run Python code from the repositories of `model`, `against` and `tokenizer`. Enable it only for authors you
-    trust."""
-    precision: Literal["auto", "bf16", "fp32"] = "auto"
-    """Compute precision; see `training.precision`."""
-    num_replicas: int = Field(default=1, ge=1)
-    """Number of model copies to run in parallel, each on its own GPU if the nodes have GPUs."""
     allow_code: bool = False
     """Allow tasks that run generated code, such as `humaneval`."""
-    api_key_env: str | None = None
-    """Environment variable with the API key, if the model is a server URL. Default: OPENAI_API_KEY for OpenAI and
-    OPENAI_BASE_URL, VLLM_API_KEY for localhost, and no key for other servers."""
     against_api_key_env: str | None = None
-    """The same for `against`. It falls back to `api_key_env` only if the comparison has a single server."""
+    """Environment variable with the API key for `against`. Default: `api_key_env`, if there's only one server."""
     tokenizer: Annotated[Location, Field(min_length=1), Mark.MODEL] | None = None
     """Run directory, folder or Hub ID with the tokenizer and chat template of a served model or adapter, for losses and
     tasks with choices. The weights aren't needed. Default: the path or Hub ID that the server has loaded."""
-    request_options: dict[str, Any] = {"temperature": 0}
-    """Parameters for requests to a server. Use {} if it doesn't support temperature, or null to omit a parameter that
-    raylm would send. Losses and multiple-choice tasks use only `extra_headers`, `extra_query` and `timeout`."""
-    use_gpu: bool | Literal["auto"] = "auto"
-    """Run the model on GPUs. `auto` does so if the matching nodes have any GPU, or if `accelerator_type` is set."""
-    cluster_address: str | None = None
-    """Address of a running Ray cluster. The default is the same as for `cluster.address`."""
 
     @model_validator(mode="after")
     def check_tasks(self) -> Self:
         if self.rewards and not self.data and (self.tasks or self.suite):
             raise ValueError("rewards need a dataset to generate completions for. Set data")
-        if self.scores_answers and (self.rewards or (not self.data and (self.tasks or self.suite))):
-            raise ValueError("exact_match, chrf and finished apply only to data without rewards. Remove metrics")
         return self
 
     @model_validator(mode="after")
@@ -203,6 +168,15 @@ class EvaluateConfig(ActorPlacementConfig):
         if self.rope and self.rope.type == "dynamic":  # Transformers keeps the frequencies of the longest row so far
             raise ValueError("rope.type=dynamic would make a row's score depend on other rows. Use yarn or ntk instead")
         return self
+
+    def for_model(self, planned: InferenceConfig) -> Self:
+        """Returns the settings for scoring one model, without the other's URL, which may hold secrets."""
+        return self.model_copy(update={**dict(planned), "against": None})
+
+    @property
+    def has_server(self) -> bool:
+        """Whether either model is a server's URL."""
+        return self.is_server or is_server_url(self.against or "")
 
     @property
     def scores_answers(self) -> bool:

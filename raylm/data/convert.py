@@ -8,8 +8,10 @@ from typing import Any
 import pyarrow as pa
 
 from raylm.config.data import DataConfig
+from raylm.config.objective import PAIRS
 from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_unused_content, iterate_rows, parse_text
 from raylm.errors import DataError
@@ -51,7 +53,7 @@ def format_standalone_rows(rows: pa.Table, files: Sequence[SourceFile], role_map
     """Returns JSON Lines that give the same tokens as these rows, from any folder and without their datasets' settings.
 
     Args:
-        rows: Valid SFT rows, as RAW_SCHEMA.
+        rows: Valid SFT rows or preference pairs, as RAW_SCHEMA.
     """
     lines = []
     for raw in rows.to_pylist():
@@ -62,6 +64,8 @@ def format_standalone_rows(rows: pa.Table, files: Sequence[SourceFile], role_map
 
 
 def _to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:
+    if classify_row(row) == PAIRS:
+        return _to_pair_object(row, path)
     if row.kind == "tokens":
         return {"input_ids": row.tokens[0], "labels": row.tokens[1]}
     if row.kind == "image_text":
@@ -69,6 +73,16 @@ def _to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:
     if row.kind == "conversation" and (texts := row.find_prompt_and_completion()):
         return {"question": texts[0], "answer": texts[1]}  # unlike a message, it may already have the chat template
     return _to_json_object(row, path)
+
+
+def _to_pair_object(row: ParsedRow, path: str) -> dict[str, Any]:
+    pair = {key: row.fields[key] for key in ("tools", "chat_template_kwargs", "margin") if key in row.fields}
+    prompt = row.fields.get("prompt") or [{"role": "user", "content": row.fields["input"]}]
+    for key, messages in zip(("prompt", "chosen", "rejected"), (prompt, *select_pair(row)), strict=True):
+        pair[key] = [_locate_images(message, path) for message in messages]
+    if row.has_text_prompt and prompt == [{"role": "user", "content": prompt[0]["content"]}]:
+        pair["prompt"] = prompt[0]["content"]  # it may already have the chat template
+    return pair
 
 
 def _locate_images(message: Mapping[str, Any], path: str) -> dict[str, Any]:

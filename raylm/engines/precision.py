@@ -98,5 +98,5 @@ def _works_in_fp16(adapter: Probe | None) -> bool:
 
 def _advise_dtype(probe: Probe) -> str:
     if probe.loses_change_in("fp16"):
-        return "dtype=float32 (`raylm evaluate`: precision=fp32), which needs twice the memory"
+        return "dtype=float32, which needs twice the memory"
     return "dtype=float16"

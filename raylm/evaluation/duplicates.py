@@ -2,21 +2,22 @@
 
 These results are informational, because different questions about one document also look like near duplicates.
 
-A run's near duplicates are stored next to its results, so `--compare` needs neither the run nor its data. Each entry
-records the digest of the results it belongs to.
+A run's near duplicates are stored next to its results, so `--compare` needs neither the run nor its data.
 """
 
-import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
+from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
-from raylm.evaluation.report import Results, TaskResult, summarize_results
+from raylm.evaluation.jobs import Job
+from raylm.evaluation.report import TaskResult, summarize_results
+from raylm.evaluation.results import Results
 from raylm.evaluation.statistics import MIN_ROWS
-from raylm.evaluation.training_rows import EvaluatedRows, search_training_rows
+from raylm.evaluation.training_rows import convert_questions, convert_rows, search_training_rows
 from raylm.models.resolved import Ancestor
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import format_path
@@ -68,37 +69,24 @@ class DuplicateReport:
         ]
 
 
-@dataclass(frozen=True, slots=True)
-class _StoredDuplicates:
-    results_digest: str
-    by_run: list[tuple[str, NearDuplicates]]
-    """The location and the result of each of the model's ancestors, its own run first."""
-
-    @property
-    def is_complete(self) -> bool:
-        return not any(duplicates.problem for _, duplicates in self.by_run)
+_Stored = dict[str, list[tuple[str, NearDuplicates]]]
+"""Task -> the location and the result of each of the model's ancestors, its own run first."""
+_JSON = TypeAdapter(_Stored)
 
 
-_JSON = TypeAdapter(dict[str, _StoredDuplicates])
-
-
-def store_near_duplicates(
-    ancestors: Sequence[Ancestor], folder: Path, tasks: Mapping[str, EvaluatedRows], address: str | None
-) -> None:
-    """Searches every stage's training data for each task's rows, unless these results were already checked.
-
-    Args:
-        folder: Holds the model's results.
-        address: The Ray cluster, used only for large datasets.
-    """
+def store_near_duplicates(config: EvaluateConfig, runs: Sequence[Ancestor], jobs: Sequence[Job], folder: Path) -> None:
+    """Searches every stage's training data for each job's rows, unless the results in `folder` were already checked."""
     stored = _read_stored(folder)
-    pending = {name: task for name, task in tasks.items() if name not in stored or not stored[name].is_complete}
+    pending = {}
+    for job in jobs:
+        if job.name not in stored or any(found.problem for _, found in stored[job.name]):
+            rows = job.source_rows
+            pending[job.name] = convert_rows(rows, job.files, config.role_map) if rows else convert_questions(job.rows)
     if not pending:
         return
-    searches = [(format_path(run.location), search_training_rows(run, pending, address)) for run in ancestors]
+    searches = [(format_path(run.location), search_training_rows(run, pending, config.cluster_address)) for run in runs]
     for name in pending:
-        by_run = [(location, found[name]) for location, found in searches]
-        stored[name] = _StoredDuplicates(_digest_results(folder, name), by_run)
+        stored[name] = [(location, found[name]) for location, found in searches]
     write_atomically(folder / DUPLICATES_FILE, _JSON.dump_json(stored))
 
 
@@ -108,7 +96,7 @@ def read_near_duplicates(folders: Mapping[str, Path], models: Mapping[str, Resul
     for model, folder in folders.items():
         for task, entry in _read_stored(folder).items():
             if all(task in results for results in models.values()):
-                for index, (location, duplicates) in enumerate(entry.by_run):
+                for index, (location, duplicates) in enumerate(entry):
                     label = f"{location}, an earlier stage of {model}" if index else model
                     rows.setdefault(task, {})[label] = duplicates
     return rows
@@ -141,15 +129,8 @@ def summarize_without_duplicates(
     return DuplicateReport(rows, [result for result in reduced if result.task in reduced_tasks], too_few)
 
 
-def _read_stored(folder: Path) -> dict[str, _StoredDuplicates]:
-    """Returns the entry of each task whose results have not been replaced since."""
+def _read_stored(folder: Path) -> _Stored:
     try:
-        stored = _JSON.validate_json((folder / DUPLICATES_FILE).read_bytes())
+        return _JSON.validate_json((folder / DUPLICATES_FILE).read_bytes())
     except (FileNotFoundError, ValidationError):
         return {}
-    return {task: entry for task, entry in stored.items() if entry.results_digest == _digest_results(folder, task)}
-
-
-def _digest_results(folder: Path, task: str) -> str:
-    file = folder / f"{task}.jsonl"
-    return hashlib.sha256(file.read_bytes()).hexdigest() if file.is_file() else ""

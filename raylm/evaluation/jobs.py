@@ -1,27 +1,30 @@
 """Reads an evaluation's tasks and datasets before any model is loaded."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raylm.config.data import EvalSourceConfig
-from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.config.evaluation import ANSWER_METRICS, EvaluateConfig, TaskConfig
 from raylm.config.objective import LABELED, PAIRS
+from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.cache import compute_key
 from raylm.data.duplicates.texts import read_row_text
+from raylm.data.formats.content import PromptUse
+from raylm.data.formats.images import inspect_image, locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.sources.rows import read_first_rows
+from raylm.data.sources.rows import parse_text, read_first_rows
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ConfigError, DataError
-from raylm.evaluation.api_client import is_server_url
-from raylm.evaluation.generative import check_task_rewards
 from raylm.evaluation.harness import read_task
+from raylm.evaluation.statistics import METRICS, check_metrics
 from raylm.evaluation.tasks import (
     DATASET_PROMPT,
     SourceRow,
@@ -34,7 +37,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_models
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Job:
     """A task or dataset to evaluate.
 
@@ -42,6 +45,7 @@ class Job:
         rows: A Question for each row of a task, or a SourceRow for each row of a dataset.
         task: None for a dataset whose own text is scored.
         source_rows: The rows of a dataset, whose `file` is an index into `files`. Empty for a task.
+        digests: Row id -> a digest of its content. Two results are compared only if they have the same one.
     """
 
     name: str
@@ -49,6 +53,12 @@ class Job:
     rows: Sequence[Any]
     task: TaskConfig | None = None
     source_rows: Sequence[SourceRow] = ()
+    digests: Mapping[int, str] = field(default_factory=dict)
+
+    @property
+    def ids(self) -> list[int]:
+        """The id of each row."""
+        return list(self.digests)
 
     @property
     def is_generative(self) -> bool:
@@ -59,6 +69,34 @@ class Job:
     def has_pairs(self) -> bool:
         """Whether the rows are preference pairs to rank."""
         return self.task is None and self.rows[0].is_pair
+
+    @property
+    def metrics(self) -> Sequence[str]:
+        """The metrics that its results will have."""
+        if self.task and self.task.rewards:
+            return ["reward"]
+        if self.is_generative:
+            return ANSWER_METRICS if self.source_rows else ["accuracy"]
+        losses = [name for name, metric in METRICS.items() if metric.value == "nats"]
+        return ["accuracy", *losses] if self.task or self.has_pairs else losses
+
+    def compute_scoring_key(self, config: EvaluateConfig) -> str:
+        """Returns a digest of what the rows' log-likelihoods depend on, apart from the model."""
+        if self.task:
+            return compute_key(self.digests, config.tokenizer, self.task.chat, self.task.per_character)
+        formats = [(self.files[row.file].format, row.raw.format) for row in self.source_rows]
+        settings = {"tokenizer", "role_map", "loss_on", "allow_special_tokens", "sample_completions"}
+        return compute_key(self.digests, formats, config.model_dump(include=settings))
+
+
+def list_dataset_files(jobs: Iterable[Job]) -> list[SourceFile]:
+    """Returns the files that scored dataset rows refer to."""
+    return [file for job in jobs if job.task is None for file in job.files]
+
+
+def has_chat_task(jobs: Iterable[Job]) -> bool:
+    """Returns whether a task needs the chat template."""
+    return any(job.task and job.task.chat for job in jobs)
 
 
 def read_task_jobs(config: EvaluateConfig) -> list[Job]:
@@ -79,7 +117,7 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list
     """Reads all datasets.
 
     Args:
-        folder: The model's files, from `locate_model_files`. Without them, it's assumed to have a chat template.
+        folder: The model's tokenizer. Without it, it's assumed to have a chat template.
 
     Raises:
         RaylmError: For missing files and rows that do not fit.
@@ -114,11 +152,11 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list
 
 
 def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
-    """Raises RaylmError for rewards that cannot be used, and for two jobs with the same name."""
-    has_server = any(is_server_url(model) for model in (config.model, config.against) if model)
+    """Raises RaylmError for metrics and rewards that cannot be used, and for two jobs with the same name."""
+    check_metrics(config.metrics, {metric for job in jobs for metric in job.metrics})
     for job in jobs:
         if job.task and job.task.rewards:
-            use = check_task_rewards(job.task.rewards, job.rows[0].row, has_server=has_server)
+            use = _check_task_rewards(job.task.rewards, job.rows[0].row, has_server=config.has_server)
             if job.task.data in config.data:  # the prompt of a declared task names its columns
                 warn_about_unused_content(job.files, config.role_map, use)
     names = [job.name for job in jobs]
@@ -127,8 +165,8 @@ def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
             raise ConfigError("data", f"two tasks or datasets are named {name}.", "Set a dataset's `name`.")
 
 
-def digest_rows(job: Job, folders: Sequence[str], *, trust_remote_code: bool) -> dict[int, str]:
-    """Returns a digest of each row by its id. Two results are compared only if they have the same digest.
+def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None]) -> Job:
+    """Returns a job with its `digests`.
 
     Args:
         folders: The models' tokenizer folders. A pretokenized row is identified by the tokens that its ids stand for.
@@ -137,7 +175,7 @@ def digest_rows(job: Job, folders: Sequence[str], *, trust_remote_code: bool) ->
         DataError: They differ between the models.
     """
     if not job.source_rows:
-        return {question.id: question.digest for question in job.rows}
+        return replace(job, digests={question.id: question.digest for question in job.rows})
     digests = {}
     vocabularies: list[dict[str, str]] = []
     for row in job.source_rows:
@@ -145,7 +183,7 @@ def digest_rows(job: Job, folders: Sequence[str], *, trust_remote_code: bool) ->
         text = read_row_text(row.raw, file, {})
         readings = set()
         if text and text.is_tokens:
-            vocabularies = vocabularies or [_load_vocabulary(folder, trust_remote_code) for folder in folders]
+            vocabularies = vocabularies or [_load_vocabulary(config, folder) for folder in folders if folder]
             ids = f"{text.prompt} {text.completion}".split()
             readings = {tuple(map(vocabulary.get, ids)) for vocabulary in vocabularies}
         if len(readings) > 1:
@@ -154,8 +192,42 @@ def digest_rows(job: Job, folders: Sequence[str], *, trust_remote_code: bool) ->
                 "is pretokenized, and the two models' tokenizers read its ids as different text.",
                 "Set data to a file that has the rows as text, or compare models that share a tokenizer.",
             )
-        digests[row.number] = compute_key(row.raw.text, file.columns, *readings)
-    return digests
+        digests[row.number] = compute_key(row.raw.text, file.columns, *readings, *_digest_images(config, row, file))
+    return replace(job, digests=digests)
+
+
+def _digest_images(config: EvaluateConfig, row: SourceRow, file: SourceFile) -> list[str]:
+    with suppress(Exception):  # whatever is wrong with the row becomes its result when it's scored
+        parsed = parse_text(row.raw.text or "", row.raw.format, file, config.role_map)
+        if parsed.kind == "image_text":
+            images = [image for message in parsed.fields["messages"] for image in message.get("images", ())]
+            return [inspect_image(locate_image(image, file.path))[1].partition(" ")[0] for image in images]
+    return []
+
+
+def _check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -> PromptUse:
+    """Validates a task's rewards and returns the columns they receive.
+
+    Args:
+        row: Arguments of the reward functions for one question, as in `Question.row`.
+        has_server: Whether a server generates the completions.
+
+    Raises:
+        ConfigError: A function can't be loaded or needs unavailable arguments.
+        ModelError: A model isn't a reward model.
+    """
+    from raylm.rollouts.checks import check_reward_arguments, check_rewards, find_prompt_use
+
+    rollout_config = RolloutConfig(rewards=rewards)
+    unavailable = {"trainer_state": "it exists only during training"}
+    if has_server:
+        unavailable["completion_ids"] = "a server returns no token ids"
+    try:
+        check_rewards(rollout_config)
+        check_reward_arguments(rollout_config, row, unavailable)
+    except ConfigError as error:
+        raise ConfigError("rewards", error.problem, error.remedy) from None
+    return find_prompt_use(rollout_config)
 
 
 def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile]) -> ParsedRow | None:
@@ -190,7 +262,7 @@ def _build_generative_job(
     return Job(source.metric_name, files, build_dataset_questions(config, files, rows), task, rows)
 
 
-def _load_vocabulary(folder: str, trust_remote_code: bool) -> dict[str, str]:
+def _load_vocabulary(config: EvaluateConfig, folder: str) -> dict[str, str]:
     """Returns the token for each id, which is written as in `RowText`."""
-    tokenizer = load_tokenizer(folder, trust_remote_code=trust_remote_code)
+    tokenizer = load_tokenizer(folder, trust_remote_code=config.trust_remote_code)
     return {str(token_id): token for token, token_id in tokenizer.get_vocab().items()}

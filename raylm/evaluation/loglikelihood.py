@@ -20,8 +20,8 @@ from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.data.tokenization.table import Example
+from raylm.evaluation.results import RowResult
 from raylm.evaluation.tasks import Question, SourceRow, build_messages
-from raylm.inference.result_log import Line
 
 if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource
@@ -57,13 +57,13 @@ class LoglikelihoodScorer(ABC):
         self._shares_prefixes = False
         self._is_reward_model = False
 
-    def score(self, task: TaskConfig | None, rows: Sequence[Any]) -> list[Line]:
+    def score(self, task: TaskConfig | None, rows: Sequence[Any]) -> list[RowResult]:
         """Scores questions, or rows of a dataset if there is no task."""
         if task:
             return self.score_questions(task, rows)
         return self.score_pairs(rows) if rows[0].is_pair else self.score_rows(rows)
 
-    def score_rows(self, rows: Sequence[SourceRow]) -> list[Line]:
+    def score_rows(self, rows: Sequence[SourceRow]) -> list[RowResult]:
         """Scores the assistant turns in dataset rows, using the same tokens and labels as training."""
         from raylm.data.templates.chat import DROPPED_THINKING
         from raylm.data.tokenization.row_tokenizer import OMITTED_TURNS
@@ -116,11 +116,11 @@ class LoglikelihoodScorer(ABC):
             }
         return list(lines.values())
 
-    def score_pairs(self, rows: Sequence[SourceRow]) -> list[Line]:
+    def score_pairs(self, rows: Sequence[SourceRow]) -> list[RowResult]:
         """Scores preference pairs as two-choice questions, using the same tokens as training."""
         from raylm.models.greedy import decode_prompts
 
-        lines: dict[int, Line] = {row.number: {"id": row.number} for row in rows}
+        lines: dict[int, RowResult] = {row.number: {"id": row.number} for row in rows}
         pairs = {}
         for sequence in self._tokenize_rows(rows):
             boundary = sequence["first"]
@@ -140,12 +140,12 @@ class LoglikelihoodScorer(ABC):
             lines[number]["prompt"] = prompt
         return list(lines.values())
 
-    def score_questions(self, task: TaskConfig, questions: Sequence[Question]) -> list[Line]:
+    def score_questions(self, task: TaskConfig, questions: Sequence[Question]) -> list[RowResult]:
         """Chooses an answer to each question."""
         encoded = [self._encode(task, question) for question in questions]
         fitting = [pairs for pairs in encoded if self._check_length(pairs) is None]
         scores = iter(self._compute_likelihoods([_build_sequence(*pair) for pairs in fitting for pair in pairs]))
-        lines = []
+        lines: list[RowResult] = []
         for question, pairs in zip(questions, encoded, strict=True):
             if problem := self._check_length(pairs):
                 lines.append({"id": question.id, "error": problem, "error_kind": "too_long"})
@@ -216,12 +216,12 @@ class LoglikelihoodScorer(ABC):
         raw = [build_raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
         return list(self._row_tokenizer.tokenize(pa.concat_tables(raw)).to_pylist())
 
-    def _rank_pair(self, row: SourceRow, pair: Sequence[TokenSequence], scores: Sequence[float]) -> Line:
+    def _rank_pair(self, row: SourceRow, pair: Sequence[TokenSequence], scores: Sequence[float]) -> RowResult:
         """Returns a pair's result. The chosen side comes first, and a tie counts as wrong."""
         chosen, rejected = scores
         ids = [side.input_ids[side.loss_mask].tolist() for side in pair]
         choices = self._tokenizer.batch_decode(ids, skip_special_tokens=True)
-        line = {
+        line: RowResult = {
             "question": (row.raw.text or "")[:SHOWN_CHARS],
             "choices": choices,
             "expected": 0,
@@ -230,7 +230,7 @@ class LoglikelihoodScorer(ABC):
         }
         if self._is_reward_model:
             return line | {"margin": chosen - rejected}
-        loss = {"log_likelihoods": scores, "nats": -chosen, "bytes": len(choices[0].encode())}
+        loss: RowResult = {"log_likelihoods": scores, "nats": -chosen, "bytes": len(choices[0].encode())}
         return line | loss | self._describe_tokens(ids[0])
 
     def _encode(self, task: TaskConfig, question: Question) -> list[tuple[np.ndarray, np.ndarray]]:
@@ -262,7 +262,7 @@ class LoglikelihoodScorer(ABC):
         parsed = parse_text(row.raw.text or "", row.raw.format, self._files[row.file], self._config.role_map)
         return parsed.kind in ("text", "tokens")
 
-    def _describe_tokens(self, ids: list[int]) -> Line:
+    def _describe_tokens(self, ids: list[int]) -> RowResult:
         """Returns the number of scored tokens, and a digest that shows whether another model has the same ones."""
         return {"tokens": len(ids), "token_digest": compute_key(ids, self._tokenizer.convert_ids_to_tokens(ids))}
 
@@ -297,7 +297,7 @@ class LoglikelihoodScorer(ABC):
         return passes
 
 
-def _choose_answer(task: TaskConfig, question: Question, likelihoods: Sequence[Likelihood]) -> Line:
+def _choose_answer(task: TaskConfig, question: Question, likelihoods: Sequence[Likelihood]) -> RowResult:
     """Returns the result of a question: the choice with the highest log-likelihood, and whether it is correct."""
     values = [likelihood.log_likelihood for likelihood in likelihoods]
     sizes = [len(choice) if task.per_character else 1 for choice in question.choices]
@@ -316,7 +316,7 @@ def _choose_answer(task: TaskConfig, question: Question, likelihoods: Sequence[L
     }
 
 
-def _start_line(row: SourceRow) -> Line:
+def _start_line(row: SourceRow) -> RowResult:
     """Returns the result of a dataset row before its assistant turns are scored. It has the beginning of the row."""
     return {"id": row.number, "question": (row.raw.text or "")[:SHOWN_CHARS], "nats": 0.0, "tokens": 0, "bytes": 0}
 

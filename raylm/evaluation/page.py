@@ -9,7 +9,8 @@ from pydantic import TypeAdapter, ValidationError
 from raylm.data.duplicates.search import DuplicateExample
 from raylm.errors import DataError
 from raylm.evaluation.duplicates import DuplicateReport
-from raylm.evaluation.report import Results, TaskResult, build_results_table, collect_answers, find_unused, format_notes
+from raylm.evaluation.report import TaskResult, build_results_table, collect_answers, find_unused, format_notes
+from raylm.evaluation.results import Results, name_folder
 from raylm.pages.render import render, write_report
 from raylm.storage.files import write_atomically
 
@@ -28,13 +29,13 @@ class ShownAnswers:
 
 @dataclass(frozen=True, slots=True)
 class EvaluationReport:
-    """Everything the report shows. It's self-contained, since a later evaluation may overwrite other folders.
+    """Everything the report shows.
 
     Attributes:
         models: Their names, the new model last.
         table: See `build_results_table`.
         verdicts: One for each row of the table below the headings.
-        answers: Task -> its questions, the largest changes first.
+        answers: Task -> its questions, mistakes and large changes first.
         near_duplicates: Task -> some of its rows that nearly repeat a training row.
     """
 
@@ -50,9 +51,9 @@ _JSON = TypeAdapter(EvaluationReport)
 
 
 def write_evaluation_report(
-    folder: Path, results: Sequence[TaskResult], models: Mapping[str, Results], duplicates: DuplicateReport
+    output: Path, results: Sequence[TaskResult], models: Mapping[str, Results], duplicates: DuplicateReport
 ) -> Path:
-    """Writes the table and answers to report.json and report.html, and returns the HTML file's path."""
+    """Writes report.json and report.html to their own folder in `output`, and returns the HTML file's path."""
     results = [*results, *duplicates.labeled_results]
     report = EvaluationReport(
         models=list(models),
@@ -62,12 +63,14 @@ def write_evaluation_report(
         answers={task: [_split_cells(cells) for cells in rows] for task, rows in collect_answers(models).items()},
         near_duplicates=duplicates.examples,
     )
+    folder = output / name_folder(f"report-{'-vs-'.join(reversed(report.models))}", report)
+    folder.mkdir(exist_ok=True)
     write_atomically(folder / REPORT_DATA_FILE, _JSON.dump_json(report))
     return write_report(folder, f"Evaluation of {report.models[-1]}", render(TEMPLATE, report=report))
 
 
 def read_evaluation_report(folder: Path) -> EvaluationReport:
-    """Reads the report from a model's results folder. Raises DataError."""
+    """Reads the report in a folder. Raises DataError."""
     try:
         return _JSON.validate_json((folder / REPORT_DATA_FILE).read_bytes())
     except (OSError, ValidationError):

@@ -1,21 +1,18 @@
 """Reads evaluation results, compares two models and formats the results table."""
 
-import json
-import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from types import MappingProxyType
 from typing import Literal
 
 from raylm.config.evaluation import ANSWER_METRICS
 from raylm.errors import DataError
+from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.statistics import (
     METRICS,
     Difference,
     Estimate,
-    Line,
     compare_paired,
     compare_with_chance,
     compute_chance_accuracy,
@@ -24,9 +21,6 @@ from raylm.evaluation.statistics import (
 )
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
 from raylm.utils.formatting import align_columns, format_count, join_names
-
-Results = Mapping[str, Sequence[Line]]
-"""Task -> the result of each row."""
 
 Unused = dict[str, dict[str, list[UnusedRows]]]
 """Task -> model -> the rows for which it has no result."""
@@ -72,32 +66,6 @@ class TaskResult:
     lost: list[int] = field(default_factory=list)
 
 
-def read_results(folder: Path, tasks: Sequence[str] = ()) -> dict[str, list[Line]]:
-    """Returns a model's results. tasks: defaults to every task in the folder. Raises DataError."""
-    files = [folder / f"{task}.jsonl" for task in tasks] or sorted(folder.glob("*.jsonl"))
-    if not files:
-        raise DataError(str(folder), "has no results (*.jsonl).", "Use a folder written by `raylm evaluate`.")
-    return {file.name.removesuffix(".jsonl"): _read_lines(file) for file in files}
-
-
-def _read_lines(file: Path) -> list[Line]:
-    lines: list[Line] = []
-    *texts, incomplete_line = file.read_text(encoding="utf-8").split("\n")
-    if incomplete_line:
-        raise DataError(str(file), "is damaged: its last line is incomplete.", "Run the same `raylm evaluate` again.")
-    for number, text in enumerate(texts, 1):
-        try:
-            line = json.loads(text)
-            if "error" not in line and not line.keys() & {"correct", "nats", "reward", "chrf"}:
-                raise ValueError
-            if not all(math.isfinite(line.get(key, 0)) for key in ("nats", "reward", "margin")):
-                line = {"id": line["id"], "error": "its score is NaN or infinite.", "error_kind": "not finite"}
-            lines.append(line)
-        except (ValueError, AttributeError, TypeError):
-            raise DataError(f"{file}: line {number}", "is not a `raylm evaluate` result.") from None
-    return lines
-
-
 def summarize_results(
     models: Mapping[str, Results],
     metrics: Sequence[str] = (),
@@ -131,15 +99,15 @@ def find_unused(models: Mapping[str, Results]) -> Unused:
         ids = dict.fromkeys(line["id"] for results in models.values() for line in results.get(task, ()))
         for model, task_lines in _select_task(models, task).items():
             lines = {line["id"]: line for line in task_lines}
-            missing = {"error": "only the other model has a result.", "error_kind": "missing"}
+            missing: RowResult = {"error": "only the other model has a result.", "error_kind": "missing"}
             if groups := group_unused(lines.get(row, {"id": row, **missing}) for row in ids):
                 unused.setdefault(task, {})[model] = groups
     return unused
 
 
-def _select_task(models: Mapping[str, Results], task: str) -> Mapping[str, Sequence[Line]]:
+def _select_task(models: Mapping[str, Results], task: str) -> Mapping[str, Sequence[RowResult]]:
     """Returns each model's results for a task. A split loses context, so it's an error unless all models share it."""
-    selected = {model: [dict(line) for line in results.get(task, ())] for model, results in models.items()}
+    selected = {model: [line.copy() for line in results.get(task, ())] for model, results in models.items()}
     split_lines = [line for lines in selected.values() for line in lines if "split_at_bytes" in line]
     counts = Counter((line["id"], *line["split_at_bytes"]) for line in split_lines)
     for line in split_lines:
@@ -173,7 +141,7 @@ def _explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
 
 
 def _summarize_task(
-    task: str, models: Mapping[str, Sequence[Line]], metrics: Sequence[str], trained_ids: Collection[int]
+    task: str, models: Mapping[str, Sequence[RowResult]], metrics: Sequence[str], trained_ids: Collection[int]
 ) -> list[TaskResult]:
     scored = [{line["id"]: line for line in lines if "error" not in line} for lines in models.values()]
     common = [row for row in scored[0] if all(row in lines for lines in scored)]
@@ -218,18 +186,18 @@ def _summarize_task(
     return results
 
 
-def _is_reward_model(lines: Sequence[Line]) -> bool:
+def _is_reward_model(lines: Sequence[RowResult]) -> bool:
     return any("margin" in line for line in lines)
 
 
-def _share_byte_counts(aligned: list[list[Line]]) -> list[list[Line]]:
+def _share_byte_counts(aligned: list[list[RowResult]]) -> list[list[RowResult]]:
     """Gives each row its smallest byte count among the models. Otherwise, a chat template that adds predictable text to
     every answer would lower the loss per byte."""
     sizes = [min(line.get("bytes", 0) for line in row) for row in zip(*aligned, strict=True)]
     return [[{**line, "bytes": size} for line, size in zip(lines, sizes, strict=True)] for lines in aligned]
 
 
-def _find_problem(metric: str, old: Sequence[Line], new: Sequence[Line]) -> str:
+def _find_problem(metric: str, old: Sequence[RowResult], new: Sequence[RowResult]) -> str:
     """Returns `TaskResult.problem` for two models' results on the same rows."""
     if not _have_same(old, new, "drops_thinking"):
         return "only one model's chat template keeps the thinking. Remove it from the rows, or compare with rewards"
@@ -242,7 +210,7 @@ def _find_problem(metric: str, old: Sequence[Line], new: Sequence[Line]) -> str:
     return ""
 
 
-def _count_notes(lines: Sequence[Line]) -> dict[str, int]:
+def _count_notes(lines: Sequence[RowResult]) -> dict[str, int]:
     counts = Counter[str]()
     for line in lines:
         if "notes" in line:
@@ -252,7 +220,7 @@ def _count_notes(lines: Sequence[Line]) -> dict[str, int]:
     return dict(counts)
 
 
-def _select_metrics(old: Sequence[Line], new: Sequence[Line], names: Sequence[str]) -> Sequence[str]:
+def _select_metrics(old: Sequence[RowResult], new: Sequence[RowResult], names: Sequence[str]) -> Sequence[str]:
     """Returns the metrics to report.
 
     Losses per token are comparable only if both models have the same tokens.
@@ -275,11 +243,11 @@ def _select_metrics(old: Sequence[Line], new: Sequence[Line], names: Sequence[st
     return ["nll_per_byte"]
 
 
-def _have_same_tokens(old: Sequence[Line], new: Sequence[Line]) -> bool:
+def _have_same_tokens(old: Sequence[RowResult], new: Sequence[RowResult]) -> bool:
     return _have_same(old, new, "tokens", "token_digest")
 
 
-def _have_same(old: Sequence[Line], new: Sequence[Line], *keys: str) -> bool:
+def _have_same(old: Sequence[RowResult], new: Sequence[RowResult], *keys: str) -> bool:
     return all(before.get(key) == after.get(key) for before, after in zip(old, new, strict=True) for key in keys)
 
 
@@ -364,7 +332,7 @@ def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
 
 
 def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, str]]]:
-    """Returns the models' answers side by side for each task, largest changes first.
+    """Returns the models' answers side by side for each task. Wrong answers come first, then the largest changes.
 
     An answer is a choice, a completion, or the part of it that a pattern extracts. Choices are listed only if they have
     changed, after the generative tasks.
@@ -379,11 +347,11 @@ def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, s
     for task in new:
         before = {line["id"]: line for line in old.get(task, ()) if "answer" in line}
         after = {line["id"]: line for line in new[task] if "answer" in line}
-        changes = {row: _compute_change(before[row], after[row]) for row in after if row in before}
+        changes = {row: _get_score(after[row]) - _get_score(before[row]) for row in after if row in before}
         if len(models) > 1 and any("correct" in line for line in after.values()):
             changes = {row: change for row, change in changes.items() if change}
         shown[task] = []
-        for row in sorted(changes, key=lambda row: -abs(changes[row]))[:_SHOWN_ROWS]:
+        for row in sorted(changes, key=lambda row: _rank_answer(after[row], changes[row]))[:_SHOWN_ROWS]:
             cells = {
                 "question": str(after[row].get("prompt", after[row]["question"])),
                 "expected": _format_answer(after[row], "expected"),
@@ -399,7 +367,7 @@ def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, s
 def format_answers(answers: Mapping[str, Sequence[Mapping[str, str]]]) -> list[str]:
     """Formats the first few answers for a terminal, from the first task that has any."""
     for task, rows in answers.items():
-        lines = [f"\nanswers to {task}, largest changes first:"]
+        lines = [f"\nanswers to {task}, mistakes and large changes first:"]
         for row in rows[:_PRINTED_ROWS]:
             lines += ["", *align_columns([[key, _shorten(text)] for key, text in row.items() if text])]
         return [*lines, ""]
@@ -411,18 +379,17 @@ def _shorten(text: str) -> str:
     return line if len(line) <= _LINE_CHARS else f"{line[:_LINE_CHARS]}…"
 
 
-def _compute_change(before: Line, after: Line) -> float:
-    """Returns by how much a row has become better."""
-    if "reward" in after:
-        return float(after["reward"] - before["reward"])
-    if "chrf" in after:
-        return float(after["chrf"] - before["chrf"])
-    if "correct" in after:
-        return float(after["correct"]) - float(before["correct"])
-    return float(before["nats"] - after["nats"])
+def _rank_answer(line: RowResult, change: float) -> tuple[bool, float, float]:
+    return line.get("correct", line.get("exact_match", False)), -abs(change), _get_score(line)
 
 
-def _describe_change(line: Line, change: float) -> str:
+def _get_score(line: RowResult) -> float:
+    """Returns how good a row's result is. Higher is better."""
+    scores = (line.get("reward"), line.get("chrf"), line.get("correct"))
+    return next((float(score) for score in scores if score is not None), -line.get("nats", 0.0))
+
+
+def _describe_change(line: RowResult, change: float) -> str:
     if "reward" in line:
         return f"reward {change:+.4g}"
     if "chrf" in line:
@@ -432,7 +399,6 @@ def _describe_change(line: Line, change: float) -> str:
     return f"loss {-change:+.4g} nats"
 
 
-def _format_answer(line: Line, key: str) -> str:
-    if "choices" in line:
-        return str(line["choices"][line[key]])
-    return str(line.get(key, ""))
+def _format_answer(line: RowResult, key: Literal["expected", "answer"]) -> str:
+    value = line.get(key, "")
+    return line["choices"][value] if "choices" in line and isinstance(value, int) else str(value)

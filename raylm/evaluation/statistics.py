@@ -6,13 +6,14 @@ would ignore that most questions are easy or difficult for both models, and woul
 
 import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Literal
 
 import numpy as np
 
-Line = Mapping[str, Any]
+from raylm.errors import ConfigError
+from raylm.evaluation.results import RowResult
 
 Z = 1.959964
 """The normal quantile for 95% confidence intervals on accuracy."""
@@ -30,11 +31,15 @@ class Metric:
         value: Key of the numerator in the result of a row.
         size: Key of the denominator. Without it, the metric is the mean of the rows.
         exp: Whether the metric is the exponential of the ratio.
+        low: The smallest possible value.
+        high: The largest possible value.
     """
 
-    value: str
-    size: str = ""
+    value: Literal["correct", "nats", "reward", "exact_match", "chrf", "finished"]
+    size: Literal["tokens", "bytes"] | None = None
     exp: bool = False
+    low: float = 0.0
+    high: float = math.inf
 
     @property
     def is_accuracy(self) -> bool:
@@ -50,12 +55,12 @@ class Metric:
 METRICS = {
     "accuracy": Metric(value="correct"),
     "nll": Metric(value="nats", size="tokens"),
-    "perplexity": Metric(value="nats", size="tokens", exp=True),
+    "perplexity": Metric(value="nats", size="tokens", exp=True, low=1.0),
     "nll_per_byte": Metric(value="nats", size="bytes"),
     "nll_per_completion": Metric(value="nats"),
-    "reward": Metric(value="reward"),
+    "reward": Metric(value="reward", low=-math.inf),
     "exact_match": Metric(value="exact_match"),
-    "chrf": Metric(value="chrf"),
+    "chrf": Metric(value="chrf", high=100.0),
     "finished": Metric(value="finished"),
 }
 
@@ -80,7 +85,17 @@ class Difference(Estimate):
     p_value: float
 
 
-def estimate_metric(metric: Metric, lines: Sequence[Line]) -> Estimate:
+def check_metrics(requested: Sequence[str], available: Collection[str]) -> None:
+    """Raises ConfigError for a metric that no task has."""
+    for name in requested:
+        if name not in available:
+            remedy = f"Use one of: {', '.join(sorted(available))}."
+            if name == "accuracy" and "reward" not in available:
+                remedy = "For the share of correct answers to your data, set metrics=exact_match."
+            raise ConfigError("metrics", f"none of these tasks or datasets has {name}.", remedy)
+
+
+def estimate_metric(metric: Metric, lines: Sequence[RowResult]) -> Estimate:
     """Returns a metric of one model."""
     value, influence = _compute_ratio(metric, lines)
     count = len(lines)
@@ -88,12 +103,12 @@ def estimate_metric(metric: Metric, lines: Sequence[Line]) -> Estimate:
         center = value + Z**2 / (2 * count)
         scale = 1 + Z**2 / count
         margin = Z * math.sqrt(value * (1 - value) / count + Z**2 / (4 * count**2))
-        return Estimate(value, (center - margin) / scale, (center + margin) / scale)
+        return Estimate(value, max(0.0, (center - margin) / scale), min(1.0, (center + margin) / scale))
     margin = _compute_t_margin(influence)
-    return Estimate(value, value - margin, value + margin)
+    return Estimate(value, max(metric.low, value - margin), min(metric.high, value + margin))
 
 
-def compare_paired(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> Difference:
+def compare_paired(metric: Metric, old: Sequence[RowResult], new: Sequence[RowResult]) -> Difference:
     """Compares two models on the same rows, given in the same order.
 
     Accuracy: exact McNemar test, and the interval of Agresti and Min (doi:10.1002/sim.1781). Other metrics: a paired
@@ -116,10 +131,11 @@ def compare_paired(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> 
     influence = new_influence - old_influence
     p_value = _run_permutation_test(metric, old, new) if len(new) < MIN_ROWS else _run_t_test(change, influence)
     margin = _compute_t_margin(influence)
-    return Difference(change, change - margin, change + margin, p_value)
+    span = metric.high - metric.low
+    return Difference(change, max(-span, change - margin), min(span, change + margin), p_value)
 
 
-def compare_with_chance(lines: Sequence[Line]) -> Difference:
+def compare_with_chance(lines: Sequence[RowResult]) -> Difference:
     """Compares the accuracy on two-choice questions with 50%, using an exact binomial test."""
     score = estimate_metric(METRICS["accuracy"], lines)
     num_correct = sum(line["correct"] for line in lines)
@@ -145,7 +161,7 @@ def correct_p_values(p_values: Sequence[float]) -> list[float]:
     return corrected
 
 
-def compute_chance_accuracy(lines: Sequence[Line]) -> float | None:
+def compute_chance_accuracy(lines: Sequence[RowResult]) -> float | None:
     """Returns the accuracy of guessing: at random or, if all questions have the same choices, by always picking the
     most common answer. None for rows without choices."""
     sizes = [len(line.get("choices", ())) for line in lines]
@@ -174,7 +190,7 @@ def _run_t_test(change: float, influence: np.ndarray) -> float:
     return 2 * float(stats.t.sf(abs(change) / error, len(influence) - 1)) if error else float(change == 0)
 
 
-def _run_permutation_test(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> float:
+def _run_permutation_test(metric: Metric, old: Sequence[RowResult], new: Sequence[RowResult]) -> float:
     """Returns the fraction of all ways to swap the results of rows between the models that give a difference at least
     as large as the observed one."""
     differences = []
@@ -187,7 +203,7 @@ def _run_permutation_test(metric: Metric, old: Sequence[Line], new: Sequence[Lin
     return sum(size >= observed or math.isclose(size, observed) for size in differences) / len(differences)
 
 
-def _compute_ratio(metric: Metric, lines: Sequence[Line]) -> tuple[float, np.ndarray]:
+def _compute_ratio(metric: Metric, lines: Sequence[RowResult]) -> tuple[float, np.ndarray]:
     """Returns the metric, and how much each row contributes to its error (delta method)."""
     values = np.array([line[metric.value] for line in lines], np.float64)
     sizes = np.array([line[metric.size] if metric.size else 1 for line in lines], np.float64)

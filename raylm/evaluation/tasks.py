@@ -18,12 +18,13 @@ from raylm.config.load import load_config
 from raylm.data.cache import compute_key
 from raylm.data.formats.content import format_completion
 from raylm.data.prompts import PromptParser
-from raylm.data.schema import RowProblem, as_row_problem, format_as_text, load_json
+from raylm.data.schema import Message, RowProblem, as_row_problem, format_as_text, load_json
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.data.tokenization.prompts import serialize_reward_arguments
+from raylm.engines.generation.protocol import add_system_prompt
 from raylm.errors import ConfigError, DataError, first_line, suggest_name
 from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, execute_program
 from raylm.storage.filesystem import format_path, get_scheme
@@ -39,7 +40,7 @@ _WRONG_CODE = ("None", "    None")
 _NUM_TRIED_PROGRAMS = 3
 
 
-Prompt = str | list[dict[str, Any]]
+Prompt = str | list[Message]
 """A text, or the messages of a conversation. If the last message is an assistant turn, the model continues it."""
 
 
@@ -80,12 +81,9 @@ class Question:
         return compute_key(self.prompts, self.completions, self.choices, self.expected, self.row)
 
 
-def build_messages(prompt: Prompt, system: str | None) -> list[dict[str, Any]]:
-    """Returns a prompt as a chat. system: added unless the prompt has its own."""
-    messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
-    if system and messages[0]["role"] != "system":
-        messages.insert(0, {"role": "system", "content": system})
-    return messages
+def build_messages(prompt: Prompt, system: str | None) -> list[Message]:
+    """Returns a prompt as a chat, with `system` unless it has its own system prompt."""
+    return add_system_prompt([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt, system)
 
 
 def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | None = None) -> dict[str, TaskConfig]:
@@ -266,10 +264,8 @@ def build_dataset_questions(
         except Exception as error:
             position = format_position(file.path, row.raw.index, row.raw.line)
             raise DataError(position, str(as_row_problem(error))) from None
-        messages = [dict(message) for message in dataset_prompt.messages] or [
-            {"role": "user", "content": dataset_prompt.text}
-        ]
-        prompt: Prompt = messages if dataset_prompt.text is None else dataset_prompt.text
+        prompt: Prompt = list(dataset_prompt.messages) if dataset_prompt.text is None else dataset_prompt.text
+        messages = list(dataset_prompt.messages) or build_messages(prompt, None)
         options = {
             "tools": list(dataset_prompt.tools),
             "chat_template_kwargs": dict(dataset_prompt.chat_template_kwargs),

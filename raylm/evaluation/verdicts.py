@@ -8,7 +8,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE, Line, compute_mcnemar_p_value
+from raylm.evaluation.results import RowResult
+from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE, compute_mcnemar_p_value
 from raylm.utils.formatting import format_count, join_names
 
 Verdict = Literal["better", "worse", "within noise", "cannot tell"]
@@ -69,9 +70,9 @@ def decide_check(failures: Sequence[str], doubts: Sequence[str]) -> Check:
     return Check("passes", [])
 
 
-def group_unused(lines: Iterable[Line]) -> list[UnusedRows]:
+def group_unused(lines: Iterable[RowResult]) -> list[UnusedRows]:
     """Groups the results that have an `error` by their `error_kind`."""
-    groups: dict[str, list[Line]] = defaultdict(list)
+    groups: dict[str, list[RowResult]] = defaultdict(list)
     for line in lines:
         if "error" in line:
             groups[line["error_kind"]].append(line)

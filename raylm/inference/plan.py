@@ -81,9 +81,14 @@ def plan_engines(configs: Sequence[InferenceConfig], load: GenerationLoad) -> li
     Raises:
         RaylmError: A model or a setting can't be used.
     """
-    local = [config for config in configs if not config.is_server]
+    return complete_plans([locate_engine(config) for config in configs], load)
+
+
+def complete_plans(located: Sequence[EnginePlan], load: GenerationLoad) -> list[EnginePlan]:
+    """Like `plan_engines`, for a command that needs the results of `locate_engine` to know its load."""
+    local = [plan for plan in located if plan.model]
     plans = iter(_plan_local_models(local, load) if local else ())
-    return [EnginePlan(None, _select_settings(config)) if config.is_server else next(plans) for config in configs]
+    return [next(plans) if plan.model else plan for plan in located]
 
 
 def check_settings_apply(config: InferenceConfig, allowed: Sequence[str] = ()) -> None:
@@ -119,10 +124,9 @@ def explain_need_for_vllm(config_json: Mapping[str, Any], *, use_gpu: bool) -> s
     return "the model is quantized" if method and (use_gpu or not is_readable) else ""
 
 
-def _plan_local_models(configs: Sequence[InferenceConfig], load: GenerationLoad) -> list[EnginePlan]:
-    located = [_locate(_select_settings(config)) for config in configs]
+def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> list[EnginePlan]:
     models = [plan.model for plan in located if plan.model]
-    last = configs[-1]
+    last = located[-1].config
     address = last.cluster_address
     is_here = is_local(address) or uses_local_ray()
     with nullcontext() if is_here else connect_to_ray(address):
@@ -148,8 +152,11 @@ def _select_settings(config: InferenceConfig) -> InferenceConfig:
     return InferenceConfig.model_construct(**{name: getattr(config, name) for name in InferenceConfig.model_fields})
 
 
-def _locate(config: InferenceConfig) -> EnginePlan:
+def locate_engine(config: InferenceConfig) -> EnginePlan:
     """Resolves the names in a model's settings. An adapter that's given as the model gets its base."""
+    config = _select_settings(config)
+    if config.is_server:
+        return EnginePlan(None, config)
     check_engine_keys(config.engine, {name: name for name in _RESERVED})
     model = resolve_model(config.model)
     if config.adapter:

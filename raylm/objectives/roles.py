@@ -42,7 +42,7 @@ REWARD_MODEL = Role(
     "trust_remote_code=true next to its path in rewards",
     fp32_setting="num_gpus=0 next to its path in rewards",
 )
-COMMAND_MODEL = Role("the model name", "max_seq_len", "trust_remote_code=true", "rope", "precision=fp32 overwrite=true")
+COMMAND_MODEL = Role("the model name", "max_seq_len", "trust_remote_code=true", "rope", "precision=fp32")
 """The language model run by `raylm evaluate`."""
 COMMAND_REWARD_MODEL = replace(COMMAND_MODEL, rope_setting="")
 """The reward model run by `raylm evaluate` or by `raylm score`, which has no `rope`."""

@@ -6,7 +6,7 @@ models first, and the layers below know nothing about runs. Only small files are
 
 import logging
 import shlex
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -20,12 +20,13 @@ from raylm.models.files.folder import is_adapter, read_json
 from raylm.models.resolved import Ancestor, ResolvedModel
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import META_FILE, find_newest_step
-from raylm.runs.fingerprint import fingerprint_model
+from raylm.runs.fingerprint import fingerprint_adapter, fingerprint_model
 from raylm.runs.metrics import read_start_time
 from raylm.runs.parents import PARENT_FOLDERS
 from raylm.runs.run_dir import MARKER
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.urls import is_server_url
 from raylm.user_code.imports import is_object_name
 from raylm.utils.display import shorten_paths, warn_once
 
@@ -61,6 +62,24 @@ def resolve_model(name: str, *, for_publishing: bool = False) -> ResolvedModel:
             raise ModelError(format_path(name), problem, remedy)
         warn_once(logger, f"{folder.parent} {problem} Using step {model.step}. {remedy}.")
     return model
+
+
+def resolve_starting_model(model: ResolvedModel) -> ResolvedModel:
+    """Returns what a model was before training: its `base`, with the `adapter` that its run continued, if any.
+
+    Raises:
+        ModelError: One of them is unknown, deleted or replaced.
+    """
+    gone = ModelError(format_path(model.name), "the model that it started from is gone or has changed.")
+    if model.base is None or is_server_url(model.base):  # a run's files must not choose where rows are sent
+        raise gone
+    adapter = None
+    run = parse_path(model.run) if model.run else None
+    if run and (attempt := _read_last_attempt(run)) and "lora.adapter" in attempt.fingerprint:
+        adapter = _find_parent(run, attempt, "lora.adapter", fingerprint_adapter)
+        if adapter is None:
+            raise gone
+    return ResolvedModel(adapter or model.base, None, adapter, model.base, model.base_revision)
 
 
 def resolve_adapter(name: str) -> str:
@@ -126,7 +145,8 @@ def _add_run(model: ResolvedModel, run: AnyPath, probe: Probe | None, own_run: A
     """Returns a model with what its run directory knows about it."""
     model = replace(model, run=own_run.location, ancestors=_list_ancestors(own_run))
     if attempt := _read_last_attempt(run):
-        model = replace(model, base=_find_base(run, attempt), base_revision=attempt.settings["model"]["revision"])
+        base = _find_parent(run, attempt, "model.path", fingerprint_model)
+        model = replace(model, base=base, base_revision=attempt.settings["model"]["revision"])
     if probe is None:
         return model
     adapter_probe = read_probe(run / "adapter")
@@ -136,14 +156,15 @@ def _add_run(model: ResolvedModel, run: AnyPath, probe: Probe | None, own_run: A
     return replace(model, step=probe.step, newer_step=last_step if last_step > probe.last_step else None)
 
 
-def _find_base(run: AnyPath, attempt: Attempt) -> str | None:
-    """Returns the model that a run started from, or the run's links to it if the original has changed."""
-    original: str = attempt.settings["model"]["path"]
+def _find_parent(run: AnyPath, attempt: Attempt, setting: str, fingerprint: Callable[[str], str | None]) -> str | None:
+    """Returns the model or adapter that a run started from, or the run's links to it if the original has changed."""
+    section, name = setting.split(".")
+    original: str = attempt.settings[section][name]
     if not Path(original).is_absolute():
         return original
-    for location in (original, to_location(run / PARENT_FOLDERS["model.path"])):
+    for location in (original, to_location(run / PARENT_FOLDERS[setting])):
         with suppress(ModelError, OSError):
-            if fingerprint_model(location) == attempt.fingerprint.get("model.path"):
+            if fingerprint(location) == attempt.fingerprint.get(setting):
                 return location
     return None
 

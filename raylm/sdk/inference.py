@@ -191,7 +191,6 @@ def evaluate(
     max_tokens: int = DEFAULT,
     max_rows: int | None = DEFAULT,
     num_replicas: int = DEFAULT,
-    overwrite: bool = DEFAULT,
     **settings: Any,
 ) -> EvaluationResult:
     """Evaluates a model on tasks and datasets, and compares it with another model (docs/evaluation.md).
@@ -202,7 +201,7 @@ def evaluate(
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `EvaluateConfig`.
         overrides: More settings, as in `train`.
         model: Hub ID, folder, URI, GGUF file, run, or a server's URL.
-        against: Model to compare with, such as the base model.
+        against: Model to compare with, or None. Default: the model that a run started from.
         data: Test sets, as in `train`. Default for a run without `tasks`: its validation set.
         tasks: Built-in tasks, YAML files, or `lm_eval:NAME`.
         metrics: Such as `exact_match` or `chrf`. Default: accuracy for tasks, and the loss for data.
@@ -211,7 +210,6 @@ def evaluate(
         max_tokens: Maximum tokens per generated answer. Default: 256.
         max_rows: Maximum rows per task or dataset.
         num_replicas: Number of model copies, one per GPU. Default: 1.
-        overwrite: Replace results from other settings or input.
         settings: Any other setting (docs/configuration.md#raylm-evaluate).
 
     Returns:
@@ -225,7 +223,7 @@ def evaluate(
         ServingError: A server does not respond.
 
     Example:
-        result = raylm.evaluate("runs/mine", against="HuggingFaceTB/SmolLM2-135M-Instruct")
+        result = raylm.evaluate("runs/mine")
         print(result.verdict, result.rows_dataframe)
     """
     from raylm.config.evaluation import EvaluateConfig
@@ -243,7 +241,6 @@ def evaluate(
         max_tokens=max_tokens,
         max_rows=max_rows,
         num_replicas=num_replicas,
-        overwrite=overwrite,
         **settings,
     )
     loaded = load_with_objects(EvaluateConfig, config, overrides, keywords)
@@ -252,7 +249,7 @@ def evaluate(
 
     loaded.check_without_rows(check_evaluation)
     job = loaded.config
-    with copy_for_results(loaded, f"{job.output}/results", overwrite=job.overwrite, is_shared=True) as copied:
+    with copy_for_results(loaded, f"{job.output}/results", is_shared=True) as copied:
         return run_evaluation(copied)
 
 
@@ -261,7 +258,7 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> Ev
 
     Args:
         old: The old model's results folder, written by `evaluate`.
-        new: The new model's results folder. The report is written here.
+        new: The new model's results folder. The report is written next to it.
         metrics: Metrics to compare. The default depends on the task.
 
     Returns:
@@ -271,14 +268,11 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> Ev
         DataError: A folder has no results, or the models have no task in common.
 
     Example:
-        print(raylm.compare("runs/evals/base", "runs/evals/mine"))
+        print(raylm.compare("runs/evals/base-5d41402a", "runs/evals/mine-7d793037"))
     """
     from raylm.evaluation.run import compare_folders
 
-    names = [to_local_path(folder).resolve().name for folder in (old, new)]
-    if names[0] == names[1]:
-        names = [str(old), str(new)]
-    return compare_folders({names[0]: to_local_path(old), names[1]: to_local_path(new)}, metrics)
+    return compare_folders([to_local_path(old), to_local_path(new)], metrics)
 
 
 @api_function

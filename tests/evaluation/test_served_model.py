@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from raylm.evaluation.served_model import generate_with_server
 
 import raylm
 from raylm.cli import main
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.errors import ConfigError, DataError, RunDirError, ServingError
-from raylm.evaluation.served_model import generate_with_server
 from raylm.inference.result_log import ResultLog
 from tests.support.http_server import serve_http
 from tests.support.tiny_model import build_tiny_model

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from raylm.evaluation.served_model import check_server_settings
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
 import raylm
@@ -15,7 +16,6 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.serving import ServeConfig
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ConfigError, ModelError, RunDirError
-from raylm.evaluation.served_model import check_server_settings
 from raylm.inference.generate import check_generation
 from raylm.serving.plan import plan_server
 from tests.serving.servers import replica_process

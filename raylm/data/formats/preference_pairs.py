@@ -92,7 +92,8 @@ def build_row_conversations(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[
                 sign = 1.0 if row.fields["label"] else -1.0
                 yield RowConversations(conversations, LABELED, sign)
             elif row.kind in _PAIR_KINDS:
-                yield _build_pair_conversations(row)
+                sides = tuple(_join_conversation(row, completion) for completion in select_pair(row))
+                yield RowConversations(sides, PAIRS, row.fields.get("margin", 0.0))
             elif row.kind == "text" and row.empty and not row.content_columns:
                 raise UnusedRow(BLANK, "is blank, so it is skipped.")
             elif row.empty:
@@ -114,7 +115,7 @@ def _cycle_mismatched_completions(labeled: Sequence[Mapping[str, Any]]) -> dict[
     return dict(zip(completions, repeated[1:] + repeated[:1], strict=True))
 
 
-def _build_pair_conversations(row: ParsedRow) -> RowConversations:
+def select_pair(row: ParsedRow) -> tuple[Sequence[Message], Sequence[Message]]:
     """Returns the chosen and the rejected completion. If there are more, they are the best and the worst."""
     value = row.fields
     if row.kind == "preference":
@@ -131,8 +132,7 @@ def _build_pair_conversations(row: ParsedRow) -> RowConversations:
     for name, turns in (("chosen", chosen), ("rejected", rejected)):
         if _is_empty(turns):
             raise UnusedRow("empty", f"has an empty {name} completion.")
-    conversations = _join_conversation(row, chosen), _join_conversation(row, rejected)
-    return RowConversations(conversations, PAIRS, value.get("margin", 0.0))
+    return chosen, rejected
 
 
 def _join_conversation(row: ParsedRow, completion: Sequence[Message]) -> ParsedRow:

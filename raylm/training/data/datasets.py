@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from raylm.config.objective import ROW_KINDS, SUPERVISED
+from raylm.config.objective import PAIRS, ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
@@ -215,7 +215,7 @@ def prepare_data(
         raise DataError("data.eval_ratio", "leaves no rows to train on.", "Add data, or use data.eval.")
     num_rows = format_count(len(np.unique(eval_table.rows)), "row")
     logger.info("%s", format_labeled([("validation", f"{num_rows}, held out from the data")]))
-    if config.objective.spec.row_kind == SUPERVISED:
+    if config.objective.spec.row_kind in (SUPERVISED, PAIRS):
         _write_held_out(dataset, held_out, eval_table, folder / HELD_OUT_FILE)
     one_set = replace(eval_table.weights, sources=np.zeros_like(eval_table.weights.sources))
     return _add_evaluation(data, replace(eval_table, weights=one_set))
@@ -297,9 +297,7 @@ def _write_held_out(dataset: WindowedDataset, held_out: HeldOutRows, table: Toke
     order = np.argsort(held_out.get_hashes(table)[first_sequences], kind="stable")
     source = dataset.piece_source
     rows = source.read_rows(dataset.pieces, keys[order[:_MAX_STORED_ROWS]])
-    text = format_standalone_rows(rows, source.files, source.config.role_map).encode()
-    if not file.is_file() or file.read_bytes() != text:  # `raylm evaluate` would take a new file for other data
-        write_atomically(file, text)
+    write_atomically(file, format_standalone_rows(rows, source.files, source.config.role_map))
 
 
 def _count_windows(data: PreparedData, reader: WindowReader, folder: Path) -> PreparedData:

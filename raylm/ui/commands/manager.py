@@ -103,13 +103,14 @@ class CommandManager:
         run = RunDir(path)
         export_time = read_export_time(run)
         reports = locate_evaluation(self._folder, run).glob(f"*/{REPORT_DATA_FILE}")
-        current = [file.parent for file in reports if file.is_file() and file.stat().st_mtime >= (export_time or 0)]
+        current = [file for file in reports if file.is_file() and file.stat().st_mtime >= (export_time or 0)]
+        newest = max(current, key=lambda file: file.stat().st_mtime, default=None)
         return RunActions(
             has_export=export_time is not None,
             can_export=bool(list_checkpoint_folders(run.checkpoints)) and not is_locked(path / MARKER),
             export_lag=describe_export_lag(run),
             evaluation_problem=_find_evaluation_problem(path),
-            evaluation=current[0].relative_to(self._folder).as_posix() if current else None,
+            evaluation=newest.parent.relative_to(self._folder).as_posix() if newest else None,
         )
 
 

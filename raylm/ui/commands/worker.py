@@ -137,7 +137,6 @@ def _evaluate(spec: CommandSpec) -> None:
         model=str(spec.run.path),
         against=fetch_base(spec),
         output=str(locate_evaluation(spec.folder, spec.run)),
-        overwrite=True,
         cluster_address=spec.cluster_address,
         use_gpu=spec.use_gpu,
     )

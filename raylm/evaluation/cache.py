@@ -1,0 +1,80 @@
+"""Caches completions and scores by the content of everything they depend on, so a change is simply a miss.
+
+An entry is a folder in which each process appends finished rows to its own file. That way, an interrupted evaluation
+resumes, and concurrent evaluations need no lock. At worst, they compute the same row twice.
+"""
+
+import json
+import time
+import uuid
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from pydantic import TypeAdapter
+
+from raylm.config.inference import InferenceConfig
+from raylm.data.cache import compute_key
+from raylm.engines.generation.client import strip_url_secrets
+from raylm.inference.fingerprint import RULES_VERSION
+from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
+from raylm.storage.filesystem import as_data_error
+from raylm.version import __version__
+
+ValueT = TypeVar("ValueT")
+
+_LOCATIONS = {"model", "adapter", "revision", "template"}
+_WITHOUT_EFFECT = {"num_replicas", "num_cpus", "cluster_address", "api_key_env", "concurrency"}
+_FOR_GENERATION = {"backend", "engine", "speculation", "kv_cache_gib"}
+_FOR_CHATS = {"system", "chat_template_kwargs"}
+
+
+class CacheEntry(Generic[ValueT]):
+    """The finished rows for one key.
+
+    Attributes:
+        rows: Row id -> its value.
+    """
+
+    def __init__(self, output: str, value_type: TypeAdapter[ValueT], *key: object) -> None:
+        """Reads what earlier evaluations with this `output` setting have stored."""
+        self.folder = Path(output).expanduser() / ".cache" / compute_key(__version__, RULES_VERSION, *key)
+        self.rows: dict[int, ValueT] = {}
+        self._value_type = value_type
+        self._own_file = self.folder / f"{time.time_ns()}-{uuid.uuid4().hex}.jsonl"
+        for file in sorted(self.folder.glob("*.jsonl")):
+            with suppress(FileNotFoundError, ValueError, TypeError), file.open("rb") as lines:  # damage is a miss too
+                for row, value in map(json.loads, lines):
+                    self.rows.setdefault(row, value_type.validate_python(value))
+
+    def add(self, rows: Mapping[int, ValueT]) -> None:
+        """Stores finished rows. Raises DataError if the disk is full."""
+        lines = [f"{json.dumps([row, self._value_type.dump_python(value)])}\n" for row, value in rows.items()]
+        with as_data_error(str(self.folder), "written"):
+            self.folder.mkdir(parents=True, exist_ok=True)
+            with self._own_file.open("a", encoding="utf-8") as file:
+                file.writelines(lines)
+        self.rows.update(rows)
+
+    def clear(self) -> None:
+        """Deletes all rows."""
+        self.rows.clear()
+        for file in self.folder.glob("*.jsonl"):
+            file.unlink(missing_ok=True)
+
+
+def compute_model_key(config: InferenceConfig, *, generates: bool, is_chat: bool) -> str:
+    """Returns a digest of a planned model's files, and of every setting that isn't known to be irrelevant to a job."""
+    ignored = _LOCATIONS | _WITHOUT_EFFECT
+    if not generates:
+        ignored |= _FOR_GENERATION
+    if not is_chat:
+        ignored |= _FOR_CHATS
+    return compute_key(
+        fingerprint_content(Model(config.model, config.revision)) or strip_url_secrets(config.model),
+        config.adapter and fingerprint_content(Model(config.adapter)),
+        fingerprint_template(config.template) or config.template,
+        generates and fingerprint_engine_files(config.engine),
+        config.model_dump(mode="json", exclude=ignored),
+    )

@@ -1,0 +1,178 @@
+"""Decides which models an evaluation compares, and how each one runs. No weights are read."""
+
+import logging
+import re
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+
+from raylm.config.evaluation import EvaluateConfig
+from raylm.config.inference import InferenceConfig
+from raylm.engines.generation.client import ApiClient, parse_server_address
+from raylm.engines.generation.codec import locate_tokenizer_files
+from raylm.engines.generation.server_backend import ServerBackend
+from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
+from raylm.errors import ConfigError, ModelError, RaylmError
+from raylm.evaluation.generative import build_requests
+from raylm.evaluation.jobs import Job, has_chat_task, list_dataset_files
+from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_served_model
+from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, complete_plans, locate_engine
+from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
+from raylm.models.template_defaults import read_default_system, read_default_variables
+from raylm.runs.resolve import resolve_starting_model
+from raylm.storage.absolute_paths import make_yaml_absolute
+from raylm.storage.filesystem import format_path
+from raylm.utils.display import warn_once
+
+logger = logging.getLogger(__name__)
+
+_GENERIC_NAMES = ("runs", "export", "adapter", "best", "")
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """One of the evaluated models. In a list of two, the new model is last.
+
+    Attributes:
+        name: What the report calls it.
+        tokenizer_folder: None for a server that only generates.
+        key_setting: The setting that names its API key.
+    """
+
+    name: str
+    plan: EnginePlan
+    tokenizer_folder: str | None = None
+    key_setting: str = "api_key_env"
+    accepts_template_variables: bool = True
+    served: ServedModel | None = None
+    server_scorer: ServerScorer | None = None
+
+
+def locate_models(config: EvaluateConfig) -> list[EnginePlan]:
+    """Returns the model to compare with, if there is one, and then `model`. Raises RaylmError if one isn't found."""
+    new = locate_engine(config)
+    if config.against is None:
+        return [new]
+    if config.against == "auto":
+        old = _locate_starting_model(config, new)
+        return [old, new] if old else [new]
+    is_other_server = config.is_server and parse_server_address(config.model) != parse_server_address(config.against)
+    key = config.against_api_key_env or (None if is_other_server else config.api_key_env)
+    changes = {"model": config.against, "adapter": None, "revision": None, "api_key_env": key}
+    return [locate_engine(config.model_copy(update=changes)), new]
+
+
+def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) -> Candidate:
+    """Finds a model's name and tokenizer. A server's tokenizer is only needed if it `is_scored`."""
+    if plan.model:
+        parts = re.split(r"[/\\]", format_path(plan.model.name).removesuffix(".gguf"))
+        name = next((part for part in reversed(parts) if part not in _GENERIC_NAMES), "model")
+        files = locate_tokenizer_files(plan.config)
+        return Candidate(name, plan, find_tokenizer_folder(files, plan.config.engine_arguments))
+    key_setting = "api_key_env" if plan.config.model == config.model else "against_api_key_env"
+    client = ApiClient(plan.config, key_setting=key_setting)
+    served = locate_served_model(config, client) if is_scored else None
+    folder = find_tokenizer_folder(served.tokenizer_folder, {}) if served else None
+    return Candidate(client.model.rpartition("/")[2], plan, folder, key_setting, client.is_vllm, served)
+
+
+def plan_candidates(
+    config: EvaluateConfig, explicit: EvaluateConfig, candidates: Sequence[Candidate], jobs: Sequence[Job]
+) -> list[Candidate]:
+    """Gives the models the same prompts and backend, and checks that each one can do the jobs.
+
+    Args:
+        config: The settings, including the defaults from the new model.
+        explicit: The settings as the user gave them.
+
+    Raises:
+        RaylmError: A model or a setting doesn't suit the jobs, or a server fails a trial request.
+    """
+    limits = [job.task.max_tokens for job in jobs if job.task and job.is_generative for _ in job.rows]
+    _check_settings(explicit, candidates, generates=bool(limits))
+    *others, new = candidates
+    plans = [_share_prompt(config, explicit, old, new) for old in others]
+    plans.append(_use_prompt(new.plan, config))
+    plans = complete_plans(plans, GenerationLoad(len(limits), sum(limits)))
+    return [_check(config, replace(each, plan=plan), jobs) for each, plan in zip(candidates, plans, strict=True)]
+
+
+def _locate_starting_model(config: EvaluateConfig, new: EnginePlan) -> EnginePlan | None:
+    if config.adapter and not config.is_server:
+        return locate_engine(config.model_copy(update={"adapter": None}))
+    if new.model is None or not (new.model.run or new.model.base):
+        return None
+    try:
+        start = resolve_starting_model(new.model)
+        changes = {"model": start.base, "adapter": start.adapter, "revision": start.base_revision}
+        old = locate_engine(config.model_copy(update=changes))
+        return old if _is_reward_model(old.config) == _is_reward_model(new.config) else None
+    except RaylmError as error:
+        warn_once(logger, f"No comparison, unless you set against. {error.where}: {error.problem}")
+        return None
+
+
+def _is_reward_model(config: InferenceConfig) -> bool:
+    return has_score_head(read_config_json(resolve_model_folder(config.model), config.revision).get("architectures"))
+
+
+def _use_prompt(plan: EnginePlan, config: EvaluateConfig) -> EnginePlan:
+    settings = config.model_dump(include={"system", "chat_template_kwargs"})
+    settings["template"] = make_yaml_absolute(config.template)
+    return replace(plan, config=plan.config.model_copy(update=settings))
+
+
+def _share_prompt(config: EvaluateConfig, explicit: EvaluateConfig, old: Candidate, new: Candidate) -> EnginePlan:
+    """Gives the old model the new one's system prompt and template variables, so that both think or neither does.
+
+    It keeps its own chat template if it has one, since it would look worse than it is in another.
+    """
+    folder = old.tokenizer_folder
+    if folder and read_default_system(folder) not in (None, config.system):
+        logger.warning("%s was trained with a different system prompt, which can skew the comparison.", old.name)
+    exported = read_default_variables(new.tokenizer_folder) if new.tokenizer_folder else {}
+    variables = exported | config.chat_template_kwargs
+    changes = {
+        "template": config.template if folder and lacks_chat_template(folder, {}) else explicit.template,
+        "chat_template_kwargs": variables if old.accepts_template_variables else explicit.chat_template_kwargs,
+    }
+    return _use_prompt(old.plan, config.model_copy(update=changes))
+
+
+def _check_settings(config: EvaluateConfig, candidates: Sequence[Candidate], *, generates: bool) -> None:
+    """Raises ConfigError for a setting that would have no effect."""
+    servers = [candidate for candidate in candidates if candidate.plan.config.is_server]
+    allowed = ["trust_remote_code"] if generates else ["trust_remote_code", "template", "max_model_len"]
+    if 0 < len(servers) < len(candidates):
+        logger.info("%s is served with its own precision and context length", servers[0].name)
+        allowed = list(InferenceConfig.model_fields.keys() - {"adapter", "revision"})
+    check_settings_apply(config, allowed)
+    if config.tokenizer and not servers:
+        raise ConfigError("tokenizer", "applies only to a server's URL.", "Remove it.")
+    for name in config.model_dump(include={"engine", "speculation", "temperature", "stop"}, exclude_defaults=True):
+        if not generates:
+            raise ConfigError(name, "applies only to generated answers.", "Remove it, or set metrics=exact_match.")
+
+
+def _check(config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job]) -> Candidate:
+    """Returns the candidate with its server's scorer, which has passed a trial."""
+    planned = candidate.plan.config
+    scored = [job for job in jobs if not job.is_generative]
+    if planned.is_server:
+        with closing(ServerBackend(planned, key_setting=candidate.key_setting)) as server:
+            list(server.generate([build_requests(config, job)[job.ids[0]] for job in jobs if job.is_generative]))
+    elif scored:
+        from raylm.objectives.load import check_model_use  # imports PyTorch
+        from raylm.objectives.roles import make_command_model_use
+
+        is_reward_model = _is_reward_model(planned)
+        if is_reward_model and not all(job.has_pairs for job in jobs):
+            remedy = "Set data to preference pairs and remove tasks, rewards and metrics, or use raylm score."
+            raise ModelError(planned.model, "is a reward model, which has no output layer.", remedy)
+        source = planned.source.model_copy(update={"path": resolve_model_folder(planned.model)})
+        check_model_use(make_command_model_use(source, planned.max_model_len, scores=is_reward_model))
+    if candidate.served is None:
+        return candidate
+    files = list_dataset_files(scored)
+    scorer = ServerScorer(config.for_model(planned), files, candidate.served, needs_chat=has_chat_task(scored))
+    return replace(candidate, server_scorer=scorer)

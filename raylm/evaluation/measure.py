@@ -1,0 +1,156 @@
+"""Runs one model on an evaluation's jobs. It's loaded at most twice: once to generate, and once to score."""
+
+import itertools
+import logging
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from functools import partial
+
+from pydantic import TypeAdapter
+
+from raylm.cluster.connection import require_ray
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.engines.generation.protocol import Completion, Refusal
+from raylm.errors import DataError, RaylmError
+from raylm.evaluation.cache import CacheEntry, ValueT, compute_model_key
+from raylm.evaluation.candidates import Candidate
+from raylm.evaluation.generative import build_requests, grade_job
+from raylm.evaluation.jobs import Job, has_chat_task, list_dataset_files
+from raylm.evaluation.local_scorer import LocalScorer
+from raylm.evaluation.results import Results, RowResult
+from raylm.evaluation.tasks import Question, SourceRow
+from raylm.inference.launch import make_actor_options, open_engine
+from raylm.inference.progress import ProgressLogger
+from raylm.utils.formatting import format_count
+
+logger = logging.getLogger(__name__)
+
+BATCH_ROWS = 64
+"""Rows that are scored and stored at once."""
+_ScoreBatches = Callable[
+    [Iterable[tuple[TaskConfig | None, Sequence[Question | SourceRow]]]], Iterable[list[RowResult]]
+]
+_COMPLETION: TypeAdapter[Completion | Refusal] = TypeAdapter(Completion | Refusal)
+
+
+class Measurement:
+    """Computes the results that the cache doesn't have for a model."""
+
+    def __init__(self, config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job]) -> None:
+        self._config = config
+        self._candidate = candidate
+        self._plan = candidate.plan
+        self._jobs = jobs
+        self._completions = {job: self._open_cache(job, _COMPLETION) for job in jobs if job.is_generative}
+        self._scores = {job: self._open_cache(job, TypeAdapter(RowResult)) for job in jobs if not job.is_generative}
+        if not config.resume:
+            self.forget_server()
+
+    def run(self) -> Results:
+        """Returns each job's results. The engine, reward models and the scorer are never in memory together.
+
+        Raises:
+            RaylmError: The model fails, or a job has no row that it can score.
+        """
+        self._generate()
+        results = {}
+        for job, completions in self._completions.items():
+            results[job] = _finish(job, grade_job(self._config, self._plan.config, job, completions))
+        self._score()
+        for job, scores in self._scores.items():
+            results[job] = _finish(job, [scores.rows[row] for row in job.ids])
+        return {job.name: results[job] for job in self._jobs}
+
+    def forget_server(self) -> None:
+        """Removes a server's answers from the cache, since its model can change unseen."""
+        if self._plan.config.is_server:
+            for entry in (*self._completions.values(), *self._scores.values()):
+                entry.clear()
+
+    def _open_cache(self, job: Job, value_type: TypeAdapter[ValueT]) -> CacheEntry[ValueT]:
+        is_chat = job.task is None or job.task.chat
+        model = compute_model_key(self._plan.config, generates=job.is_generative, is_chat=is_chat)
+        rows = build_requests(self._config, job) if job.is_generative else job.compute_scoring_key(self._config)
+        return CacheEntry(self._config.output, value_type, model, rows)
+
+    def _generate(self) -> None:
+        pending = [
+            (entry, row, request)
+            for job, entry in self._completions.items()
+            for row, request in build_requests(self._config, job).items()
+            if row not in entry.rows
+        ]
+        if not pending:
+            return
+        if not self._plan.in_process:
+            require_ray()
+        with open_engine(self._plan) as engine:
+            logger.info("generating %s with %s", format_count(len(pending), "answer"), self._candidate.name)
+            progress = _Progress(len(pending))
+            for index, result in engine.generate([request for _, _, request in pending]):
+                entry, row, _ = pending[index]
+                entry.add({row: result})
+                progress.add(1, result.completion_tokens if isinstance(result, Completion) else 0)
+
+    def _score(self) -> None:
+        batches = []
+        for job, entry in self._scores.items():
+            rows = [row for number, row in zip(job.ids, job.rows, strict=True) if number not in entry.rows]
+            batches += [(job, rows[start : start + BATCH_ROWS]) for start in range(0, len(rows), BATCH_ROWS)]
+        if not batches:
+            return
+        num_rows = sum(len(rows) for _, rows in batches)
+        logger.info("scoring %s with %s", format_count(num_rows, "row"), self._plan.model or self._candidate.name)
+        with self._open_scorer() as score:
+            progress = _Progress(num_rows)
+            for (job, _), lines in zip(batches, score([(job.task, rows) for job, rows in batches]), strict=True):
+                self._scores[job].add({line["id"]: line for line in lines})
+                progress.add(len(lines), sum(line.get("tokens", 0) for line in lines))
+
+    @contextmanager
+    def _open_scorer(self) -> Iterator[_ScoreBatches]:
+        if self._candidate.server_scorer:
+            yield partial(itertools.starmap, self._candidate.server_scorer.score)
+            return
+        planned = self._plan.config.model_copy(update={"backend": "transformers", "engine": {}})
+        config = self._config.for_model(planned)
+        files = list_dataset_files(self._scores)
+        needs_chat = has_chat_task(self._scores)
+        if self._plan.in_process:
+            with closing(LocalScorer(config, files, needs_gpu=bool(planned.use_gpu))) as scorer:
+                scorer.load(planned, needs_chat)
+                yield partial(itertools.starmap, scorer.score)
+            return
+        import ray
+
+        require_ray()
+        actor_class = ray.remote(**make_actor_options(planned))(LocalScorer)
+        actors = [actor_class.remote(config, files, needs_gpu=planned.use_gpu) for _ in range(planned.num_replicas)]
+        try:
+            ray.get([actor.load.remote(planned, needs_chat) for actor in actors])
+            yield partial(ray.util.ActorPool(actors).map, lambda actor, batch: actor.score.remote(*batch))
+        except ray.exceptions.RayTaskError as error:
+            raise (error.cause if isinstance(error.cause, RaylmError) else error) from None
+        finally:
+            for actor in actors:
+                ray.kill(actor)
+
+
+class _Progress:
+    def __init__(self, num_rows: int) -> None:
+        self._logger = ProgressLogger(num_rows)
+        self._start_time = time.monotonic()
+        self._rows = 0
+        self._tokens = 0
+
+    def add(self, rows: int, tokens: int) -> None:
+        self._rows += rows
+        self._tokens += tokens
+        self._logger.update(self._rows, self._tokens, 0, time.monotonic() - self._start_time)
+
+
+def _finish(job: Job, lines: Sequence[RowResult]) -> list[RowResult]:
+    if all("error" in line for line in lines):
+        raise DataError(f"task {job.name}", f"no row could be scored: {lines[0]['error']}")
+    return [{**line, "row_digest": job.digests[line["id"]]} for line in lines]

@@ -1,0 +1,96 @@
+"""A model's result for each row, and the folders that hold these results as one JSON Lines file per task."""
+
+import json
+import math
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from typing_extensions import TypedDict
+
+from raylm.data.cache import compute_key
+from raylm.errors import DataError
+from raylm.storage.files import write_atomically
+
+
+class RowResult(TypedDict, total=False):
+    """One line of a results file. It has an `id`, and either an `error` or the scores that its task has."""
+
+    id: int
+    row_digest: str
+    error: str
+    error_kind: str
+    notes: list[str]
+    # What the report shows. With `choices`, `expected` and `answer` are indices.
+    question: str
+    prompt: str
+    choices: Sequence[str]
+    expected: str | int
+    answer: str | int | None
+    text: str
+    # Scores
+    correct: bool
+    exact_match: bool
+    finished: bool
+    chrf: float
+    reward: float
+    margin: float
+    nats: float
+    log_likelihoods: Sequence[float]
+    # What a loss covers
+    tokens: int
+    bytes: int
+    token_digest: str
+    loss_on: str
+    drops_thinking: bool
+    split_at_bytes: list[int]
+
+
+Results = Mapping[str, Sequence[RowResult]]
+"""Task -> the result of each row."""
+
+
+def name_folder(label: str, *content: object) -> str:
+    """Returns a folder name that's unique to its content, such as `mine-5d41402a`."""
+    return re.sub(r"[^\w.-]+", "_", f"{label}-{compute_key(*content)[:8]}")
+
+
+def label_folders(folders: Sequence[Path]) -> dict[str, Path]:
+    """Returns one or two results folders by distinct names for their models."""
+    names = [re.sub(r"-[0-9a-f]{8}$", "", folder.resolve().name) for folder in folders]
+    if len(set(names)) < len(names):
+        names = [f"old-{names[0]}", f"new-{names[1]}"]
+    return dict(zip(names, folders, strict=True))
+
+
+def write_results(folder: Path, results: Results) -> None:
+    """Writes a model's results to a folder."""
+    folder.mkdir(exist_ok=True)
+    for task, lines in results.items():
+        write_atomically(folder / f"{task}.jsonl", "".join(f"{json.dumps(line)}\n" for line in lines))
+
+
+def read_results(folder: Path, tasks: Sequence[str] = ()) -> dict[str, list[RowResult]]:
+    """Returns a model's results. tasks: defaults to every task in the folder. Raises DataError."""
+    files = [folder / f"{task}.jsonl" for task in tasks] or sorted(folder.glob("*.jsonl"))
+    if not files:
+        raise DataError(str(folder), "has no results (*.jsonl).", "Use a folder written by `raylm evaluate`.")
+    return {file.name.removesuffix(".jsonl"): _read_lines(file) for file in files}
+
+
+def _read_lines(file: Path) -> list[RowResult]:
+    lines: list[RowResult] = []
+    *texts, incomplete_line = file.read_text(encoding="utf-8").split("\n")
+    if incomplete_line:
+        raise DataError(str(file), "is damaged: its last line is incomplete.", "Run the same `raylm evaluate` again.")
+    for number, text in enumerate(texts, 1):
+        try:
+            line = json.loads(text)
+            if "error" not in line and not line.keys() & {"correct", "nats", "reward", "chrf"}:
+                raise ValueError
+            if not all(math.isfinite(line.get(key, 0)) for key in ("nats", "reward", "margin")):
+                line = {"id": line["id"], "error": "its score is NaN or infinite.", "error_kind": "not finite"}
+            lines.append(line)
+        except (ValueError, AttributeError, TypeError):
+            raise DataError(f"{file}: line {number}", "is not a `raylm evaluate` result.") from None
+    return lines
