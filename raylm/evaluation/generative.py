@@ -173,7 +173,7 @@ def _score_with_rewards(
     if all(score.status != Status.SCORED for score in scores.values()):
         problem = f"no completion has a reward. {find_most_common_problem(list(scores.values()))}."
         raise ConfigError("rewards", problem, "Fix this, and run the same command again.")
-    cache.add({row: scores[row] for row in missing if scores[row].status in (Status.SCORED, Status.NO_OPINION)})
+    cache.add({row: scores[row] for row in missing if not scores[row].is_error})
     return scores
 
 

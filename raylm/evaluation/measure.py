@@ -31,6 +31,7 @@ BATCH_ROWS = 64
 _ScoreBatches = Callable[
     [Iterable[tuple[TaskConfig | None, Sequence[Question | SourceRow]]]], Iterable[list[RowResult]]
 ]
+_SCORE: TypeAdapter[RowResult] = TypeAdapter(dict)
 _COMPLETION: TypeAdapter[Completion | Refusal] = TypeAdapter(Completion | Refusal)
 
 
@@ -43,7 +44,7 @@ class Measurement:
         self._plan = candidate.plan
         self._jobs = jobs
         self._completions = {job: self._open_cache(job, _COMPLETION) for job in jobs if job.is_generative}
-        self._scores = {job: self._open_cache(job, TypeAdapter(RowResult)) for job in jobs if not job.is_generative}
+        self._scores = {job: self._open_cache(job, _SCORE) for job in jobs if not job.is_generative}
         if not config.resume:
             self.forget_server()
 

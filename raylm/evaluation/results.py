@@ -5,8 +5,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-
-from typing_extensions import TypedDict
+from typing import TypedDict
 
 from raylm.data.cache import compute_key
 from raylm.errors import DataError

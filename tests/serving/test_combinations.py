@@ -21,6 +21,7 @@ import torch
 import yaml
 from openai import OpenAI
 from PIL import Image
+from raylm.serving.chat import remote
 from transformers import AutoModelForCausalLM
 
 import raylm
@@ -28,7 +29,6 @@ from examples.vision.tiny import COLORS
 from raylm.cluster.connection import connect_to_ray
 from raylm.data.formats.images import as_data_url
 from raylm.engines.vllm_engine import cpu_lacks
-from raylm.serving.chat import remote
 from tests.serving.servers import KEY, PLAIN
 from tests.support import in_process
 from tests.support.ports import free_port
@@ -243,10 +243,10 @@ def check_chat(cell: Cell) -> None:
 
 def check_verify(cell: Cell) -> None:
     """The near miss of the adapter is its base, and that of the other models is their further training."""
-    result = raylm.verify(cell.address, cell.runs / cell.model.folder, KEY)
+    result = raylm.verify(cell.address, cell.runs / cell.model.folder)
     is_quantized = cell.name in QUANTIZED  # the error of their kernels depends on the CPU
     assert result.verdict == "yes" or (is_quantized and result.verdict == "cannot tell"), result.text
-    near_miss = raylm.verify(cell.address, cell.runs / ("full" if cell.model.adapter else "lora"), KEY)
+    near_miss = raylm.verify(cell.address, cell.runs / ("full" if cell.model.adapter else "lora"))
     assert near_miss.verdict == "no", near_miss.text
 
 

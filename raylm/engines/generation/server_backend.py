@@ -38,9 +38,9 @@ class ServerBackend:
             RaylmError: A setting is invalid, or the server doesn't respond or lacks the model.
         """
         self._config = config
-        self._options = _select_body_options(config.request_options)
+        self._options = select_body_options(config.request_options)
         self._client = ApiClient(config, key_setting=key_setting)
-        self._model = self._client.model
+        self.model = self._client.model
         self._accepts_settings = False
         self._trial_lock = threading.Lock()
 
@@ -125,7 +125,7 @@ class ServerBackend:
         return 0
 
     def _build_body(self, request: Request) -> JsonObject:
-        body = {"model": self._model, **request.sampling.model_dump(mode="json"), **self._build_constraint(request)}
+        body = {"model": self.model, **request.sampling.model_dump(mode="json"), **self._build_constraint(request)}
         body["stop"] = body["stop"] or None
         if isinstance(request.prompt, str):
             body |= {"prompt": request.prompt, "logprobs": request.logprobs}
@@ -214,7 +214,7 @@ def to_openai_format(messages: Sequence[JsonObject]) -> list[JsonObject]:
     return converted
 
 
-def _select_body_options(options: JsonObject) -> JsonObject:
+def select_body_options(options: JsonObject) -> JsonObject:
     """Returns the `request_options` for a request's body. Raises ConfigError for secrets and reserved parameters."""
     check_no_secrets(options, "request_options")
     merged = options | (options.get("extra_body") or {})
