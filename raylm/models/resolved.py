@@ -4,7 +4,7 @@ import shlex
 from dataclasses import dataclass
 
 from raylm.errors import ModelError
-from raylm.storage.filesystem import format_path
+from raylm.storage.filesystem import format_path, get_scheme
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,9 @@ class ResolvedModel:
             ModelError: There's only an adapter.
         """
         if self.weights is None:
-            command = shlex.join(["raylm", "adapter", "merge", str(self.adapter), "--output", "merged"])
+            adapter = str(self.adapter)
+            output = "merged" if get_scheme(adapter) else f"{adapter.rstrip('/')}-merged"
+            command = shlex.join(["raylm", "adapter", "merge", adapter, "--output", output])
             remedy = f"Merge it first, then use the merged folder: {command}"
             raise ModelError(format_path(self.name), "is an adapter, not a complete model.", remedy)
         return self.weights

@@ -11,6 +11,7 @@ import raylm
 from raylm.data.templates.resolve import load_chat_template
 from raylm.errors import DataError
 from raylm.models.tokenizer import load_tokenizer
+from raylm.runs.run_dir import MARKER
 from tests.data.support import bot, chat, user, write_rows
 from tests.support.tiny_model import CHATML
 
@@ -46,6 +47,7 @@ def evaluate(output: Path, model: Path, rows: list[Any] | None = None, **setting
 def write_run(run: Path, model: Path, rows: list[Any], **data: Any) -> Path:
     shutil.copytree(model, run / "export")
     config = {"model": {"path": "m"}, "data": {"train": "t.json", "eval_ratio": 0.1, **data}}
+    (run / MARKER).touch()
     (run / "config.yaml").write_text(json.dumps(config))
     write_rows(run / "held-out.jsonl", rows)
     return run

@@ -19,6 +19,7 @@ from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.report import build_results_table, summarize_results
 from raylm.evaluation.settings import add_run_columns
 from raylm.evaluation.tasks import Question, read_questions
+from raylm.runs.run_dir import MARKER
 
 LAYOUTS = [
     '{"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": ANSWER}]}',
@@ -43,6 +44,7 @@ def write_rows(file: Path, rows: list[dict[str, Any]]) -> str:
 def run(tiny_model_dir: Path, tmp_path: Path) -> str:
     shutil.copytree(tiny_model_dir, tmp_path / "run/export")
     data = "{train: [general.json, {path: t.json, columns: {prompt: q, response: a}}], system: Be short.}"
+    (tmp_path / "run" / MARKER).touch()
     (tmp_path / "run/config.yaml").write_text(f"model: {{path: m}}\ndata: {data}")
     return str(tmp_path / "run")
 

@@ -13,6 +13,7 @@ from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import read_json
+from raylm.runs.run_dir import MARKER
 from tests.support.conversations import WriteDataset
 from tests.support.tiny_model import build_tiny_model
 from tests.training.support import Rows, make_config, run_in_process
@@ -130,6 +131,7 @@ def test_the_system_text_belongs_to_the_rows_without_one(tiny_model_dir: Path, t
 def test_a_run_is_measured_on_the_rows_that_it_held_out(tiny_model_dir: Path, tmp_path: Path) -> None:
     run = tmp_path / "run"
     shutil.copytree(tiny_model_dir, run / "export")
+    (run / MARKER).touch()
     (run / "config.yaml").write_text("{model: {path: m}, data: {train: t.json, eval_ratio: 0.1}}")
     rows = [{"input_ids": [5, 6, 7, number], "labels": [-100, 6, 7, number]} for number in range(8, 12)]
     (run / "held-out.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))

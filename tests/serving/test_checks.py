@@ -96,7 +96,7 @@ def test_surprising_settings_log_a_warning(tmp_path: Path, caplog: pytest.LogCap
 def test_an_adapter_or_a_missing_folder_is_not_a_model(tmp_path: Path) -> None:
     (tmp_path / "adapter_config.json").write_text("{}")
     (tmp_path / "adapter_model.safetensors").write_bytes(b"")
-    with pytest.raises(ModelError, match="contains a LoRA adapter"):
+    with pytest.raises(ModelError, match="adapter"):
         plan(model=str(tmp_path))
     with pytest.raises(ModelError, match="absent: there is no such file or folder"):
         plan(model=str(tmp_path / "absent"))

@@ -116,7 +116,7 @@ def test_the_faulty_entry_is_named(served_model_dir: Path, tmp_path: Path) -> No
     adapter.mkdir()
     (adapter / "adapter_config.json").write_text("{}")
     (adapter / "adapter_model.safetensors").write_bytes(b"")
-    with pytest.raises(ModelError, match=r"models.1 \(adapter\): .*LoRA adapter"):
+    with pytest.raises(ModelError, match=r"models.1 \(adapter\): .*an adapter"):
         plan_server(args(good, {"model": str(adapter)}))
     with pytest.raises(ModelError, match=r"models.1 \(missing\): .*no such file"):
         plan_server(args(good, {"model": str(tmp_path / "missing")}))

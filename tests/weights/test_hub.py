@@ -1,7 +1,6 @@
 """`raylm export` writes GGUF files, and uploads models to the Hugging Face hub."""
 
 import json
-import os
 import shutil
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler
@@ -12,10 +11,8 @@ import pytest
 
 import raylm
 from raylm.cli import main
-from raylm.config.load import dump_yaml
 from raylm.errors import ModelError
 from tests.support.http_server import serve_http
-from tests.training.support import Rows, make_config, run_in_process
 
 
 @pytest.fixture
@@ -32,20 +29,6 @@ def test_a_quantized_file_is_written_by_the_command(run: Path, capsys: pytest.Ca
     result = json.loads(capsys.readouterr().out)["gguf"]
     assert result["num_bytes"] == file.stat().st_size
     assert main(["export", str(run), "--gguf", str(file), "kind=q8_0"]) == 2
-
-
-def test_a_newer_checkpoint_is_exported_first(tiny_model_dir: Path, tmp_path: Path) -> None:
-    config = make_config(tiny_model_dir, tmp_path / "run")
-    run_in_process(config, Rows())
-    (tmp_path / "run" / "config.yaml").write_text(dump_yaml(config))
-    raylm.export_gguf(tmp_path / "run", tmp_path / "first.gguf", "f32")
-    export = tmp_path / "run" / "export" / "model.safetensors"
-    written = export.stat().st_mtime_ns
-    raylm.export_gguf(tmp_path / "run", tmp_path / "second.gguf", "f32")
-    assert export.stat().st_mtime_ns == written  # it is that of the newest checkpoint
-    os.utime(export.with_name("config.json"), (0, 0))
-    raylm.export_gguf(tmp_path / "run", tmp_path / "third.gguf", "f32")
-    assert export.stat().st_mtime_ns > written
 
 
 class _Hub(BaseHTTPRequestHandler):

@@ -12,7 +12,6 @@ from raylm.errors import ConfigError
 from raylm.models.files.download import read_model_version
 from raylm.models.files.folder import derive_model_name, list_model_files, locate_model
 from raylm.models.template_defaults import read_default_system
-from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.serving.chat.remote import connect_for_chat, stream_from_server
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.urls import hide_secrets, to_local_path
@@ -62,6 +61,8 @@ def open_chat(config: ChatConfig) -> Iterator[Chat]:
     Raises:
         RaylmError: The model can't be loaded, or its server can't be reached.
     """
+    from raylm.runs.resolve import resolve_model, resolve_models  # imports NumPy
+
     system = config.system
     if not config.is_url:
         name = str(resolve_model(config.model))

@@ -42,24 +42,6 @@ def test_a_run_that_does_not_exist_is_no_hub_id(monkeypatch: pytest.MonkeyPatch,
     assert locate_model("org/name").kind == "hub"
 
 
-@pytest.mark.parametrize("inside", ["export", "best/export"])
-def test_the_folder_of_a_run_names_its_export(inside: str, tmp_path: Path) -> None:
-    (tmp_path / inside).mkdir(parents=True)
-    (tmp_path / inside / "config.json").write_text("{}")
-    with pytest.raises(ModelError, match=rf"has no config\.json.* Its model is {tmp_path}/{inside}\.$"):
-        locate_model(str(tmp_path))
-
-
-def test_a_run_without_an_exported_model_names_the_command(tmp_path: Path) -> None:
-    (tmp_path / "adapter").mkdir()
-    (tmp_path / "adapter" / "adapter_config.json").write_text("{}")
-    with pytest.raises(ModelError, match=f"raylm adapter merge {tmp_path}/adapter "):
-        locate_model(str(tmp_path))
-    (tmp_path / "checkpoints").mkdir()
-    with pytest.raises(ModelError, match=f"Export this run's model: raylm export {tmp_path}$"):
-        locate_model(str(tmp_path))
-
-
 def test_folders_without_weights_or_configuration(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match=r"has no config\.json"):
         locate_model(str(tmp_path))

@@ -124,7 +124,7 @@ def test_an_export_depends_on_the_initial_adapter_s_config_but_not_its_weights(
     config: TrainConfig, tmp_path: Path
 ) -> None:
     train(config, ["training.method=lora", "export.enabled=true", f"output={tmp_path}/first"])
-    adapter = tmp_path / "first/adapter"
+    adapter = (tmp_path / "first/adapter").rename(tmp_path / "adapter")  # one in a run would be linked
     lora = ["training.method=lora", f"lora.adapter={adapter}", "training.resume=auto"]
     run = train(config, lora).run_dir
     double_weights(adapter)

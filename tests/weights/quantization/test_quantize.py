@@ -21,6 +21,7 @@ from raylm.errors import ConfigError, ModelError
 from raylm.evaluation import folder_loss
 from raylm.models.export.probe import read_probe
 from raylm.models.files.folder import list_model_files
+from raylm.runs.run_dir import MARKER
 from raylm.weights.quantization import quantize
 from tests.support.published_models import compare_with_base, read_tensors
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
@@ -42,6 +43,7 @@ def _chats(count: int, question: str = "who are you?") -> list[dict[str, Any]]:
 def _run_directory(folder: Path, *overrides: str, **settings: Any) -> Path:
     """Returns a run with an untrained export."""
     export = build_tiny_model(folder / "export", **settings)
+    (folder / MARKER).touch()
     (folder / "config.yaml").write_text(dump_yaml(make_config(export, folder, *overrides)))
     return folder
 
