@@ -3,8 +3,9 @@
 import shlex
 from dataclasses import dataclass
 
+from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError
-from raylm.storage.filesystem import format_path
+from raylm.storage.filesystem import format_path, get_scheme
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,10 @@ class ResolvedModel:
     """The model that training started from. None if it's unknown, deleted or known to have been replaced."""
     base_revision: str | None = None
     """The commit of `base` on the Hub."""
+    rope: RopeConfig | None = None
+    """The scaling that training applied to `base`. `weights` already have it."""
+    is_qlora: bool = False
+    """Whether `base` was in 4 bits during training."""
     run: str | None = None
     """The run directory that holds the model."""
     step: int | None = None
@@ -56,7 +61,9 @@ class ResolvedModel:
             ModelError: There's only an adapter.
         """
         if self.weights is None:
-            command = shlex.join(["raylm", "adapter", "merge", str(self.adapter), "--output", "merged"])
+            adapter = str(self.adapter)
+            output = "merged" if get_scheme(adapter) else f"{adapter.rstrip('/')}-merged"
+            command = shlex.join(["raylm", "adapter", "merge", adapter, "--output", output])
             remedy = f"Merge it first, then use the merged folder: {command}"
             raise ModelError(format_path(self.name), "is an adapter, not a complete model.", remedy)
         return self.weights
