@@ -219,9 +219,7 @@ def _train(case: Case, run: str, rate: float | None) -> str:
 
 def _evaluate(run: str, against: str | None, folder: str, **settings: object) -> list[TaskResult]:
     """Runs `raylm evaluate`. Cases that share a folder reuse the base model's scores."""
-    evaluation = raylm.evaluate(
-        {"model": run, "against": against, "output": f"evals/{folder}", "overwrite": True, **settings}
-    )
+    evaluation = raylm.evaluate({"model": run, "against": against, "output": f"evals/{folder}", **settings})
     print(evaluation, flush=True)
     return evaluation.results
 

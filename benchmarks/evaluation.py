@@ -4,6 +4,9 @@ Both score the same prompts and choices with the same model in fp32 in this proc
 the model. lm-eval runs at its best batch size, which is measured on the first questions. The difference is that of the
 log-likelihoods, and the accuracies are compared per character too.
 
+It also times exact match on 32 short rows, from loading the model to the report, against loading it and calling
+Transformers' `generate` on one batch. The target is at most 1.2 times as long. Imports aren't timed.
+
     python benchmarks/evaluation.py --data DIR [--task arc_easy] [--rows 500] [--rounds 3] [--model MODEL]
 
 DIR has the multiple-choice files of mosaicml/llm-foundry. Needs lm-eval, which is in the extra `harness`.
@@ -12,11 +15,16 @@ DIR has the multiple-choice files of mosaicml/llm-foundry. Needs lm-eval, which 
 import argparse
 import json
 import sys
+import tempfile
 import time
+from functools import partial
 from pathlib import Path
+from statistics import median
+from timeit import timeit
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+import raylm
 from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
 from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
@@ -26,6 +34,8 @@ from raylm.evaluation.tasks import Question, read_questions
 
 BATCH_SIZES = (1, 8, 32)
 TRIAL_ROWS = 24
+SHORT_ROWS = 32
+SHORT_TOKENS = 16
 
 
 def score_with_lm_eval(model: Any, questions: list[Question]) -> tuple[list[list[float]], float]:
@@ -88,6 +98,45 @@ def compare(
     }
 
 
+def answer_with_transformers(name: str, chats: list[list[dict[str, str]]]) -> list[str]:
+    """Loads a model, and returns its greedy version of each chat's last turn."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    from raylm.utils.device import has_usable_gpu
+
+    tokenizer = AutoTokenizer.from_pretrained(name, padding_side="left")
+    model = AutoModelForCausalLM.from_pretrained(name, dtype="float32").to("cuda" if has_usable_gpu() else "cpu")
+    prompts = [chat[:-1] for chat in chats]
+    inputs = tokenizer.apply_chat_template(prompts, add_generation_prompt=True, padding=True, return_tensors="pt")
+    ids = model.generate(**inputs.to(model.device), do_sample=False, max_new_tokens=SHORT_TOKENS)
+    return tokenizer.batch_decode(ids[:, inputs["input_ids"].shape[1] :], skip_special_tokens=True)
+
+
+def answer_with_raylm(name: str, chats: list[list[dict[str, str]]]) -> list[str]:
+    """Returns the same answers from a complete evaluation with an empty cache."""
+    with tempfile.TemporaryDirectory() as folder:
+        data = Path(folder, "short.jsonl")
+        data.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
+        settings = {"metrics": "exact_match", "max_tokens": SHORT_TOKENS, "dtype": "float32"}
+        return list(raylm.evaluate(name, data=data, against=None, output=folder, **settings).rows_dataframe["text"])
+
+
+def compare_exact_match(name: str, num_rounds: int) -> dict[str, object]:
+    """Answers short questions both ways in each round."""
+    chats = [
+        [{"role": "user", "content": f"What is {number} + 7?"}, {"role": "assistant", "content": str(number + 7)}]
+        for number in range(SHORT_ROWS)
+    ]
+    sides = {"raylm": answer_with_raylm, "Transformers": answer_with_transformers}
+    answers = [answer(name, chats) for answer in sides.values()]  # also warms up
+    timers = {side: partial(timeit, partial(answer, name, chats), number=1) for side, answer in sides.items()}
+    ours, theirs = map(median, take_turns(timers, num_rounds).values())
+    return {
+        "exact match on 32 short rows, time relative to Transformers": ours / theirs,
+        "identical answers of 32": sum(one == other for one, other in zip(*answers, strict=True)),
+    }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", required=True)
@@ -107,7 +156,8 @@ def main() -> None:
     scorer.load(options.model, needs_chat=False)
     harness = HFLM(pretrained=options.model, dtype="float32", device=str(scorer._device), batch_size=1)
     questions = read_questions(name, task, list_files([task.data]), options.rows)
-    print(json.dumps(compare(scorer, harness, task, questions, options.rounds)))
+    choices = compare(scorer, harness, task, questions, options.rounds)
+    print(json.dumps(choices | compare_exact_match(options.model, options.rounds)))
 
 
 if __name__ == "__main__":

@@ -56,11 +56,9 @@ def train() -> None:
 def compare() -> None:
     config = {
         "model": RUN_DIR,
-        "against": BASE,
         "data": [str(IDENTITY), str(GENERAL)],
         "sample_completions": 20,
         "tasks": str(HERE / "tasks.yaml"),
-        "overwrite": True,
     }
     print_comparison(raylm.evaluate(config))
 

@@ -35,9 +35,7 @@ def main(args: argparse.Namespace) -> None:
         if run.stopped:
             sys.exit("Not deployed: training was stopped. Submit the job again to resume.")
 
-        comparison = raylm.evaluate(
-            run, against=args.model, data=args.test_data, use_gpu=args.use_gpu, output=f"{args.output}/evals"
-        )
+        comparison = raylm.evaluate(run, data=args.test_data, use_gpu=args.use_gpu, output=f"{args.output}/evals")
         print(comparison)
         if comparison.verdict != "better":
             sys.exit(f"Not deployed: the verdict is '{comparison.verdict}'.")

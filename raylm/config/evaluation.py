@@ -1,6 +1,6 @@
 """Configuration for `raylm evaluate`, its tasks, and `raylm judge`."""
 
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 

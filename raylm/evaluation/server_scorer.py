@@ -97,13 +97,13 @@ class ServerScorer(LoglikelihoodScorer):
         self._model = model
         self._url = f"{model.client.url}#{model.name}"
         limit = model.max_model_len - 1  # vLLM generates at least one token
-        if config.max_seq_len and config.max_seq_len > limit:
-            problem = f"{config.max_seq_len} is above the {limit} tokens that {self._url} can score."
-            raise ConfigError("max_seq_len", problem, "Lower it, or start the server with a larger max_model_len.")
+        if config.max_model_len and config.max_model_len > limit:
+            problem = f"{config.max_model_len} is above the {limit} tokens that {self._url} can score."
+            raise ConfigError("max_model_len", problem, "Lower it, or start the server with a larger max_model_len.")
         source = TokenizerSource(
             model.tokenizer_folder, model.tokenizer_folder, trust_remote_code=config.trust_remote_code
         )
-        self._use_tokenizer(source, config.max_seq_len or limit, needs_chat=needs_chat, text_only=True)
+        self._use_tokenizer(source, config.max_model_len or limit, needs_chat=needs_chat, text_only=True)
         trial_ids = np.array(self._tokenizer(_TRIAL_TEXT)["input_ids"][:limit], np.int32)
         self._request_likelihoods([TokenSequence(trial_ids, np.ones(len(trial_ids), bool))])
         if config.template == AUTO and (needs_chat or files):

@@ -63,7 +63,7 @@ def test_token_ids_must_mean_the_same_to_both_models(tiny_model_dir: Path, other
     rows = [{"input_ids": [5, 6, 7]}, {"input_ids": [swap_tokens(other), 6, 7], "labels": [-100, 6, 7]}]
     with pytest.raises(DataError, match="line 2: is pretokenized"):
         evaluate(tmp_path / "e", tiny_model_dir, rows, against=other)
-    assert not (tmp_path / "e/other").exists()
+    assert not (tmp_path / "e/.cache").exists()
     assert evaluate(tmp_path / "e", tiny_model_dir, rows[:1], against=other).results[0].metric == "nll"
     folders = [evaluate(tmp_path / "apart", model, rows).folders[model.name] for model in (tiny_model_dir, other)]
     with pytest.raises(DataError, match="need the same tokenizer"):

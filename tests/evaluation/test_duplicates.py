@@ -63,7 +63,7 @@ def test_near_duplicates_are_reported_but_do_not_change_the_check(
     assert (f"too few rows remain for a result without near duplicates ({len(other_nats)})" in str(result)) != bool(
         verdicts
     )
-    report = read_evaluation_report(tuned)
+    report = read_evaluation_report(Path(result.report).parent)
     assert (report.verdicts, report.notes[0]) == (["better", *verdicts], sentence)
     assert report.near_duplicates == {"tickets": [example]}
     json.dumps(dataclasses.asdict(result))
@@ -102,15 +102,13 @@ def test_only_a_copy_of_a_whole_row_counts_as_trained_on(tmp_path: Path) -> None
     assert (found.ids, found.exact_ids) == ([0, 1, 2], [0])
 
 
-def test_the_near_duplicates_of_both_models_count_until_their_results_are_replaced(tmp_path: Path) -> None:
+def test_the_near_duplicates_of_both_models_count(tmp_path: Path) -> None:
     old = write_results(tmp_path / "old", range(20))
     new = write_results(tmp_path / "new", range(20))
     store_duplicates(old, "tickets", NearDuplicates(20, [0, 1]))
     store_duplicates(new, "tickets", NearDuplicates(20, [1, 2]))
     (result,) = raylm.compare(old, new, ["nll"]).near_duplicates.results
     assert (result.rows, result.scores["new"].value) == (17, 11)
-    write_results(new, range(1, 21))
-    assert list(raylm.compare(old, new).near_duplicates.rows["tickets"]) == ["old"]
 
 
 def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_rows(
@@ -129,7 +127,7 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
     texts = (run / "held-out.jsonl").read_text().splitlines()
     held_out = [next(row for row, prompt in enumerate(prompts) if prompt in text) for text in texts]
     expected = [number for number, row in enumerate(held_out) if row < 40 and row ^ 1 not in held_out]
-    config = {"model": str(run), "against": str(tiny_model_dir), "metrics": "nll", "sample_completions": 0}
+    config = {"model": str(run), "metrics": "nll", "sample_completions": 0}
     config["output"] = str(tmp_path / "evals")
 
     result = raylm.evaluate(config)
@@ -145,7 +143,7 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
 
     write_rows(file, [chat(prompt, "no") for prompt in prompts])
     assert raylm.evaluate(config).near_duplicates == result.near_duplicates, "the stored search is still valid"
-    (tmp_path / "evals/mine" / DUPLICATES_FILE).unlink()
+    Path(result.folders["mine"], DUPLICATES_FILE).unlink()
     sentence = f"held-out: not checked for near duplicates of a training row of mine: {file}: "
     assert f"{sentence}has changed since the run." in str(raylm.evaluate(config))
     file.unlink()

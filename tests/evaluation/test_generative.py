@@ -5,6 +5,7 @@ import pytest
 from raylm.config.evaluation import TaskConfig
 from raylm.evaluation.generative import grade_completion
 from raylm.evaluation.tasks import Question, load_tasks
+from tests.evaluation.support import make_completion
 
 NUMBER = r"-?\d[\d,]*(?:\.\d+)?"
 
@@ -20,25 +21,23 @@ NUMBER = r"-?\d[\d,]*(?:\.\d+)?"
 )
 def test_the_last_match_of_the_pattern_is_the_answer(text: str, answer: str | None, is_correct: bool) -> None:
     task = TaskConfig(data="d", prompt="p", pattern=NUMBER)
-    line = grade_completion(task, Question(0, ("?",), (), ("1000",), 0), {"completion": text, "finish_reason": "stop"})
+    line = grade_completion(task, Question(0, ("?",), (), ("1000",), 0), make_completion(text))
     assert (line["answer"], line["correct"]) == (answer, is_correct)
     assert line["notes"] == ([] if answer else ["without an answer"])
 
 
-def test_a_truncated_completion_is_wrong_and_a_failed_one_has_no_score() -> None:
+def test_a_truncated_completion_is_wrong() -> None:
     task = TaskConfig(data="d", prompt="p")
     question = Question(0, ("?",), (), ("the  Answer",), 0)
-    assert grade_completion(task, question, {"completion": " The answer\n", "finish_reason": "stop"})["correct"]
-    line = grade_completion(task, question, {"completion": " The answer\n", "finish_reason": "length"})
+    assert grade_completion(task, question, make_completion(" The answer\n"))["correct"]
+    line = grade_completion(task, question, make_completion(" The answer\n", is_truncated=True))
     assert (line["answer"], line["correct"], line["notes"]) == ("The answer", False, ["truncated"])
-    failed = grade_completion(task, question, {"completion": None, "error": "is too long", "error_kind": "too_long"})
-    assert failed == {"id": 0, "error": "is too long", "error_kind": "too_long"}
 
 
 def test_a_task_can_have_its_own_judge() -> None:
     """As those of lm-evaluation-harness."""
     question = Question(0, ("Write without commas.",), (), ("",), 0, lambda text: "," not in text)
-    lines = [grade_completion(TaskConfig(data="d", prompt="p"), question, {"completion": text, "finish_reason": "stop"})
+    lines = [grade_completion(TaskConfig(data="d", prompt="p"), question, make_completion(text))
              for text in ("yes and no", "yes, no")]  # fmt: skip
     assert [line["correct"] for line in lines] == [True, False]
 
@@ -57,7 +56,7 @@ def test_a_task_can_have_its_own_judge() -> None:
     ],
 )
 def test_thinking_is_not_part_of_the_answer(text: str, is_correct: bool, has_no_comma: bool) -> None:
-    row = {"completion": text, "finish_reason": "stop"}
+    row = make_completion(text)
     task = TaskConfig(data="d", prompt="p", pattern=NUMBER)
     assert grade_completion(task, Question(0, ("?",), (), ("42",), 0), row)["correct"] == is_correct
     rule = Question(0, ("?",), (), ("",), 0, lambda text: "," not in text)
@@ -67,9 +66,7 @@ def test_thinking_is_not_part_of_the_answer(text: str, is_correct: bool, has_no_
 @pytest.mark.parametrize("text", ["It is 1{,}250.", "1,250", "\\boxed{1{,}250}"])
 def test_numbers_of_gsm8k_can_be_written_in_latex(text: str) -> None:
     task = load_tasks(["gsm8k"])["gsm8k"]
-    line = grade_completion(task, Question(0, ("?",), (), ("1250",), 0), {"completion": text, "finish_reason": "stop"})
+    line = grade_completion(task, Question(0, ("?",), (), ("1250",), 0), make_completion(text))
     assert line["correct"]
-    minus = grade_completion(
-        task, Question(0, ("?",), (), ("-3",), 0), {"completion": "It is \N{MINUS SIGN}3", "finish_reason": "stop"}
-    )
+    minus = grade_completion(task, Question(0, ("?",), (), ("-3",), 0), make_completion("It is \N{MINUS SIGN}3"))
     assert minus["correct"]

@@ -2,7 +2,9 @@
 
 import json
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,8 +19,11 @@ from raylm.errors import DataError
 from raylm.evaluation.generative import grade_answer
 from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.report import build_results_table, summarize_results
-from raylm.evaluation.settings import add_run_columns
+from raylm.evaluation.settings import add_run_defaults
 from raylm.evaluation.tasks import Question, read_questions
+from raylm.inference.plan import EnginePlan
+from raylm.runs.resolve import resolve_model
+from tests.evaluation.support import make_completion
 
 LAYOUTS = [
     '{"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": ANSWER}]}',
@@ -62,7 +67,7 @@ def test_the_trained_text_gets_a_perfect_score(tiny_model_dir: Path, tmp_path: P
     for question, sequence in zip(job.rows, sequences, strict=True):
         ids = [token for token, trained in zip(sequence["input_ids"], sequence["loss_mask"], strict=True) if trained]
         text = tokenizer.decode(ids, skip_special_tokens=True)
-        line = grade_answer(job.task, question, {"completion": text, "finish_reason": "stop"})
+        line = grade_answer(job.task, question, make_completion(text))
         assert (line["exact_match"], line["chrf"]) == (True, 100)
         assert job.task.chat == ("<|im_start|>" in tokenizer.decode(sequence["input_ids"]))
 
@@ -84,7 +89,7 @@ def test_a_tool_call_or_an_untrained_turn_is_no_reference(tmp_path: Path) -> Non
     ]
     (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=write_rows(tmp_path / "t.jsonl", rows), metrics="chrf"))
     assert job.task
-    lines = [grade_answer(job.task, row, {"completion": "Wait.", "finish_reason": "stop"}) for row in job.rows]
+    lines = [grade_answer(job.task, row, make_completion("Wait.")) for row in job.rows]
     assert [line.get("exact_match") for line in lines] == [None, None, True]
 
 
@@ -111,7 +116,7 @@ def test_task_files_write_references_like_training(tmp_path: Path) -> None:
 )
 def test_exact_match_compares_values(reference: str, text: str, matches: bool) -> None:
     question = Question(0, ("?",), (), (reference,), 0)
-    line = grade_answer(TaskConfig(data="d", prompt="p"), question, {"completion": text, "finish_reason": "stop"})
+    line = grade_answer(TaskConfig(data="d", prompt="p"), question, make_completion(text))
     assert line["exact_match"] == matches
 
 
@@ -120,12 +125,13 @@ def test_each_model_answers_once_with_the_runs_mapping_and_system_prompt(
 ) -> None:
     systems = []
 
-    def generate(config: raylm.GenerateConfig) -> None:
-        systems.append(config.system)
-        text, reason = ("yes", "stop") if config.model.startswith(run) else ("no", "length")
-        write_rows(Path(config.output), [{"id": row, "completion": text, "finish_reason": reason} for row in range(12)])
+    def open_engine(plan: EnginePlan) -> nullcontext[SimpleNamespace]:
+        systems.append(plan.config.system)
+        is_run = plan.config.model.startswith(run)
+        completion = make_completion("yes" if is_run else "no", is_truncated=not is_run)
+        return nullcontext(SimpleNamespace(generate=lambda requests: enumerate([completion] * len(requests))))
 
-    monkeypatch.setattr("raylm.evaluation.generative.run_generation", generate)
+    monkeypatch.setattr("raylm.evaluation.measure.open_engine", open_engine)
     data = write_rows(tmp_path / "test.jsonl", [{"q": f"{row}?", "a": "yes"} for row in range(12)])
     config = {"model": run, "against": str(tiny_model_dir), "data": data, "output": str(tmp_path / "evals")}
     result = raylm.evaluate(config, ["metrics=[exact_match,chrf]"])
@@ -140,14 +146,14 @@ def test_other_columns_and_explicit_settings_are_kept(run: str, tmp_path: Path) 
     other = write_rows(tmp_path / "other.jsonl", [{"question": "?", "answer": "yes"}])
     swapped = {"path": write_rows(tmp_path / "t.jsonl", [{"q": "?", "a": "!"}]), "columns": {"text": "a"}}
     config = EvaluateConfig(model=run, data=[other, swapped], system="Mine.")
-    assert add_run_columns(config).model_dump() == config.model_dump()
+    assert add_run_defaults(config, resolve_model(run)).model_dump() == config.model_dump()
 
 
 def test_the_base_model_gets_the_runs_template_variables(run: str, tmp_path: Path) -> None:
     data = "{train: t.json, chat_template_kwargs: {enable_thinking: false}}"
     Path(run, "config.yaml").write_text(f"model: {{path: m}}\ndata: {data}")
     config = EvaluateConfig(model=run, data=write_rows(tmp_path / "test.jsonl", [{"question": "?", "answer": "yes"}]))
-    assert add_run_columns(config).chat_template_kwargs == {"enable_thinking": False}
+    assert add_run_defaults(config, resolve_model(run)).chat_template_kwargs == {"enable_thinking": False}
 
 
 def test_a_rendered_prompt_is_not_rendered_again(tmp_path: Path) -> None:

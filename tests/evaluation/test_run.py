@@ -10,8 +10,8 @@ import pytest
 
 import raylm
 from raylm.cli import main
-from raylm.errors import ConfigError, DataError, ModelError, RunDirError
-from raylm.inference.result_log import ResultLog
+from raylm.errors import ConfigError, DataError, ModelError
+from raylm.evaluation.cache import CacheEntry
 from raylm.models.files.folder import read_json
 from tests.support.conversations import WriteDataset
 from tests.support.tiny_model import build_tiny_model
@@ -44,18 +44,18 @@ def test_two_models_are_compared_and_a_killed_evaluation_resumes(
 ) -> None:
     config = {"model": str(other_model), "against": str(tiny_model_dir), "tasks": str(task)}
     whole = raylm.evaluate(config, {"output": str(tmp_path / "whole")})
-    add = ResultLog.add
+    add = CacheEntry.add
 
-    def add_and_die(self: ResultLog, batch: dict[str, Any]) -> None:
-        add(self, batch)
-        if self.totals.rows > 64:
+    def add_and_die(self: CacheEntry[Any], rows: dict[int, Any]) -> None:
+        add(self, rows)
+        if len(self.rows) > 64:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(ResultLog, "add", add_and_die)
+    monkeypatch.setattr(CacheEntry, "add", add_and_die)
     with pytest.raises(KeyboardInterrupt):
         raylm.evaluate(config, {"output": str(tmp_path / "killed")})
     scored: list[int] = []
-    monkeypatch.setattr(ResultLog, "add", lambda self, batch: (scored.append(batch["start"]), add(self, batch))[-1])
+    monkeypatch.setattr(CacheEntry, "add", lambda self, batch: (scored.append(min(batch)), add(self, batch))[-1])
     resumed = raylm.evaluate(config, {"output": str(tmp_path / "killed")})
     assert scored == [128, 0, 64, 128]  # the rest of the first model, then the second one
     for name in ("tiny-llama", "other-llama"):
@@ -76,7 +76,7 @@ def test_two_models_are_compared_and_a_killed_evaluation_resumes(
     assert accuracies == pytest.approx({name: score.value for name, score in result.scores.items()})
     folders = [whole.folders[name] for name in ("tiny-llama", "other-llama")]
     assert main(["evaluate", "--compare", *folders]) == 0
-    headings, row, _ = capsys.readouterr().out.splitlines()
+    headings, row, *_ = capsys.readouterr().out.splitlines()
     assert headings.split() == [
         "task",
         "metric",
@@ -141,8 +141,18 @@ def test_mistakes_are_reported_before_a_model_is_loaded(
     tiny_model_dir: Path, task: Path, tmp_path: Path, write_dataset: WriteDataset
 ) -> None:
     config = {"model": str(tiny_model_dir), "tasks": str(task), "output": str(tmp_path / "evals")}
-    with pytest.raises(ConfigError, match="would write to the same folder, tiny-llama"):
-        raylm.evaluate(config, {"against": str(tiny_model_dir)})
+    data = str(write_dataset([("who?", "me")], "chats.json"))
+    for settings, where, advice in (
+        ({"tasks": [], "data": data, "metrics": "accuracy"}, "metrics", "exact_match"),
+        ({"metrics": "exact_match"}, "metrics", "accuracy"),
+        ({"temperature": 1}, "temperature", "metrics"),
+        ({"tasks": []}, "raylm evaluate", "data.eval_ratio"),
+    ):
+        with pytest.raises(ConfigError) as raised:
+            raylm.evaluate(config | settings)
+        assert raised.value.where == where
+        assert advice in raised.value.remedy
+    assert not (tmp_path / "evals").exists()
     rated = write_dataset([], "rated.json")
     rated.write_text(json.dumps([{"prompt": "who?", "completion": "yes", "label": True}]))
     with pytest.raises(DataError, match="Set data to preference pairs"):
@@ -151,27 +161,22 @@ def test_mistakes_are_reported_before_a_model_is_loaded(
         raylm.compare(tiny_model_dir, tiny_model_dir)
 
 
-def test_results_of_another_task_are_replaced_only_on_request(tiny_model_dir: Path, task: Path, tmp_path: Path) -> None:
+def test_a_changed_task_gets_its_own_results(tiny_model_dir: Path, task: Path, tmp_path: Path) -> None:
     config = {"model": str(tiny_model_dir), "tasks": str(task), "output": str(tmp_path / "evals"), "max_rows": 3}
-    raylm.evaluate(config)
+    before = raylm.evaluate(config)
     task.write_text(task.read_text().replace("{{ q }}", "{{ q }} why?"))
-    with pytest.raises(RunDirError, match=r"prompt was .* and is .* Set overwrite=true to replace them"):
-        raylm.evaluate(config)
-    output = tmp_path / "evals" / "tiny-llama" / "mine.jsonl"
-    before = output.read_text()
     for _ in range(2):
         with pytest.raises(DataError, match="task mine: no row could be scored"):
-            raylm.evaluate(config, {"overwrite": True, "max_seq_len": 8})
-    assert output.read_text() == before
-    raylm.evaluate(config, {"overwrite": True})
-    assert "question 0, who? why?" in output.read_text()
+            raylm.evaluate(config, {"max_seq_len": 8})
+    assert raylm.evaluate(config).rows_dataframe["question"][0] == "question 0, who? why?"
+    assert before.rows_dataframe["question"][0] == "question 0, who?"
 
 
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize(
     ("file", "content", "problem"),
     [
-        ("adapter_config.json", {}, "is an adapter.*raylm adapter merge"),
+        ("adapter_config.json", {}, "is an adapter"),
         ("modules.json", {}, "is an embedding model"),
         ("config.json", {"architectures": ["LlamaModel"]}, "is an embedding model"),
         ("config.json", {"architectures": ["LlamaForSequenceClassification"]}, "is a reward model"),
@@ -194,7 +199,7 @@ def test_int4_without_its_kernels_is_refused_before_anything_is_written(
     tiny_model_dir: Path, task: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raylm.engines.vllm_engine.cpu_lacks", lambda feature: True)
-    monkeypatch.setattr("raylm.evaluation.run.is_local", lambda address: True)  # other tests may have connected to Ray
+    monkeypatch.setattr("raylm.inference.plan.is_local", lambda address: True)  # other tests may have connected to Ray
     file = shutil.copytree(tiny_model_dir, tmp_path / "int4") / "config.json"
     file.write_text(json.dumps(read_json(file) | {"quantization_config": {"format": "pack-quantized"}}))
     task.write_text(task.read_text().replace("choices: c,", ""))

@@ -5,15 +5,15 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from raylm.evaluation.served_model import generate_with_server
 
 import raylm
 from raylm.cli import main
-from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.errors import ConfigError, DataError, RunDirError, ServingError
-from raylm.inference.result_log import ResultLog
+from raylm.errors import ConfigError, DataError, ServingError
+from raylm.evaluation.cache import CacheEntry
+from raylm.rollouts.scores import Score, Status
 from tests.support.http_server import serve_http
 from tests.support.tiny_model import build_tiny_model
 
@@ -162,27 +162,18 @@ def test_the_thinking_in_a_response_is_split_from_the_answer(
 ) -> None:
     monkeypatch.setattr(Server, "owner", owner)
     monkeypatch.setattr(Server, "message", message)
-    config = EvaluateConfig(model="m", tasks=("t",))
-    task = TaskConfig(data="d", prompt="p", chat=True)
-    generate_with_server(
-        config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False
-    )
-    line = json.loads((tmp_path / "a.jsonl").read_text())
-    assert line.get("final_answer", line["completion"]) == "4"
-    assert line.get("full_completion", line["completion"]) == full_completion
+    row = raylm.evaluate(sums(url, tmp_path)).rows_dataframe.iloc[0]
+    assert (row.answer, row.text) == ("4", full_completion)
     assert ("skip_special_tokens" in Server.requests[0]) == (owner == "vllm")
 
 
 def test_thinking_that_was_cut_off_stays_open(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Server, "message", {"content": None, "reasoning": "5, or"})
     monkeypatch.setattr(Server, "finish_reason", "length")
-    config = EvaluateConfig(model="m", tasks=("t",))
-    task = TaskConfig(data="d", prompt="p", chat=True)
-    generate_with_server(
-        config, f"{url}#echo", task, [{"id": 0, "prompt": "2 + 2?"}], f"{tmp_path}/a.jsonl", overwrite=False
-    )
-    line = json.loads((tmp_path / "a.jsonl").read_text())
-    assert (line["full_completion"], line["completion"]) == ("<think>\n5, or", "")
+    (tmp_path / "rows.jsonl").write_text('{"question": "2 + 3?", "answer": "5"}')
+    result = raylm.evaluate(f"{url}#echo", data=tmp_path / "rows.jsonl", metrics="chrf", output=tmp_path)
+    row = result.rows_dataframe.iloc[0]
+    assert (row.text, row.answer) == ("<think>\n5, or", None)
 
 
 def sums(url: str, folder: Path, **task: Any) -> dict[str, Any]:
@@ -199,12 +190,11 @@ def test_stop_strings_end_the_answer_and_not_the_thinking(
 ) -> None:
     monkeypatch.setattr(Server, "message", {"content": f"{thinking}4 Q: 1\n\n7"})
     monkeypatch.setattr(Server, "finish_reason", "length")
-    raylm.evaluate(sums(url, tmp_path, stop=["\n\n", " Q:"]))
-    line = json.loads((tmp_path / "evals/echo/sums.jsonl").read_text())
+    line = raylm.evaluate(sums(url, tmp_path, stop=["\n\n", " Q:"])).rows_dataframe.iloc[0]
     assert (line["text"], line["correct"]) == (f"{thinking}4", True)
 
 
-@pytest.mark.parametrize("overrides", [{}, {"overwrite": True}, {"request_options": {"temperature": 1}}])
+@pytest.mark.parametrize("overrides", [{}, {"resume": True}, {"request_options": {"temperature": 1}}])
 def test_the_results_of_a_server_are_those_of_the_model_that_it_has_now(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any]
 ) -> None:
@@ -215,22 +205,22 @@ def test_the_results_of_a_server_are_those_of_the_model_that_it_has_now(
     assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == 0
 
 
-@pytest.mark.parametrize(("overrides", "accuracy"), [({}, 0), ({"resume": True}, 0.8)])
+@pytest.mark.parametrize(("overrides", "accuracy"), [({}, 0), ({"resume": True}, 0.05)])
 def test_an_interrupted_evaluation_of_a_server_resumes_only_on_request(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any], accuracy: float
 ) -> None:
     """A server that stops answering is often being replaced."""
     config = sums(url, tmp_path)
     (tmp_path / "sums.jsonl").write_text('{"q": "2 + 2?", "a": "4"}\n' * 20)
-    add_lines = ResultLog.add_lines
+    add = CacheEntry.add
 
-    def interrupt(log: ResultLog, *arguments: Any) -> None:
-        add_lines(log, *arguments)
+    def interrupt(log: CacheEntry[Any], *arguments: Any) -> None:
+        add(log, *arguments)
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
         patched.setattr(Server, "message", {"content": "4"})
-        patched.setattr(ResultLog, "add_lines", interrupt)
+        patched.setattr(CacheEntry, "add", interrupt)
         with pytest.raises(KeyboardInterrupt):
             raylm.evaluate(config)
     monkeypatch.setattr(Server, "message", {"content": "5"})
@@ -238,25 +228,13 @@ def test_an_interrupted_evaluation_of_a_server_resumes_only_on_request(
     assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == 0, "finished results are not reused"
 
 
-def test_results_and_texts_of_earlier_rules_are_not_reused(url: str, tmp_path: Path) -> None:
-    config = sums(url, tmp_path)
-    raylm.evaluate(config)
-    for file in (tmp_path / "evals").rglob("run.json"):
-        state = json.loads(file.read_text())
-        state["run"] = {key: state["run"][key] for key in ("settings", "input")}
-        file.write_text(json.dumps(state))
-    with pytest.raises(RunDirError, match="another version of raylm"):
-        raylm.evaluate(config)
-    raylm.evaluate(config, {"overwrite": True})
-
-
 @pytest.mark.parametrize("source", ["{folder}/outer_reward.py:short", "outer_reward:short", "{folder}/model"])
 def test_results_of_a_changed_reward_are_not_reused(
-    url: str, settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
+    url: str, settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str, ray_cluster: Any
 ) -> None:
     """The change is in a file that the function's file imports, or in the folder of a reward model."""
-    line = {"id": 0, "question": "q", "expected": "", "answer": "a", "reward": 1.0, "notes": []}
-    monkeypatch.setattr("raylm.evaluation.run.run_generative_task", lambda *_: [line])
+    rewards = Mock(return_value=Mock(score=lambda groups: [[Mock(score=Score(Status.SCORED, 1.0))]] * len(groups)))
+    monkeypatch.setattr("raylm.rollouts.rewards.CombinedRewards", rewards)
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "outer_reward.py").write_text("from inner_reward import short\n")
     (tmp_path / "inner_reward.py").write_text(SCORE)
@@ -269,10 +247,11 @@ def test_results_of_a_changed_reward_are_not_reused(
     settings |= {"model": f"{url}#echo", "rewards": source.format(folder=tmp_path)}
     for _ in range(2):
         raylm.evaluate(settings)
+    assert rewards.call_count == 1
     (tmp_path / "inner_reward.py").write_text(SCORE.replace("<=", ">"))
     config_file.write_text(json.dumps(config | {"rms_norm_eps": 0.1}))
-    with pytest.raises(RunDirError, match="a reward function or reward model has changed"):
-        raylm.evaluate(settings)
+    raylm.evaluate(settings)
+    assert rewards.call_count == 2
 
 
 def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any], tmp_path: Path) -> None:

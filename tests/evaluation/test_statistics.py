@@ -110,3 +110,11 @@ def test_chance_is_the_best_answer_without_reading_the_question() -> None:
     assert compute_chance_accuracy([{"choices": "ABCD", "expected": expected} for expected in range(4)]) == 0.25
     assert compute_chance_accuracy([{"choices": [str(number), "other"], "expected": 0} for number in range(4)]) == 0.5
     assert compute_chance_accuracy([{"nats": 1.0}]) is None
+
+
+def test_intervals_stay_within_a_metrics_range() -> None:
+    lines = [{"nats": value, "tokens": 1, "chrf": 100 - value, "reward": value} for value in (0, 0, 3)]
+    assert (estimate_metric(NLL, lines).low, estimate_metric(PERPLEXITY, lines).low) == (0, 1)
+    assert estimate_metric(METRICS["chrf"], lines).high == 100
+    assert compare_paired(METRICS["chrf"], [{"chrf": 0}] * 3, lines).high == 100
+    assert estimate_metric(METRICS["reward"], lines).low < 0

@@ -6,16 +6,14 @@ from typing import Any
 
 import pytest
 import torch
-from raylm.evaluation.served_model import check_server_settings
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
 import raylm
 from raylm.cluster.placement import Node
-from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.serving import ServeConfig
 from raylm.engines.vllm_engine import make_engine_environment
-from raylm.errors import ConfigError, ModelError, RunDirError
+from raylm.errors import ConfigError, ModelError
 from raylm.inference.generate import check_generation
 from raylm.serving.plan import plan_server
 from tests.serving.servers import replica_process
@@ -72,13 +70,10 @@ def test_an_evaluation_scales_both_models_and_reuses_no_other_scaling(
     assert len(ids) > CONTEXT
     nats = raylm.evaluate(config, {**settings, "rope": YARN}).rows_dataframe["nats"]
     assert list(nats) == pytest.approx([-sum(compute_log_probs(model, YARN_PARAMETERS, ids))] * 2, rel=1e-5)
-    with pytest.raises(RunDirError, match=r"rope\.factor was"):
-        raylm.evaluate(config, {**settings, "rope": {**YARN, "factor": 2}})
+    assert raylm.evaluate(config, {**settings, "rope": {**YARN, "factor": 2}}).rows_dataframe["nats"][0] != nats[0]
 
 
 def test_an_evaluation_refuses_scaling_that_it_cannot_apply() -> None:
-    with pytest.raises(ConfigError, match="rope: does not apply to a server"):
-        check_server_settings(EvaluateConfig.model_validate({"model": "http://host/v1#m", "rope": YARN}), [])
     with pytest.raises(ConfigError, match="depend on other rows"):
         raylm.evaluate({"model": "m", "rope": {**YARN, "type": "dynamic"}})
 

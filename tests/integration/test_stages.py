@@ -44,7 +44,7 @@ def test_all_commands_name_the_same_step(
     preempted = subprocess.run([sys.executable, "-m", "raylm.cli", "train", *resume], capture_output=True, text=True)
     assert preempted.returncode == 143, preempted.stderr
 
-    before = raylm.evaluate("dpo", data="chats.jsonl", output="before")
+    before = raylm.evaluate("dpo", data="chats.jsonl", against=None)
     raylm.chat("dpo", "Hello", max_tokens=2)
     assert "step 4" in caplog.text
     assert read_named_steps() == ["2", "2"]
@@ -54,7 +54,7 @@ def test_all_commands_name_the_same_step(
 
     in_process.train(configure_sft(tiny_model_dir, tmp_path / "sft"), ["overwrite=true", "max_steps=1"])
     assert in_process.train(Path("dpo/config.yaml"), ["resume=auto"]).exported_step == 6
-    after = raylm.evaluate("dpo", data="chats.jsonl", output="after")
+    after = raylm.evaluate("dpo", data="chats.jsonl", against=None)
     raylm.chat("dpo", "Hello", max_tokens=2)
     quantized = raylm.quantize("dpo", "small", "int8", data="chats.jsonl")
     assert read_named_steps() == ["6", "6", "6"]

@@ -37,7 +37,7 @@ TAKE_URIS = {
     "chat": "model adapter adapters speculation.model",
     "generate": "model adapter data.path output",
     "score": "model data.path output",
-    "evaluate": "model against tokenizer data.path rewards.path",
+    "evaluate": "model adapter speculation.model against tokenizer data.path rewards.path",
     "judge": "old new model adapter speculation.model",
     "ui": "models",
     "vocab extend": "model corpus.path",
@@ -196,7 +196,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     assert ">unfinished<" in (stored / "report.html").read_text()
     assert not list((tmp_path / "head").rglob("*.safetensors"))
 
-    result = raylm.evaluate({"model": RUN, "against": BASE, "sample_completions": 0})
+    result = raylm.evaluate({"model": RUN, "sample_completions": 0})
     assert list(result.folders) == ["base", "one"]
     assert [rows["one"].problem for rows in result.near_duplicates.rows.values()] == [""]
     assert raylm.merge_adapter(f"{RUN}/adapter", "merged").base == BASE

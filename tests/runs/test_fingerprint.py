@@ -24,6 +24,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.readers import ReadOptions
 from raylm.data.sources.resolve import SourceFile
 from raylm.errors import RunDirError
+from raylm.evaluation.cache import CacheEntry
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.result_log import ResultLog
 from raylm.runs.fingerprint import File, Model, fingerprint_content
@@ -124,8 +125,8 @@ ROWS = [
     Row("evaluate", "template", "template.yaml", "template.yaml"),
     Row("evaluate", "tasks", "tasks.yaml", "tasks.yaml", {"data": []}),
     Row("evaluate", "task_data", ".", "rows.jsonl", {"data": [], "tasks": "folder.yaml"}),
-    Row("evaluate", "rewards", FUNCTION, HELPER),
-    Row("evaluate", "rewards", "second", SECOND),
+    Row("evaluate", "adapter", "adapters/polite", ADAPTER, {"against": None}),
+    Row("evaluate", "engine", {"tokenizer": "second"}, "second/tokenizer_config.json", {"metrics": "chrf"}),
     Row("judge", "model", "model", WEIGHTS),
     Row("judge", "adapter", "adapters/polite", ADAPTER),
     Row("judge", "template", "template.yaml", "template.yaml"),
@@ -142,6 +143,7 @@ WITHOUT_ROW = {
     "is read at every start, and no result is reused": "evaluation.tasks evaluation.task_data",
     "is read by the proxy, which has no version": "tls_cert_file tls_key_file",
     "belongs to a server, whose finished results are never reused": "tokenizer",
+    "is cached after generating, see tests/evaluation/test_served_model.py": "rewards",
     "has the settings of a single model": "models",
 }
 """Reason -> settings that look as if they named content, and need no row."""
@@ -179,7 +181,11 @@ def fingerprint_results(command: str, settings: dict[str, Any], monkeypatch: pyt
     def stop(_: ResultLog, output: str, run: dict[str, Any], **__: Any) -> None:
         raise _Opened(run)
 
+    def stop_evaluation(_: CacheEntry[Any], output: str, value_type: Any, *key: object) -> None:
+        raise _Opened(key)
+
     monkeypatch.setattr(ResultLog, "__init__", stop)
+    monkeypatch.setattr(CacheEntry, "__init__", stop_evaluation)
     run: Callable[..., Any] = getattr(raylm, command)
     with pytest.raises(_Opened) as opened:
         run(load_config(COMMAND_CONFIGS[command], settings))
@@ -235,7 +241,7 @@ def test_other_content_has_another_fingerprint(
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
-    if row.command == "score" or row.setting == "rewards":
+    if row.command == "score":
         config = json.loads(Path("second/config.json").read_text())
         config |= {"architectures": ["LlamaForSequenceClassification"], "num_labels": 1}
         Path("second/config.json").write_text(json.dumps(config))

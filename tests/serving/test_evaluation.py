@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import raylm
 from raylm.engines.generation.client import ApiClient
 from raylm.errors import ConfigError, ServingError
-from raylm.evaluation.report import read_results
-from raylm.inference.result_log import ResultLog
+from raylm.evaluation.cache import CacheEntry
+from raylm.evaluation.results import read_results
 from raylm.models.template_defaults import set_default_system
 from tests.serving.servers import KEY, Running
 from tests.support.tiny_model import CHATML
@@ -147,21 +147,21 @@ def test_a_response_without_log_probabilities_is_an_error(
 def test_only_an_interrupted_evaluation_resumes_and_only_on_request(
     settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raylm.evaluation.run.BATCH_ROWS", 1)
+    monkeypatch.setattr("raylm.evaluation.measure.BATCH_ROWS", 1)
     settings |= {"max_rows": 2, "sample_completions": 0}
-    add_lines = ResultLog.add_lines
+    add = CacheEntry.add
     starts = []
 
-    def add_and_interrupt(log: ResultLog, start: int, *arguments: Any) -> None:
-        add_lines(log, start, *arguments)
-        starts.append(start)
+    def add_and_interrupt(entry: CacheEntry[Any], rows: dict[int, Any]) -> None:
+        add(entry, rows)
+        starts.extend(rows)
         if len(starts) <= 2:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(ResultLog, "add_lines", add_and_interrupt)
+    monkeypatch.setattr(CacheEntry, "add", add_and_interrupt)
     for _ in range(2):
         with pytest.raises(KeyboardInterrupt):
             raylm.evaluate(settings)
     for _ in range(2):
         raylm.evaluate(settings | {"resume": True})
-    assert starts == [0, 0, 1, 0, 1]
+    assert starts == [0, 0, 33, 0, 33]

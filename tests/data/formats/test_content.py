@@ -193,7 +193,7 @@ def test_the_prompt_of_a_pair_can_be_its_first_user_turn(has_system: str) -> Non
 def test_commands_that_generate_warn_about_unused_content(
     command: str, tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The warning precedes the check of the lengths, which ends each command here."""
+    """The warning precedes the check of a wrong setting, which ends each command here."""
     (tmp_path / "content_rewards.py").write_text(CODE)
     caplog.set_level("WARNING", "raylm")
 
@@ -204,10 +204,9 @@ def test_commands_that_generate_warn_about_unused_content(
             with pytest.raises(ConfigError, match="leaves no room"):
                 run_generation(GenerateConfig.model_validate({**settings, "output": str(tmp_path / "b.jsonl")}))
         else:
-            with pytest.raises(ConfigError, match="leaves no room"):
-                run_evaluation(
-                    EvaluateConfig.model_validate({**settings, "rewards": f"{tmp_path}/content_rewards.py:every"})
-                )
+            settings |= {"rewards": f"{tmp_path}/content_rewards.py:every", "concurrency": 1}
+            with pytest.raises(ConfigError, match="concurrency"):
+                run_evaluation(EvaluateConfig.model_validate(settings))
         return caplog.text
 
     assert "does not use the column context" in warnings_for({**PAIR, "context": CONTEXT})

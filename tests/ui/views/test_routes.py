@@ -145,17 +145,19 @@ def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder
         line = {"question": NASTY, "nats": nats, "tokens": 1, "bytes": 4, "expected": "yes", "answer": f"{name} says"}
         path.mkdir(parents=True)
         (path / "tickets.jsonl").write_text("".join(json.dumps({"id": row, **line}) + "\n" for row in range(30)))
-    result = compare_folders(folders)
-    assert "tickets nll 1 better" in show(client, "runs").rows()["evals/tuned"][0]
-    page = show(client, "evaluation", name="evals/tuned")
+    result = compare_folders(list(folders.values()))
+    report = Path(result.report).parent.relative_to(folder).as_posix()
+    assert "tickets nll 1 better" in show(client, "runs").rows()[report][0]
+    page = show(client, "evaluation", name=report)
     assert page.tables[0][1][-1].startswith("better (p")
     assert f"{NASTY} expectedyes basebase says tunedtuned says change: loss -1 nats" in " ".join(page.text.split())
     assert page.text.strip() in Page(Path(result.report).read_text()).text
     example = DuplicateExample("a.csv: line 2", NASTY, "a.csv: line 9", "my order")
     store_duplicates(folders["tuned"], "tickets", NearDuplicates(30, [0, 1], [example]))
-    compare_folders(folders)
-    assert "tickets without near duplicates nll 1 better" in show(client, "runs").rows()["evals/tuned"][0]
-    page = show(client, "evaluation", name="evals/tuned")
+    result = compare_folders(list(folders.values()))
+    report = Path(result.report).parent.relative_to(folder).as_posix()
+    assert "tickets without near duplicates nll 1 better" in show(client, "runs").rows()[report][0]
+    page = show(client, "evaluation", name=report)
     assert page.tables[0][3][:3] == ["tickets without near duplicates", "nll", "28"]
     assert "tickets: 2 of 30 rows nearly repeat a training row of tuned" in page.text
     assert f"evaluation row{NASTY} training rowmy order training row: a.csv: line 9" in " ".join(page.text.split())

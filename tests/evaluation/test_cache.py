@@ -1,0 +1,118 @@
+"""Results are reused unless something that affects them has changed. tests/runs/test_fingerprint.py changes files."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from PIL import Image
+from pydantic import TypeAdapter
+
+import raylm
+from raylm.config.evaluation import EvaluateConfig
+from raylm.config.inference import InferenceConfig
+from raylm.evaluation import measure
+from raylm.evaluation.cache import CacheEntry, compute_model_key
+from raylm.evaluation.generative import build_requests
+from raylm.evaluation.jobs import add_digests, read_dataset_jobs
+from tests.data.support import chat, write_rows
+from tests.support.tiny_model import build_tiny_model
+
+ROWS = [chat("who?", "me"), chat("why?", "so")]
+
+
+def test_each_engine_starts_once_and_a_shared_base_is_reused(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    starts = Mock(wraps=measure.open_engine)
+    scorers = Mock(wraps=measure.LocalScorer)
+    monkeypatch.setattr(measure, "open_engine", starts)
+    monkeypatch.setattr(measure, "LocalScorer", scorers)
+    first = build_tiny_model(tmp_path / "first/tiny-llama", initializer_range=0.3)
+    second = build_tiny_model(tmp_path / "second/tiny-llama", initializer_range=0.2)
+    moved = shutil.copytree(first, tmp_path / "moved/tiny-llama")
+    settings = {"against": tiny_model_dir, "metrics": ["exact_match", "nll"], "max_tokens": 2, "sample_completions": 0}
+    reports = []
+    for model, num_loads in ((first, 2), (second, 3), (moved, 3)):
+        data = [write_rows(model.with_name(f"{number}.jsonl"), [row]) for number, row in enumerate(ROWS)]
+        result = raylm.evaluate(model, data=data, output=tmp_path / "evals", **settings)
+        assert (starts.call_count, scorers.call_count) == (num_loads, num_loads)
+        assert list(result.folders) == ["old-tiny-llama", "new-tiny-llama"]
+        reports.append(result.report)
+    assert reports[0] == reports[2] != reports[1]
+
+
+@pytest.mark.parametrize(
+    ("settings", "changes_scores", "changes_completions"),
+    [
+        ({"dtype": "bfloat16"}, True, True),
+        ({"load_in_4bit": True}, True, True),
+        ({"use_gpu": True}, True, True),
+        ({"template": "chatml"}, True, True),
+        ({"system": "Be brief."}, True, True),
+        ({"chat_template_kwargs": {"enable_thinking": False}}, True, True),
+        ({"max_model_len": 16}, True, True),
+        ({"rope": {"type": "yarn", "factor": 2}}, True, True),
+        ({"backend": "vllm"}, False, True),
+        ({"engine": {"kv_cache_dtype": "fp8"}}, False, True),
+        ({"num_replicas": 2, "num_cpus": 2}, False, False),
+    ],
+)
+def test_a_models_key_has_the_settings_that_matter(
+    tiny_model_dir: Path, settings: dict[str, Any], changes_scores: bool, changes_completions: bool
+) -> None:
+    configs = [InferenceConfig(model=str(tiny_model_dir), **each) for each in ({}, settings)]
+    for generates, changes in ((False, changes_scores), (True, changes_completions)):
+        before, after = (compute_model_key(config, generates=generates, is_chat=True) for config in configs)
+        assert (before != after) == changes
+
+
+@pytest.mark.parametrize(
+    ("settings", "changes_scores", "changes_requests"),
+    [
+        ({"max_rows": 1}, True, True),
+        ({"max_rows": 2}, False, False),
+        ({"loss_on": "all"}, True, False),
+        ({"allow_special_tokens": True}, True, False),
+        ({"max_tokens": 3}, False, True),
+        ({"temperature": 0.5}, False, True),
+    ],
+)
+def test_the_rows_key_has_the_settings_that_matter(
+    tmp_path: Path, settings: dict[str, Any], changes_scores: bool, changes_requests: bool
+) -> None:
+    data = str(write_rows(tmp_path / "rows.jsonl", ROWS))
+    keys = []
+    for each in ({}, settings):
+        config = EvaluateConfig(model="m", data=data, metrics=["chrf", "nll"], **each)
+        answered, scored = read_dataset_jobs(config)
+        keys.append(
+            (add_digests(config, scored, []).compute_scoring_key(config), str(build_requests(config, answered)))
+        )
+    assert [before != after for before, after in zip(*keys, strict=True)] == [changes_scores, changes_requests]
+
+
+def test_an_image_is_part_of_its_row(tmp_path: Path) -> None:
+    config = EvaluateConfig(model="m", data=str(write_rows(tmp_path / "a.jsonl", [ROWS[0] | {"images": ["a.png"]}])))
+    digests = []
+    for color in ("red", "red", "blue"):
+        Image.new("RGB", (4, 4), color).save(tmp_path / "a.png")
+        digests.append(add_digests(config, read_dataset_jobs(config)[0], []).digests)
+    assert digests[0] == digests[1] != digests[2]
+
+
+@pytest.mark.parametrize("version", ["RULES_VERSION", "__version__"])
+def test_other_code_is_a_miss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str) -> None:
+    CacheEntry(str(tmp_path), TypeAdapter(str), "key").add({0: "a"})
+    monkeypatch.setattr(f"raylm.evaluation.cache.{version}", "next")
+    assert CacheEntry(str(tmp_path), TypeAdapter(str), "key").rows == {}
+
+
+def test_concurrent_writers_share_an_entry_and_a_cut_line_is_a_miss(tmp_path: Path) -> None:
+    first, second = (CacheEntry(str(tmp_path), TypeAdapter(str), "key") for _ in range(2))
+    first.add({0: "a", 1: "b"})
+    (file,) = first.folder.iterdir()
+    second.add({2: "c"})
+    file.write_bytes(file.read_bytes()[:-3])
+    assert CacheEntry(str(tmp_path), TypeAdapter(str), "key").rows == {0: "a", 2: "c"}
