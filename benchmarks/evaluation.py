@@ -31,6 +31,7 @@ from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.sources.resolve import list_files
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question, read_questions
+from raylm.utils.device import has_usable_gpu
 
 BATCH_SIZES = (1, 8, 32)
 TRIAL_ROWS = 24
@@ -102,8 +103,6 @@ def answer_with_transformers(name: str, chats: list[list[dict[str, str]]]) -> li
     """Loads a model, and returns its greedy version of each chat's last turn."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    from raylm.utils.device import has_usable_gpu
-
     tokenizer = AutoTokenizer.from_pretrained(name, padding_side="left")
     model = AutoModelForCausalLM.from_pretrained(name, dtype="float32").to("cuda" if has_usable_gpu() else "cpu")
     prompts = [chat[:-1] for chat in chats]
@@ -152,8 +151,9 @@ def main() -> None:
     prompt = "{{ query }}" + ("" if name == "openbook_qa" else "\nAnswer:")
     data = EvalSourceConfig(path=f"{options.data}/{name}.jsonl")
     task = TaskConfig(data=data, prompt=prompt, choices="choices", answer="gold")
-    scorer = LocalScorer(EvaluateConfig(model=options.model, tasks=(name,), precision="fp32"), [])
-    scorer.load(options.model, needs_chat=False)
+    config = EvaluateConfig(model=options.model, dtype="float32", use_gpu=has_usable_gpu())
+    scorer = LocalScorer(config, [])
+    scorer.load(config, needs_chat=False)
     harness = HFLM(pretrained=options.model, dtype="float32", device=str(scorer._device), batch_size=1)
     questions = read_questions(name, task, list_files([task.data]), options.rows)
     choices = compare(scorer, harness, task, questions, options.rounds)

@@ -93,7 +93,8 @@ def plan_candidates(
     *others, new = candidates
     plans = [_share_prompt(config, explicit, old, new) for old in others]
     plans.append(_use_prompt(new.plan, config))
-    plans = complete_plans(plans, GenerationLoad(len(limits), sum(limits)))
+    load = GenerationLoad(len(limits), sum(limits), is_scored=not all(job.is_generative for job in jobs))
+    plans = complete_plans(plans, load)
     return [_check(config, replace(each, plan=plan), jobs) for each, plan in zip(candidates, plans, strict=True)]
 
 
@@ -169,8 +170,7 @@ def _check(config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job]) ->
         if is_reward_model and not all(job.has_pairs for job in jobs):
             remedy = "Set data to preference pairs and remove tasks, rewards and metrics, or use raylm score."
             raise ModelError(planned.model, "is a reward model, which has no output layer.", remedy)
-        source = planned.source.model_copy(update={"path": resolve_model_folder(planned.model)})
-        check_model_use(make_command_model_use(source, planned.max_model_len, scores=is_reward_model))
+        check_model_use(make_command_model_use(planned.source, planned.max_model_len, scores=is_reward_model))
     if candidate.served is None:
         return candidate
     files = list_dataset_files(scored)

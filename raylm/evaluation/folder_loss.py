@@ -9,14 +9,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import torch
-
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
+from raylm.engines.generation.weights import prepare_device
 from raylm.engines.precision import choose_inference_precision
 from raylm.errors import DataError
-from raylm.evaluation.local_scorer import LocalScorer, make_model_config
-from raylm.evaluation.run import BATCH_ROWS
+from raylm.evaluation.local_scorer import LocalScorer
+from raylm.evaluation.measure import BATCH_ROWS
 from raylm.evaluation.tasks import read_source_rows
 from raylm.models.layerwise import upcast_weights
 from raylm.models.structure import get_decoder_blocks
@@ -64,13 +63,12 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     is_limited = limit < len(rows)
     if is_limited:
         rows = read_source_rows(files, limit)
-    model_config = make_model_config(config, str(folder))
-    device = torch.device("cpu")
+    device = prepare_device(config.model_copy(update={"use_gpu": False}))
     settings = config.model_copy(update={"model": str(folder)})
     precision = choose_inference_precision([settings], on_gpu=False, has_bf16=has_native_bf16(device))
     scorer = LocalScorer(config, files)
-    scorer.load_tokenizer(model_config, needs_chat=False)
-    use = make_command_model_use(model_config, config.max_seq_len, scores=False)
+    scorer.load_tokenizer(settings.source, needs_chat=False)
+    use = make_command_model_use(settings.source, config.max_model_len, scores=False)
     use = replace(use, kept_rows=lambda shape: slice(None))
     with ExitStack() as stack:
         module = load_checked(use, device, precision, lambda model: _prepare_for_cpu(model, stack)).module

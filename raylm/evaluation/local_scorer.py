@@ -21,7 +21,6 @@ from raylm.engines.precision import choose_inference_precision
 from raylm.errors import ModelError, explain_non_finite
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
-from raylm.utils.cores import count_cores
 
 if TYPE_CHECKING:
     import torch
@@ -38,23 +37,15 @@ CHUNK_TOKENS = 512
 class LocalScorer(LoglikelihoodScorer):
     """Computes log-likelihoods with a Transformers model."""
 
-    def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile], *, needs_gpu: bool = False) -> None:
-        """files: files of all datasets. needs_gpu: whether Ray has reserved a GPU for this process."""
-        import torch
-
-        from raylm.utils.device import has_usable_gpu
-
+    def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile]) -> None:
         super().__init__(config, files)
-        torch.set_num_threads(min(torch.get_num_threads(), count_cores()))  # PyTorch ignores a container's quota
-        self._needs_gpu = needs_gpu
-        self._device = torch.device("cuda" if config.use_gpu is not False and has_usable_gpu() else "cpu")
         self._module: LossModule | None = None
         self._run: Callable[[PackedBatch], Any] | None = None
         self._non_finite_error: ModelError | None = None
         """None for a model that the caller has loaded, so that a task can't end a training run."""
 
     def load(self, config: InferenceConfig, needs_chat: bool) -> None:
-        """Loads a planned model in place of the previous one.
+        """Loads a planned model.
 
         Args:
             needs_chat: Whether a task needs the chat template.
@@ -73,9 +64,6 @@ class LocalScorer(LoglikelihoodScorer):
         config_json = read_config_json(resolve_model_folder(config.model), config.revision)
         self._is_reward_model = has_score_head(config_json.get("architectures"))
         self.load_tokenizer(config.source, needs_chat, files=locate_tokenizer_files(config))
-        # Frees the memory of the previous model, to which both refer.
-        self._module = None
-        self._run = None
         use = make_command_model_use(config.source, config.max_model_len, scores=self._is_reward_model)
         if config.load_in_4bit is True:  # stays memory-mapped until it's quantized
             use = replace(use, kept_rows=lambda shape: slice(None))
@@ -89,6 +77,14 @@ class LocalScorer(LoglikelihoodScorer):
         self.use_module(module, module, precision, device)
         self._non_finite_error = explain_non_finite(config.model, precision, use.role.fp32_setting)
 
+    def close(self) -> None:
+        """Frees the model's memory."""
+        from raylm.utils.device import release_freed_memory
+
+        self._module = None
+        self._run = None
+        release_freed_memory()
+
     def load_tokenizer(self, model_config: ModelConfig, needs_chat: bool, *, files: str | None = None) -> None:
         """Checks a model's config, and loads the tokenizer and chat template from the model or from `files`."""
         from raylm.data.batching.prefetch import BatchReader
@@ -98,9 +94,9 @@ class LocalScorer(LoglikelihoodScorer):
 
         config = self._config
         pretrained_config = check_model_use(
-            make_command_model_use(model_config, config.max_seq_len, scores=self._is_reward_model)
+            make_command_model_use(model_config, config.max_model_len, scores=self._is_reward_model)
         )
-        max_seq_len = config.max_seq_len or get_max_positions(pretrained_config) or MAX_FORWARD_TOKENS
+        max_seq_len = config.max_model_len or get_max_positions(pretrained_config) or MAX_FORWARD_TOKENS
         source = locate_tokenizer(model_config.model_copy(update={"path": files or model_config.path}))
         self._use_tokenizer(source, max_seq_len, needs_chat=needs_chat, text_only=False)
         self._image_reader = BatchReader(model_config)
@@ -155,11 +151,6 @@ class LocalScorer(LoglikelihoodScorer):
             Likelihood(float(values.sum()), bool(best.all()))
             for values, best in zip(log_probs.split(counts), is_best.split(counts), strict=True)
         ]
-
-
-def make_model_config(config: EvaluateConfig, folder: str) -> ModelConfig:
-    """Returns how to load `model` or `against`. folder: its folder or Hub ID."""
-    return ModelConfig(path=folder, trust_remote_code=config.trust_remote_code, rope=config.rope)
 
 
 def _score_tokens(model: "PreTrainedModel", hidden: "Tensor", batch: "PackedBatch") -> tuple["Tensor", "Tensor"]:

@@ -119,7 +119,7 @@ class Measurement:
         files = list_dataset_files(self._scores)
         needs_chat = has_chat_task(self._scores)
         if self._plan.in_process:
-            with closing(LocalScorer(config, files, needs_gpu=bool(planned.use_gpu))) as scorer:
+            with closing(LocalScorer(config, files)) as scorer:
                 scorer.load(planned, needs_chat)
                 yield partial(itertools.starmap, scorer.score)
             return
@@ -127,7 +127,7 @@ class Measurement:
 
         require_ray()
         actor_class = ray.remote(**make_actor_options(planned))(LocalScorer)
-        actors = [actor_class.remote(config, files, needs_gpu=planned.use_gpu) for _ in range(planned.num_replicas)]
+        actors = [actor_class.remote(config, files) for _ in range(planned.num_replicas)]
         try:
             ray.get([actor.load.remote(planned, needs_chat) for actor in actors])
             yield partial(ray.util.ActorPool(actors).map, lambda actor, batch: actor.score.remote(*batch))

@@ -13,9 +13,8 @@ import pytest
 
 import raylm
 from raylm.cli import main
-from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ConfigError, DataError, ServingError
-from raylm.evaluation.settings import share_template_variables
+from tests.evaluation.test_comparability import CHATS, write_run
 from tests.support.http_server import serve_http
 
 Reply = tuple[int, Any]
@@ -141,10 +140,11 @@ def test_settings_reach_the_server(script: Script, tmp_path: Path) -> None:
     assert all(request.items() >= expected.items() for request in script.requests)
 
 
-def test_a_runs_variables_are_not_sent_to_other_apis(script: Script) -> None:
+def test_a_runs_variables_are_not_sent_to_other_apis(script: Script, tiny_model_dir: Path, tmp_path: Path) -> None:
     script.models = error(404, "No such route.")
-    config = EvaluateConfig(model="run", against=f"{script.url}#m", chat_template_kwargs={"enable_thinking": False})
-    assert share_template_variables(config, None, explicit={}).chat_template_kwargs == {}
+    run = write_run(tmp_path / "run", tiny_model_dir, CHATS[:1], chat_template_kwargs={"enable_thinking": False})
+    raylm.evaluate(run, against=f"{script.url}#m", metrics="chrf", max_tokens=1, output=tmp_path)
+    assert "chat_template_kwargs" not in script.requests[-1]
 
 
 @pytest.mark.parametrize("status", [429, 503])
@@ -184,8 +184,9 @@ def test_the_variables_and_tool_calls_of_a_row_reach_the_server(script: Script, 
     ("setting", "name"),
     [
         ({"template": "chatml"}, "template"),
-        ({"max_seq_len": 64}, "max_seq_len"),
-        ({"precision": "fp32"}, "precision"),
+        ({"max_seq_len": 64}, "max_model_len"),
+        ({"precision": "fp32"}, "dtype"),
+        ({"rope": {"type": "yarn", "factor": 2}}, "rope"),
         ({"num_replicas": 2}, "num_replicas"),
         ({"request_options": {"n": 2}}, "request_options.n"),
         ({"request_options": {"stream": True}}, "request_options.stream"),
@@ -203,8 +204,7 @@ def test_settings_that_a_server_cannot_use_are_refused(
 def test_a_tool_call_is_part_of_the_completion(script: Script, tmp_path: Path) -> None:
     call = {"id": "1", "type": "function", "function": {"name": "add", "arguments": '{"a":2}'}}
     script.reply = lambda text: answer(None, "tool_calls", tool_calls=[call])
-    raylm.evaluate(sums(script, tmp_path))
-    line = json.loads((tmp_path / "evals/m/sums.jsonl").read_text().splitlines()[0])
+    line = raylm.evaluate(sums(script, tmp_path)).rows_dataframe.iloc[0]
     assert line["text"] == '<tool_call>\n{"name": "add", "arguments": {"a": 2}}\n</tool_call>'
 
 
@@ -250,5 +250,5 @@ def test_rows_with_images_and_unused_request_options_are_refused(
     (tmp_path / "rows.jsonl").write_text(json.dumps({"messages": [{"role": "user", "content": content}]}) + "\n")
     with pytest.raises(DataError, match="has images, which an evaluation of generated answers does not support"):
         raylm.evaluate({"model": f"{script.url}#m", "data": f"{tmp_path}/rows.jsonl", "rewards": "score.py:one"})
-    with pytest.raises(ConfigError, match="request_options: applies only when evaluating a server URL"):
+    with pytest.raises(ConfigError, match="request_options:"):
         raylm.evaluate(sums(script, tmp_path) | {"model": str(tiny_model_dir), "request_options": {"temperature": 1}})

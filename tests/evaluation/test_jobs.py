@@ -23,8 +23,8 @@ from raylm.evaluation.settings import add_run_defaults
 from raylm.evaluation.tasks import Question, read_questions
 from raylm.inference.plan import EnginePlan
 from raylm.runs.resolve import resolve_model
-from tests.evaluation.support import make_completion
 from raylm.runs.run_dir import MARKER
+from tests.evaluation.support import make_completion
 
 LAYOUTS = [
     '{"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": ANSWER}]}',

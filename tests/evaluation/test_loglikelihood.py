@@ -1,6 +1,5 @@
 """Log-likelihoods of packed questions, against transformers with one sequence at a time."""
 
-import gc
 import shutil
 import weakref
 from pathlib import Path
@@ -13,11 +12,11 @@ from tokenizers.processors import TemplateProcessing
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.config.load import load_config
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.errors import ModelError
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question
-from raylm.objectives.load import load_checked
 from tests.support.families import build_family
 
 TASK = TaskConfig(data="d", prompt="p", choices="c")
@@ -31,8 +30,9 @@ QUESTIONS = [
 
 def _scorer(folder: Path, *, needs_chat: bool = False, **settings: Any) -> LocalScorer:
     settings.setdefault("precision", "fp32")  # as in the reference; `auto` is bf16 on CPUs with AMX
-    scorer = LocalScorer(EvaluateConfig(model="m", tasks=("t",), **settings), [])
-    scorer.load(str(folder), needs_chat)
+    config = load_config(EvaluateConfig, {"model": str(folder), "use_gpu": False, **settings})
+    scorer = LocalScorer(config, [])
+    scorer.load(config, needs_chat)
     return scorer
 
 
@@ -79,22 +79,12 @@ def test_a_long_question_is_computed_once_and_apart_from_short_ones(
     assert [(planned.members.tolist(), planned.cost) for planned in passes] == [([1], 2), ([0, 2], 101)]
 
 
-def test_the_previous_model_is_freed_before_the_next_one_loads(
-    tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_closing_frees_the_model(tiny_model_dir: Path) -> None:
     """Otherwise, comparing two models would need the memory of both."""
     scorer = _scorer(tiny_model_dir)
     previous = weakref.ref(scorer._module)
-    was_freed = []
-
-    def load_next(*arguments: Any) -> Any:
-        gc.collect()
-        was_freed.append(previous() is None)
-        return load_checked(*arguments)
-
-    monkeypatch.setattr("raylm.objectives.load.load_checked", load_next)
-    scorer.load(str(tiny_model_dir), needs_chat=False)
-    assert was_freed == [True]
+    scorer.close()
+    assert previous() is None
 
 
 def test_a_model_larger_than_the_gpu_is_sent_to_a_server(tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:

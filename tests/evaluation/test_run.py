@@ -206,5 +206,7 @@ def test_int4_without_its_kernels_is_refused_before_anything_is_written(
     file.write_text(json.dumps(read_json(file) | {"quantization_config": {"format": "pack-quantized"}}))
     task.write_text(task.read_text().replace("choices: c,", ""))
     with pytest.raises(ModelError, match="needs a CPU with AVX-512"):
-        raylm.evaluate({"model": str(file.parent), "tasks": str(task), "output": str(tmp_path / "evals")})
+        raylm.evaluate(
+            {"model": str(file.parent), "backend": "vllm", "tasks": str(task), "output": str(tmp_path / "evals")}
+        )
     assert not (tmp_path / "evals").exists()

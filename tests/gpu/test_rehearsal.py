@@ -421,17 +421,17 @@ def losses_of_rows(rank: int, world_size: int, model: Path, data: Path) -> list[
     from raylm.evaluation.tasks import read_source_rows
     from tests.gpu.pretended import pretended_gpu
 
-    config = EvaluateConfig.model_validate({"model": str(model), "data": [str(data)], "precision": "bf16"})
+    config = EvaluateConfig.model_validate({"model": str(model), "data": [str(data)], "dtype": "bf16"})
     files = list_files(config.data, "data")
 
-    def measure() -> list[float]:
+    def measure(use_gpu: bool) -> list[float]:
         scorer = LocalScorer(config, files)
-        scorer.load(str(model), needs_chat=False)
+        scorer.load(config.model_copy(update={"use_gpu": use_gpu}), needs_chat=False)
         return [line["nats"] for line in scorer.score_rows(read_source_rows(files, None))]
 
-    expected = measure()
+    expected = measure(use_gpu=False)
     with pretended_gpu():
-        return [expected, measure()]
+        return [expected, measure(use_gpu=True)]
 
 
 def test_evaluations_are_those_of_a_cpu(process: Ranks, model: Path, tmp_path: Path) -> None:

@@ -64,7 +64,8 @@ def run_on_a_t4(rank: int, world_size: int, folder: Path) -> None:
         train(student, precision, "objective.name=distill", f"objective.teacher={model}")
 
     def evaluate(model: str, precision: str) -> None:
-        LocalScorer(EvaluateConfig.model_validate({"model": model, "precision": precision}), []).load(model, False)
+        config = EvaluateConfig(model=model, dtype=precision, use_gpu=True)
+        LocalScorer(config, []).load(config, needs_chat=False)
 
     def score(model: str, precision: str) -> None:
         RewardModel(make_command_model_use(reward_models[model], None, scores=True), GPU, precision)
