@@ -13,10 +13,11 @@ import tempfile
 import threading
 import warnings
 from collections.abc import Generator, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from raylm.cluster.connection import connect_to_ray
@@ -260,19 +261,20 @@ def _generate_from_driver(job: CheckedGeneration, result_log: ResultLog) -> Gene
 
 def _overlap_batches(generator: BatchGenerator, batches: Iterator[RowBatch], limit: int) -> Iterator[GeneratedBatch]:
     """Keeps `limit` batches under way, so that a server isn't idle while one waits for its slowest row."""
-    pool = ThreadPoolExecutor(limit)
-    running: set[Future[GeneratedBatch]] = set()
-    try:
+    finished: SimpleQueue[GeneratedBatch | BaseException] = SimpleQueue()
+    num_running = 0
+    with ThreadPool(limit) as pool:  # after Ctrl-C, Python would wait for a ThreadPoolExecutor's running requests
         while True:
-            for batch in itertools.islice(batches, limit - len(running)):
-                running.add(pool.submit(generator.generate, batch))
-            if not running:
+            for batch in itertools.islice(batches, limit - num_running):
+                pool.apply_async(generator.generate, [batch], callback=finished.put, error_callback=finished.put)
+                num_running += 1
+            if not num_running:
                 return
-            finished = next(as_completed(running))
-            running.remove(finished)
-            yield finished.result()
-    finally:
-        pool.shutdown(wait=False)  # closing the engine ends its threads
+            result = finished.get()
+            num_running -= 1
+            if isinstance(result, BaseException):
+                raise result
+            yield result
 
 
 def _generate_on_ray_data(job: CheckedGeneration, result_log: ResultLog) -> Generator[GeneratedBatch, None, None]:

@@ -314,7 +314,7 @@ def judge(
     from raylm.config.evaluation import JudgeConfig
     from raylm.config.load import load_config
 
-    keywords = drop_defaults(old=old, new=new, model=model, url=url, criteria=criteria, output=output, **settings)
+    keywords = drop_defaults(old=old, new=new, model=model, criteria=criteria, output=output, **settings)
     resolved = load_config(JudgeConfig, config, overrides, keywords)
     check_outlasts_job(resolved.output, "output", is_default="output" not in resolved.model_fields_set)
     from raylm.evaluation.judge import run_judge

@@ -3,9 +3,7 @@
 import base64
 import json
 import logging
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
-from http.server import BaseHTTPRequestHandler
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,59 +12,13 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
+from tests.engines.generation.scripted_server import Reply, Script, answer, error, serve_script
 from tests.evaluation.test_comparability import CHATS, write_run
-from tests.support.http_server import serve_http
-
-Reply = tuple[int, Any]
-"""Status and body of a response."""
-
-
-def answer(content: str | None = "4", finish_reason: str = "stop", **message: Any) -> Reply:
-    choice = {"index": 0, "finish_reason": finish_reason, "text": content}
-    return 200, {"choices": [{**choice, "message": {"role": "assistant", "content": content, **message}}]}
-
-
-def error(status: int, message: str) -> Reply:
-    return status, {"error": {"message": message}}
-
-
-@dataclass
-class Script:
-    """A server that says it is vLLM. reply: returns the response to the JSON text of a request."""
-
-    url: str = ""
-    reply: Callable[[str], Reply] = lambda text: answer()
-    models: Reply = (200, {"data": [{"id": "m", "owned_by": "vllm"}]})
-    requests: list[dict[str, Any]] = field(default_factory=list)
 
 
 @pytest.fixture
 def script() -> Iterator[Script]:
-    script = Script()
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            self._send(*script.models)
-
-        def do_POST(self) -> None:
-            text = self.rfile.read(int(self.headers["Content-Length"])).decode()
-            script.requests.append({**json.loads(text), "path": self.path, "key": self.headers["Authorization"]})
-            self._send(*script.reply(text))
-
-        def _send(self, status: int, body: Any) -> None:
-            content = json.dumps(body).encode()
-            self.send_response(status)
-            self.send_header("Content-Type", "application/json")
-            self.send_header("Content-Length", str(len(content)))
-            self.send_header("X-Should-Retry", "false")
-            self.end_headers()
-            self.wfile.write(content)
-
-        def log_message(self, *_: Any) -> None:
-            pass
-
-    with serve_http(Handler) as url:
-        script.url = f"{url}/v1"
+    with serve_script() as script:
         yield script
 
 
@@ -117,7 +69,7 @@ def test_no_result_is_stored_if_all_questions_are_too_long(script: Script, tmp_p
         (error(429, "Slow down."), "is rate limiting requests .*Slow down"),
         (error(500, "Out of memory."), "returned a server error .*Out of memory"),
         ((200, {"choices": []}), "has no completion"),
-        ((200, "a web page"), "has no completion"),
+        ((200, "a web page"), "has no choices"),
     ],
 )
 def test_an_error_names_its_cause_before_anything_is_written(

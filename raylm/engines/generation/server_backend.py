@@ -135,8 +135,8 @@ class ServerBackend:
             body["repeat_penalty"] = body.pop("repetition_penalty")
         if body["seed"] and not self._client.is_vllm:
             body["seed"] %= 2**31  # many servers take only 32 bits
-        if "max_completion_tokens" in self._options:  # OpenAI's newer models need it instead
-            del body["max_tokens"]
+        if "max_completion_tokens" in self._options or ("messages" in body and "api.openai.com/" in self._client.url):
+            body["max_completion_tokens"] = body.pop("max_tokens")  # OpenAI's newer models take only this name
         return {key: value for key, value in (body | self._options).items() if value is not None}
 
     def _build_chat_fields(self, request: Request, conversation: Sequence[Message]) -> JsonObject:
