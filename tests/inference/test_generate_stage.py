@@ -199,5 +199,5 @@ def test_rows_with_images(tmp_path: Path, vision_model_dir: Path) -> None:
     tokenizer = load_tokenizer(str(vision_model_dir))
     good, bad = answered(tmp_path, {"a.jsonl": "\n".join(map(json.dumps, rows))}, loop, tokenizer)
     assert loop.images == [(30, 20)]
-    assert (good["completion"], good["messages"]) == ("y", [{"role": "user", "content": parts}])
+    assert (good["completion_tokens"], good["messages"]) == (1, [{"role": "user", "content": parts}])
     assert "b.png cannot be read: there is no such file" in bad["error"]
