@@ -153,7 +153,7 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Allow tasks that run generated code, such as `humaneval`."""
     against_api_key_env: str | None = None
     """Environment variable with the API key for `against`. Default: `api_key_env`, if there's only one server."""
-    tokenizer: Annotated[Location, Field(min_length=1), Mark.MODEL] | None = None
+    tokenizer: Annotated[Location, Field(min_length=1)] | None = None
     """Run directory, folder or Hub ID with the tokenizer and chat template of a served model or adapter, for losses and
     tasks with choices. The weights aren't needed. Default: the path or Hub ID that the server has loaded."""
 

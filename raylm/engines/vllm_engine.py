@@ -60,8 +60,11 @@ def make_cpu_environment(engine: Mapping[str, Any]) -> dict[str, str]:
     return environment
 
 
-def choose_engine_dtype(dtype: str, folder: str, *, on_gpu: bool, has_bf16: bool) -> str:
+def choose_engine_dtype(dtype: str, folder: str, *, on_gpu: bool, has_bf16: bool, quantize: str | None = None) -> str:
     """Returns an engine's `dtype` by the rule of `choose_precision`. On GPUs, vLLM picks between the 16-bit types.
+
+    Args:
+        quantize: vLLM's `quantization` argument, for weights that are quantized as they load.
 
     Raises:
         ConfigError: For 4-bit weights in float32. The engine would start, and die at the first request.
@@ -254,7 +257,9 @@ def load_engine(
         if key not in known_keys:
             raise ConfigError(f"engine.{key}", "is not a vLLM engine argument.", suggest_name(key, known_keys))
     has_bf16 = has_engine_bf16(on_gpu=use_gpu)
-    dtype = choose_engine_dtype(dtype, folder, on_gpu=use_gpu, has_bf16=has_bf16)
+    dtype = choose_engine_dtype(
+        dtype, folder, on_gpu=use_gpu, has_bf16=has_bf16, quantize=(options or {}).get("quantization")
+    )
     if not asynchronous and (dtype == "float16" or (dtype == "auto" and not has_bf16)):
         os.environ.setdefault("VLLM_RAISE_ON_LOGIT_NANS", "1")  # otherwise, vLLM samples arbitrary tokens
     engine_args: dict[str, Any] = {

@@ -23,6 +23,7 @@ from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.evaluation.tasks import build_messages
 from raylm.models.files.folder import resolve_model_folder
+from raylm.runs.resolve import resolve_model
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +67,8 @@ def locate_served_model(config: EvaluateConfig, client: ApiClient) -> ServedMode
     # This comes first because it starts a model that is scaled to zero, for which /v1/models has no path.
     max_model_len = _post(client, TOKENIZE, {"model": name, "prompt": _TRIAL_TEXT}, "max_model_len")
     if config.tokenizer:
-        folder = resolve_model_folder(config.tokenizer, needs_weights=False)
+        model = resolve_model(config.tokenizer)
+        folder = resolve_model_folder(str(model.weights or model.adapter), needs_weights=False)
     elif config.trust_remote_code:  # otherwise the server would choose whose code runs here
         problem = f"must be set to use trust_remote_code with {client.url}."
         raise ConfigError("tokenizer", problem, "Set it to the served model's folder or Hub ID.")

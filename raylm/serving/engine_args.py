@@ -88,7 +88,9 @@ def build_vllm_argv(
         ConfigError: `engine` sets an argument that speculation needs.
     """
     names = [get_served_name(args), *args.aliases]
-    dtype = choose_engine_dtype(args.dtype, folder, on_gpu=not on_cpu, has_bf16=native_bf16)
+    dtype = choose_engine_dtype(
+        args.dtype, folder, on_gpu=not on_cpu, has_bf16=native_bf16, quantize=args.engine.get("quantization")
+    )
     settings: dict[str, Any] = {"model": folder, "served_model_name": names, "dtype": dtype}
     if args.max_model_len is not None:
         settings["max_model_len"] = args.max_model_len

@@ -271,7 +271,9 @@ def _plan_model(
     check_quantization(entry.model, folder, use_gpu=num_gpus > 0)
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
     if entry.dtype != "auto":  # only for its errors; each replica chooses for its own device
-        choose_engine_dtype(entry.dtype, folder, on_gpu=num_gpus > 0, has_bf16=True)
+        choose_engine_dtype(
+            entry.dtype, folder, on_gpu=num_gpus > 0, has_bf16=True, quantize=entry.engine.get("quantization")
+        )
     if num_gpus == 0 and (entry.adapter or entry.adapters):
         check_cpu_lora_support(folder)
     check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)

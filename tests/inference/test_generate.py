@@ -15,8 +15,10 @@ import pytest
 
 import raylm
 from raylm.cli import main
-from raylm.errors import ConfigError, DataError, RunDirError
+from raylm.errors import ConfigError, DataError, RunDirError, ServingError
 from raylm.inference.result_log import ResultLog
+from tests.data.support import write_rows
+from tests.engines.generation.scripted_server import Reply, answer, serve_script
 from tests.support.processes import command_line
 from tests.support.waiting import wait_until
 
@@ -185,3 +187,24 @@ def test_a_killed_engine_is_replaced_and_no_row_is_lost(asked_model_dir: Path, t
     table = lines_of(output)
     assert [row["id"] for row in table if str(row["id"]).startswith("c")] == [f"c{number}" for number in range(ROWS)]
     assert len(table) == total
+
+
+def test_a_hosted_teacher_makes_training_data_and_is_not_asked_twice(tmp_path: Path) -> None:
+    data = write_rows(tmp_path / "prompts.jsonl", [{"prompt": f"q{number}"} for number in range(70)])
+    output = tmp_path / "teacher.jsonl"
+
+    def shout(text: str) -> Reply:
+        return answer(json.loads(text)["messages"][0]["content"].upper())
+
+    with serve_script() as server:
+        config = {"model": f"{server.url}?token=hunter22#m", "data": str(data), "output": str(output), "batch_size": 4}
+        server.reply = lambda text: (500, {}) if '"q69"' in text else shout(text)
+        with pytest.raises(ServingError):
+            raylm.generate(config, concurrency=2)
+        server.reply = shout
+        assert 0 < raylm.generate(config).resumed < 70
+        with pytest.raises(RunDirError) as raised:
+            raylm.generate(config)
+    assert raised.value.where == str(output)
+    assert [line["completion"] for line in lines_of(output)] == [f"Q{number}" for number in range(70)]
+    assert not any("hunter22" in file.read_text() for file in tmp_path.rglob("*") if file.is_file())
