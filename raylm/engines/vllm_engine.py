@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.engines.defaults import prepare_engine
+from raylm.engines.footprint import BITSANDBYTES
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import describe_model_type, has_4bit_weights, needs_more_than_bf16
 from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
@@ -70,7 +71,7 @@ def choose_engine_dtype(dtype: str, folder: str, *, on_gpu: bool, has_bf16: bool
         ConfigError: For 4-bit weights in float32. The engine would start, and die at the first request.
     """
     config = read_config_json(folder)
-    is_4bit = has_4bit_weights(config)
+    is_4bit = has_4bit_weights(config) or quantize == BITSANDBYTES
     if is_4bit and dtype == "float32":
         raise ConfigError("dtype", "vLLM cannot run 4-bit weights in float32.", "Use dtype=auto.")
     if dtype != "auto":
