@@ -32,8 +32,9 @@ def main(args: argparse.Namespace) -> None:
             output=f"{args.output}/fine-tuned",
             resume="auto",
         )
-        if run.stopped:
-            sys.exit("Not deployed: training was stopped. Submit the job again to resume.")
+        if run.signal or run.stopped:
+            print("Not deployed: training was stopped. Submit the job again to resume.", file=sys.stderr)
+            sys.exit(128 + run.signal if run.signal else 1)
 
         comparison = raylm.evaluate(
             run, against=args.model, data=args.test_data, use_gpu=args.use_gpu, output=f"{args.output}/evals"

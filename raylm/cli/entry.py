@@ -70,16 +70,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"error: {report}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
-        print("interrupted", file=sys.stderr)
-        return 130
+        return _report_signal(signal.SIGINT, "interrupted", as_json=as_json)
     except SystemExit as end:
         if isinstance(end.__cause__, UsageError):
             _report(end.__cause__, as_json=as_json)
         if end.code != signal.SIGTERM:
             raise
-        print("terminated", file=sys.stderr)
-        return 128 + signal.SIGTERM
+        return _report_signal(signal.SIGTERM, "terminated", as_json=as_json)
     return code
+
+
+def _report_signal(number: int, problem: str, *, as_json: bool) -> int:
+    print(problem, file=sys.stderr)
+    if as_json:
+        with suppress(OSError):  # the signal may have ended the reader too
+            print(json.dumps({"error": asdict(ErrorReport("Interrupted", "", problem))}), flush=True)
+    return 128 + number
 
 
 def _report(error: Exception, *, as_json: bool) -> ErrorReport:

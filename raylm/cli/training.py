@@ -86,7 +86,7 @@ def _exit_cleanly() -> Iterator[None]:
             signal.signal(signal.SIGTERM, previous or signal.SIG_DFL)
 
 
-def _train(options: Namespace) -> None:
+def _train(options: Namespace) -> int:
     from raylm.data.sources.objects import load_with_objects
 
     loaded = load_with_objects(TrainConfig, options.config, options.overrides)
@@ -100,10 +100,8 @@ def _train(options: Namespace) -> None:
                 words = filter(None, ["raylm", "train", options.config, *options.overrides, *error.overrides])
                 error.replace_remedy(f"{error.remedy}\nThis command fits: {redact_secrets(shlex.join(words))}")
             raise
-    if options.json:
-        print(json.dumps(dataclasses.asdict(result)))
-        return
-    print(result.summarize(for_shell=True))
+    print(json.dumps(dataclasses.asdict(result)) if options.json else result.summarize(for_shell=True))
+    return 128 + result.signal if result.signal else 0
 
 
 def _plan(options: Namespace) -> int:
@@ -130,7 +128,7 @@ def _sweep(options: Namespace) -> int:
         result = raylm.sweep(
             options.config, options.overrides, resume=options.resume, retry_failed=options.retry_failed
         )
-    all_failed = result.best is None and "failed" in result.states
+    all_failed = result.best is None and "failed" in result.states and not result.signal
     output = hide_secrets(dataclasses.asdict(result))
     if all_failed:
         error = ErrorReport("TrainingError", "", "all trials failed.", f"See {output['results']} for details.")
@@ -139,8 +137,8 @@ def _sweep(options: Namespace) -> int:
     print(json.dumps(output) if options.json else result)
     if all_failed:
         return 2
-    if result.interrupted:
-        return 130
+    if result.signal:
+        return 128 + result.signal
     return 3 if result.export_failed else 0
 
 

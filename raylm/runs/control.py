@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 
@@ -24,6 +25,13 @@ TIME_LIMIT = "training.max_time_s is over"
 REQUESTED = "it was asked to stop"
 """A run stopped for this reason skips the export, because the user doesn't want to wait."""
 NO_IMPROVEMENT = "the evaluation no longer improves"
+
+
+@dataclass(slots=True)
+class Interruption:
+    """Records which signal `on_first_signal` has caught, if any."""
+
+    signal: int | None = None
 
 
 def find_stop_reason(run_dir: Path, deadline: float | None) -> str | None:
@@ -45,17 +53,19 @@ def pause_at_step(run_dir: Path, step: int) -> None:
 
 
 @contextmanager
-def on_first_signal(action: Callable[[], None]) -> Iterator[None]:
+def on_first_signal(action: Callable[[], None]) -> Iterator[Interruption]:
     """Within the block, the first SIGTERM or Ctrl-C calls `action`, and a second one ends the process. Outside the main
     thread, signals keep their handlers."""
+    interruption = Interruption()
     if threading.current_thread() is not threading.main_thread():
-        yield
+        yield interruption
         return
     previous_handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
 
     def handle(number: int, frame: FrameType | None) -> None:
         for signal_number in previous_handlers:
             signal.signal(signal_number, lambda number, frame: None)
+        interruption.signal = number
         action()
         time.sleep(0.5)  # `timeout` sends a signal to the process and to its group, so it arrives twice
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -64,14 +74,14 @@ def on_first_signal(action: Callable[[], None]) -> Iterator[None]:
     for number in previous_handlers:
         signal.signal(number, handle)
     try:
-        yield
+        yield interruption
     finally:
         for number, handler in previous_handlers.items():
             signal.signal(number, handler or signal.SIG_DFL)
 
 
 @contextmanager
-def stop_on_signals(run_dir: Path) -> Iterator[None]:
+def stop_on_signals(run_dir: Path) -> Iterator[Interruption]:
     """Within the block, the first SIGTERM or Ctrl-C asks the run to stop after the current step, with a checkpoint."""
 
     def stop() -> None:
@@ -79,8 +89,8 @@ def stop_on_signals(run_dir: Path) -> Iterator[None]:
         logger.info("stopping after the current step. %s", describe_stop_limit())
 
     warn_if_stop_is_short()
-    with on_first_signal(stop):
-        yield
+    with on_first_signal(stop) as interruption:
+        yield interruption
 
 
 def describe_stop_limit() -> str:

@@ -7,6 +7,7 @@ nearest checkpoint, the replay saves and resumes at that point, just as the run 
 import logging
 import math
 import os
+import signal
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -116,7 +117,10 @@ def _replay_run(run: RunDir, step: int, overrides: Overrides, trust_remote_code:
             if _get_destination(loaded.config) != _get_destination(original):
                 problem = "can't be changed in a replay, which runs in a temporary folder."
                 raise ConfigError("output, storage_path, overwrite and resume", problem, "Remove them.")
-            repeated_dir = Path(run_training(loaded, owns_process=owns_process, replay=span).run_dir)
+            result = run_training(loaded, owns_process=owns_process, replay=span)
+            if result.signal:
+                raise KeyboardInterrupt if result.signal == signal.SIGINT else SystemExit(128 + result.signal)
+            repeated_dir = Path(result.run_dir)
             resume = "auto"
         now = _read_step(repeated_dir, step)
         repeated = read_attempts(repeated_dir)[-1]

@@ -79,6 +79,8 @@ class TrainResult(ReadableResult):
     """The value of `output` that resumes this run."""
     is_reward_model: bool = False
     """Whether the exported model scores completions instead of writing them."""
+    signal: int | None = None
+    """The signal that arrived during training: 2 for Ctrl-C, 15 for SIGTERM, or None. A script should then exit."""
 
     def __fspath__(self) -> str:
         """Lets the result stand for its run, as in `raylm.chat(result, "Hello")`."""

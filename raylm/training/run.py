@@ -97,7 +97,7 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
             with (
                 advise_when_out_of_memory(data, fit, run),
                 feed_workers(job, data) as worker_data,
-                stop_on_signals(run.path),
+                stop_on_signals(run.path) as interruption,
             ):
                 if in_process:
                     from raylm.utils.device import release_freed_memory  # imports PyTorch
@@ -114,4 +114,4 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
             # Export, now that the GPUs are free, and report.
             exported = export_trained_model(job, result)
             EventsWriter(run.path).write(Phase.SENDING_METRICS)
-        return report_run(run, result, exported)
+        return replace(report_run(run, result, exported), signal=interruption.signal)

@@ -57,6 +57,7 @@ class SweepResult(ReadableResult):
         best_config: Path of best.yaml, a training configuration with its hyperparameters.
         export_dir: Folder of its exported model.
         export_failed: Whether `export_best` asked for that model, but it couldn't be written.
+        signal: The signal that interrupted it: 2 for Ctrl-C, 15 for SIGTERM, or None.
 
     Example:
         result = raylm.sweep("sweep.yaml")
@@ -78,6 +79,7 @@ class SweepResult(ReadableResult):
     best_config: str | None = None
     export_dir: str | None = None
     export_failed: bool = False
+    signal: int | None = None
 
     @property
     def result_grid(self) -> "ResultGrid":

@@ -256,10 +256,14 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
         logger.info("%s: ranking trials by %s, running %d at a time", configs.sweep_dir, configs.metric, concurrency)
         warn_if_stop_is_short()
         try:
-            with closing(recorder), on_first_signal(recorder.interrupt), show_progress(recorder.format_progress):
+            with (
+                closing(recorder),
+                on_first_signal(recorder.interrupt) as stop,
+                show_progress(recorder.format_progress),
+            ):
                 run_on_tune(recorder, data, resources, machines, concurrency)
         except Exception:  # a user's searcher or scheduler can raise anything; save the results so far first
             finish_sweep(configs, recorder.trials.values(), interrupted=True)
             raise
         result = finish_sweep(configs, recorder.trials.values(), interrupted=recorder.is_interrupted)
-    return replace(result, seconds=round(time.monotonic() - started, 1))
+    return replace(result, seconds=round(time.monotonic() - started, 1), signal=stop.signal)

@@ -31,7 +31,8 @@ Commands with [settings](configuration.md) all read them the same way:
 
 For scripts, add `--json` to any command. It prints one JSON object to stdout and sends everything else to stderr.
 If the command fails, the object's `error` has `kind`, `where`, `problem` and `remedy`, and lists invalid settings under
-`faults`. The kind is an exception's name, such as `ConfigError` or `UsageError`, or else `DiskFull` or `Bug`.
+`faults`. The kind is an exception's name, such as `ConfigError` or `UsageError`, or else `DiskFull`,
+`Interrupted` or `Bug`. An interrupted run or sweep that has saved its progress prints its result, with `signal` set.
 
 | exit code | meaning |
 |---|---|

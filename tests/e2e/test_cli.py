@@ -144,12 +144,19 @@ def test_a_sweep_without_a_result_is_no_success(run_here: Run, monkeypatch: pyte
         assert "error: all trials failed. See results.csv for details." in done.stderr
 
 
-@pytest.mark.parametrize(("field", "code"), [("interrupted", 130), ("export_failed", 3), ("seconds", 0)])
+@pytest.mark.parametrize(
+    ("changes", "code"),
+    [
+        ({"signal": 2}, 130),
+        ({"signal": 15, "states": {"failed": 1, "unfinished": 1}}, 143),
+        ({"export_failed": True}, 3),
+        ({}, 0),
+    ],
+)
 def test_an_incomplete_sweep_is_no_success(
-    field: str, code: int, run_here: Run, monkeypatch: pytest.MonkeyPatch
+    changes: dict[str, Any], code: int, run_here: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result = SweepResult("sweep", "eval/loss", "min", {"finished": 2}, "results.csv", interrupted=False)
-    changes: dict[str, Any] = {field: True}
     monkeypatch.setattr("raylm.sweep", lambda *_, **__: dataclasses.replace(result, **changes))
     assert run_here("sweep", "s.yaml").returncode == code
 

@@ -125,11 +125,12 @@ class JobFolder:
         start = history.find("running")
         events = read_events(self.locate_run(self.read_record()).path)
         # An earlier end is of another run, which the command line has written into the same directory.
-        if start and any(event["phase"] == Phase.DONE and event["time"] >= start.time for event in events):
+        phases = {event["phase"] for event in events if start and event["time"] >= start.time}
+        if Phase.DONE in phases:
             return "succeeded", ""
         is_terminated = exit_code in (-signal.SIGTERM, 128 + signal.SIGTERM)
-        if exit_code == 0 or (is_terminated and history.find("stopping", "cancelled")):
-            return "paused", ""  # exit code 0 also after a stop that did not come from the server
+        if exit_code == 0 or Phase.STOPPED in phases or (is_terminated and history.find("stopping", "cancelled")):
+            return "paused", ""  # also after a stop that did not come from the server
         log = read_tail(self.locate_log(history.attempt))
         error = read_error("raylm train", exit_code, self.locate_result(history.attempt), log)
         if error.kind == "Killed":

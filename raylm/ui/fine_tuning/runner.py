@@ -56,14 +56,14 @@ def _wait_for_turn(job: JobFolder) -> None:
 
 
 def _run_attempt(job: JobFolder, attempt: int, lock: int) -> int:
-    """Returns the exit code of the training. lock: descriptor of the locked file of the job."""
+    """Returns the training's exit code if it failed, or else 0. `lock` is the descriptor of the job's lock."""
     history = job.read_history()
     if history.attempt != attempt or history.end:  # a Ray job that starts after its attempt has counted as failed
         return 0
     exit_code = 0 if _should_stop(history) else _train(job, attempt, lock)
     state, error = job.find_outcome(exit_code)
     job.append(state, error=error)
-    return exit_code
+    return exit_code if state == "failed" else 0
 
 
 def _train(job: JobFolder, attempt: int, lock: int) -> int:

@@ -56,6 +56,15 @@ def test_only_a_clean_stop_is_a_pause(
     assert error in message
 
 
+def test_a_stop_by_someone_elses_signal_is_a_pause(job: JobFolder, tmp_path: Path) -> None:
+    job.append("running")
+    write_run(tmp_path / "mine", [1], last_phase="stopped")
+    assert job.find_outcome(130) == job.find_outcome(143) == ("paused", "")
+    for phase in ("paused", "queued", "running"):
+        job.append(phase)
+    assert job.find_outcome(143)[0] == "failed"  # that stop ended the previous attempt
+
+
 def test_another_run_in_the_directory_is_no_success(job: JobFolder, tmp_path: Path) -> None:
     run = write_run(tmp_path / "mine", [1])
     time.sleep(0.002)  # events have milliseconds
