@@ -7,12 +7,13 @@ in any order. argparse only sees the command's own options, such as `--json`.
 import argparse
 import difflib
 import inspect
-import json
 import re
 from collections import deque
 from collections.abc import Callable, Sequence
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Literal, TypeAlias, get_args, get_origin
+
+import yaml
 
 from raylm.errors import ConfigError
 from raylm.sdk.keywords import DEFAULT
@@ -29,6 +30,16 @@ _ASSIGNMENT = re.compile(r"(?P<name>[A-Za-z_][\w.-]*)=(?P<value>.*)", re.DOTALL)
 _OPTION = re.compile(r"--(?P<name>[A-Za-z][\w.-]*)(=(?P<value>.*))?", re.DOTALL)
 _ENGINE_SWITCH = re.compile(r"engine\.(trust_remote_code|enforce_eager|(enable|disable)_\w+)")
 _BOOLEANS = ("true", "false")
+
+
+class StoreOnce(argparse.Action):
+    """For an option that users may expect to add up, but that takes only one target."""
+
+    def __call__(self, parser: object, namespace: object, values: object, option_string: str | None = None) -> None:
+        """Stores the value, unless it would replace an earlier one."""
+        if getattr(namespace, self.dest) is not None:
+            raise argparse.ArgumentError(self, "can't be repeated. Run the command once for each.")
+        setattr(namespace, self.dest, values)
 
 
 def add_group(commands: Commands, name: str, summary: str) -> Commands:
@@ -78,6 +89,11 @@ def add_settings(
     prompts = " [PROMPT ...]" if takes_prompts else ""
     command.usage = f"%(prog)s [{first[0]}]{prompts} [key=value ...] [options]"
     command.set_defaults(config_class=config_class, function=function, first=first, takes_prompts=takes_prompts)
+
+
+def format_override(name: str, value: str | list[str]) -> str:
+    """Returns `name=value`, quoted so that the text arrives unchanged."""
+    return f"{name}=" + yaml.safe_dump(value, default_style='"').strip()
 
 
 def find_class(name: str) -> "type[BaseConfig]":
@@ -224,9 +240,11 @@ def _assign_arguments(options: argparse.Namespace, arguments: deque[str]) -> Non
     has_named_model = any(override.startswith("model=") for override in options.overrides)
     starts_with_prompt = options.takes_prompts and has_named_model and not has_file
     options.config = arguments.popleft() if arguments and not starts_with_prompt else None
+    if options.config == "":
+        raise ConfigError(options.first[0], "is empty.", "Check for an unset shell variable.")
     for name in () if has_file else names[1:]:
         if arguments:
-            options.overrides.insert(0, f"{name}={json.dumps(arguments.popleft(), ensure_ascii=False)}")
+            options.overrides.insert(0, format_override(name, arguments.popleft()))
     options.prompts = list(arguments)
     if arguments and not options.takes_prompts:
         remedy = f"Write settings as key=value, and lists as 'key=[a, b]', for example: {options.example}"

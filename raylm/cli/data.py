@@ -40,7 +40,12 @@ def add(commands: Commands) -> None:
     convert.add_argument("target", help="output file, such as rows.jsonl")
     convert.add_argument("--format", default="auto", help="dataset format (default: detected from each row's keys)")
     convert.add_argument(
-        "--columns", nargs="+", default=[], metavar="KEY=NAME", help="column mapping, such as question=problem"
+        "--columns",
+        action="extend",
+        nargs="+",
+        default=[],
+        metavar="KEY=NAME",
+        help="column mapping, such as question=problem",
     )
     add_command(data, "templates", _list_templates, "list chat templates and dataset formats", "")
     for command in (preview, stats):

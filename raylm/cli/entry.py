@@ -145,6 +145,8 @@ class _Parser(argparse.ArgumentParser):
         raise SystemExit(2) from UsageError(self.prog, problem, f"See `{self.prog} --help`.")
 
     def _check_value(self, action: argparse.Action, value: str) -> None:
+        if value == "":
+            raise argparse.ArgumentError(action, "is empty. Check for an unset shell variable.")
         if action.choices is not None and value not in action.choices:
             remedy = suggest_name(str(value), action.choices)
             raise argparse.ArgumentError(action, f"unknown value {value!r}. {remedy}")

@@ -8,7 +8,7 @@ from argparse import Namespace
 from typing import TYPE_CHECKING
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_settings
+from raylm.cli.arguments import Commands, StoreOnce, add_command, add_settings
 from raylm.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -21,7 +21,9 @@ def add(commands: Commands) -> None:
     """Declares evaluate and judge."""
     summary = "evaluate a model on tasks or datasets, or compare two models"
     evaluate = add_command(commands, "evaluate", _evaluate, summary, "runs/mine data=test.jsonl metrics=exact_match")
-    evaluate.add_argument("--compare", nargs=2, metavar=("OLD", "NEW"), help="compare two result folders")
+    evaluate.add_argument(
+        "--compare", action=StoreOnce, nargs=2, metavar=("OLD", "NEW"), help="compare two result folders"
+    )
     evaluate.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
     add_settings(evaluate, "raylm.config.evaluation:EvaluateConfig", raylm.evaluate)
     summary = "compare two models' completions with an LLM judge"

@@ -8,7 +8,7 @@ import sys
 from argparse import Namespace
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_settings
+from raylm.cli.arguments import Commands, add_command, add_settings, format_override
 from raylm.errors import ConfigError
 
 
@@ -40,8 +40,8 @@ def _generate(options: Namespace) -> int:
     from raylm.config.generate import GenerateConfig
     from raylm.config.load import load_config
 
-    prompts = {"prompts": options.prompts} if options.prompts else {}
-    config = load_config(GenerateConfig, options.config, options.overrides, prompts)
+    prompts = [format_override("prompts", options.prompts)] if options.prompts else []
+    config = load_config(GenerateConfig, options.config, [*options.overrides, *prompts])
     if config.data and (file := next(filter(os.path.isfile, config.prompts), None)):  # the shell expanded a pattern
         raise ConfigError(
             file, "is a file, but would be sent as a prompt.", "List datasets as 'data=[a.jsonl, b.jsonl]'."

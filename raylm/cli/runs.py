@@ -8,7 +8,7 @@ from argparse import Namespace
 from typing import Any
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_settings
+from raylm.cli.arguments import Commands, StoreOnce, add_command, add_settings
 from raylm.cluster.connection import WORKER_ENVIRONMENT, set_default_variables
 from raylm.errors import ConfigError, suggest_name
 from raylm.storage.filesystem import get_scheme
@@ -36,21 +36,26 @@ def add(commands: Commands) -> None:
     )
     export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="data type (default: the run's export.dtype)")
     export.add_argument(
-        "--gguf", nargs="+", metavar=("FILE", "type=TYPE"), help="write a GGUF file: auto, f32, f16, bf16, q8_0 or q4_0"
+        "--gguf",
+        action=StoreOnce,
+        nargs="+",
+        metavar=("FILE", "type=TYPE"),
+        help="write a GGUF file: auto, f32, f16, bf16, q8_0 or q4_0",
     )
     export.add_argument(
         "--quantize",
+        action=StoreOnce,
         nargs="+",
         metavar=("FOLDER", "type=TYPE"),
         help="quantize the model for vLLM: fp8, int8 or int4",
     )
-    export.add_argument("--push", metavar="ORG/NAME", help="upload the model to the Hugging Face Hub")
+    export.add_argument("--push", action=StoreOnce, metavar="ORG/NAME", help="upload the model to the Hugging Face Hub")
     explain = add_command(
         commands, "explain", _explain, "show the rows a run trained on, with their losses", "runs/mine"
     )
     explain.add_argument("run_dir", metavar="RUN", help="run directory (shows its hardest rows by default)")
     explain.add_argument("--step", type=int, help="show this step's rows, highest loss first")
-    explain.add_argument("--row", metavar="FILE:LINE", help="show the steps that trained on this row")
+    explain.add_argument("--row", action=StoreOnce, metavar="FILE:LINE", help="show the steps that trained on this row")
     explain.add_argument("--rows", type=int, default=10, help="maximum number of rows (default: 10)")
     replay = add_command(
         commands, "replay", _replay, "rerun a training step and compare the metrics", "runs/mine --step 40"
@@ -100,11 +105,11 @@ def _export(options: Namespace) -> None:
         )
     if options.quantize:
         folder, *settings = options.quantize
-        if "=" in folder or not all(setting.startswith(("type=", "data=")) for setting in settings):
+        arguments = dict(setting.split("=", 1) for setting in settings if setting.startswith(("type=", "data=")))
+        if "=" in folder or len(arguments) < len(settings) or not all(arguments.values()):
             where = f"--quantize {' '.join(options.quantize)}"
             remedy = "Write --quantize FOLDER type=int4 data=FILE."
-            raise ConfigError(where, "is missing a folder or has an unknown setting.", remedy)
-        arguments = dict(setting.split("=", 1) for setting in settings)
+            raise ConfigError(where, "is missing a folder or has an unknown, repeated or empty setting.", remedy)
         result["quantized"] = dataclasses.asdict(raylm.quantize(options.model, folder, **arguments))
     if options.push:
         result["repository"] = raylm.push_to_hub(options.model, options.push)

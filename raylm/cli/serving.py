@@ -83,10 +83,10 @@ def _manage_deployments(options: Namespace) -> None:
 
     pairs = (item.split("=", 1) for item in options.overrides)
     values = {qualify_name(ServeConfig, name): value for name, value in pairs}
+    if empty := [name for name, value in values.items() if not value]:
+        raise ConfigError(empty[0], "is empty.", "Check for an unset shell variable.")
     address = values.pop("cluster_address", None)
     app_name = values.pop("app_name", None)
-    if app_name == "":  # such as a variable of a script that is not set
-        raise ConfigError("app_name", "is empty.", "Name the application.")
     if other := options.config or next(iter(values), None):
         remedy = "Only app_name=… and cluster_address=… are allowed."
         raise ConfigError(hide_secrets(other), "can't be combined with this option.", remedy)

@@ -3,12 +3,10 @@
 import dataclasses
 import json
 import os
-import re
 from argparse import Namespace
-from typing import Any
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_group, add_settings
+from raylm.cli.arguments import Commands, add_command, add_group, add_settings, format_override
 from raylm.errors import ConfigError
 from raylm.utils.formatting import format_percent
 
@@ -18,7 +16,7 @@ def add_vocabulary(commands: Commands) -> None:
     vocabulary = add_group(commands, "vocab", "extend vocabularies")
     example = "openai-community/gpt2 corpus=papers.jsonl size=1000 output=extended"
     extend = add_command(vocabulary, "extend", _extend, "add tokens to a tokenizer and its model", example)
-    extend.add_argument("--tokens-file", metavar="FILE", help="text file with `tokens`, one per line")
+    extend.add_argument("--tokens-file", action="append", metavar="FILE", help="text file with `tokens`, one per line")
     add_settings(extend, "raylm.config.vocabulary:VocabularyConfig", raylm.extend_vocabulary)
 
 
@@ -44,26 +42,20 @@ def _extend(options: Namespace) -> None:
     from raylm.config.data import SourceConfig
     from raylm.weights.vocabulary.corpus import iterate_texts
 
-    tokens: dict[str, Any] = {}
+    for override in options.overrides:
+        name, _, value = override.partition("=")
+        if name == "tokens" and os.path.isfile(value):
+            raise ConfigError(override, "would add the file's name as a token.", f"Use --tokens-file {value}.")
     if options.tokens_file:
-        tokens = {"tokens": tuple(iterate_texts([SourceConfig(path=options.tokens_file)]))}
-    result = raylm.extend_vocabulary(options.config, list(map(_read_token, options.overrides)), **tokens)
+        tokens = iterate_texts([SourceConfig(path=file) for file in options.tokens_file])
+        options.overrides.insert(0, format_override("tokens", list(tokens)))
+    result = raylm.extend_vocabulary(options.config, options.overrides)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
         return
     print(f"model           {result.output}")
     print(f"new tokens      {result.tokens} given, {result.learned_tokens} learned, ids from {result.first_new_id}")
     print(f"vocabulary size {result.vocab_size} (before: {result.vocab_size_before})")
-
-
-def _read_token(override: str) -> str:
-    """Quotes a token such as [INST], which YAML would read as a list. Raises ConfigError for a file of tokens."""
-    name, _, value = override.partition("=")
-    if name == "tokens" and os.path.isfile(value):
-        raise ConfigError(override, "would add the file's name as a token.", f"Use --tokens-file {value}.")
-    if name in ("tokens", "special") and re.fullmatch(r"\[/?[A-Z_\d]+\]", value):
-        return f"{name}={json.dumps(value)}"
-    return override
 
 
 def _list_optimizers(options: Namespace) -> None:

@@ -32,7 +32,7 @@ STORED = "stored"
 
 
 class Mark(Flag):
-    """What a training setting refers to, as in `Annotated[Location, Mark.MODEL]`. See `list_marked` in names.py."""
+    """What a setting refers to, as in `Annotated[Location, Mark.MODEL]`. See `list_marked` in names.py."""
 
     CODE = auto()
     """A function, class or command. Use `NamesCode`."""
@@ -52,6 +52,10 @@ class Mark(Flag):
     """A YAML file, or the name of something built in."""
     ENGINE = auto()
     """vLLM's arguments, some of which are paths."""
+    TEXT = auto()
+    """A list of free text, in which a command line's commas and `[END]` are literal."""
+    NEWLINES = auto()
+    """On a command line, an unquoted backslash and n is a line break."""
 
 
 class PlainScalar(str):

@@ -2,10 +2,10 @@
 
 from typing import Annotated, Any, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import Field, model_validator
 
 from raylm.config.base import Location
-from raylm.config.data import wrap_in_list
+from raylm.config.data import StopStrings
 from raylm.config.serving import AbsolutePath, Count, ModelArgs
 
 SAMPLING_KEYS = frozenset(
@@ -50,7 +50,7 @@ class ChatConfig(ModelArgs):
     """Values above 1 penalize tokens that already appear in the conversation. Default: the model's, or 1."""
     seed: Annotated[int, Field(ge=0, lt=2**63)] | None = None
     """Sampling seed, which makes replies repeatable. Default: a random one."""
-    stop: Annotated[tuple[Annotated[str, Field(min_length=1)], ...], BeforeValidator(wrap_in_list)] = ()
+    stop: StopStrings = ()
     """Strings that end a reply. They aren't included in it."""
 
     api_key_file: AbsolutePath | None = None

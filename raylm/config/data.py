@@ -140,6 +140,10 @@ def _refuse_weights(sources: tuple[SourceConfig, ...]) -> tuple[SourceConfig, ..
     return sources
 
 
+Texts = Annotated[tuple[str, ...], BeforeValidator(wrap_in_list), Mark.TEXT]
+StopStrings = Annotated[
+    tuple[Annotated[str, Field(min_length=1)], ...], BeforeValidator(wrap_in_list), Mark.TEXT, Mark.NEWLINES
+]
 TrainSources = Annotated[
     tuple[Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)], ...],
     BeforeValidator(wrap_in_list),

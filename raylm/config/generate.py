@@ -2,10 +2,10 @@
 
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import Field, model_validator
 
 from raylm.config.base import Location
-from raylm.config.data import Sources, wrap_in_list
+from raylm.config.data import Sources, StopStrings, Texts
 from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.shared import RopeConfig
@@ -32,7 +32,7 @@ class GenerateConfig(ActorPlacementConfig):
     """Model: run directory, Hub ID, folder or GGUF file."""
     adapter: Annotated[Location, Field(min_length=1)] | None = None
     """PEFT folder of a LoRA adapter to apply."""
-    prompts: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
+    prompts: Texts = ()
     """Prompts to complete, each sent as a single user message."""
     data: Sources = ()
     """Datasets with prompts, specified like `data.train`: a path, or a list of paths and mappings with `path`,
@@ -76,7 +76,7 @@ class GenerateConfig(ActorPlacementConfig):
     """Subtracted from the logits of tokens that occur in the completion so far."""
     frequency_penalty: float = Field(default=0.0, ge=-2, le=2)
     """Subtracted from a token's logit for each time it has appeared in the completion."""
-    stop: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
+    stop: StopStrings = ()
     """Strings that end a completion. They aren't included in the output."""
     seed: int = Field(default=0, ge=0)
     """Sampling seed. Each row's seed is derived from this and the row's ID."""

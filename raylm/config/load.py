@@ -4,13 +4,26 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeGuard
+from types import EllipsisType
+from typing import Any, TypeGuard, get_origin
 
 import yaml
 from pydantic import BaseModel, ValidationError
+from pydantic.fields import FieldInfo
 
 from raylm.cluster.ray_jobs import make_job_paths_relative, suggest_upload
-from raylm.config.base import STORED, BaseConfig, ConfigT, PlainScalar, accepts, collect_types, convert_path, map_values
+from raylm.config.base import (
+    STORED,
+    BaseConfig,
+    ConfigT,
+    Mark,
+    PlainScalar,
+    accepts,
+    collect_types,
+    convert_path,
+    map_texts,
+    map_values,
+)
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
 from raylm.config.migration import refuse_other_tool
 from raylm.config.names import (
@@ -26,6 +39,7 @@ from raylm.storage.urls import hide_secrets, to_local_path
 
 Overrides = Sequence[str] | Mapping[str, Any]
 _DATA_FILE = re.compile(r"\.(jsonl?|csv|tsv|parquet|xlsx|txt)(\.gz)?$")
+_COMMA_LIST = re.compile(r"[\w./-]+(, ?[\w./-]+)+")
 
 
 def load_config(
@@ -43,7 +57,8 @@ def load_config(
         source: A YAML file, a mapping or a configuration. Any other path is the class's first argument, usually the
             model.
         overrides: `["a.b=value", …]` as on a command line (values are YAML) or `{"a.b": value}`. Overriding a section
-            changes only the keys that are named; all other values, including mappings, are replaced.
+            changes only the keys that are named; all other values, including mappings, are replaced. Within one
+            command line, repeated lists and mappings add up, and `[]`, `{}` or `null` starts over.
         is_stored: The source is a run's file, whose paths are already expanded. Environment variables are then refused,
             because someone else's run could use them to send a secret to a URL.
 
@@ -211,24 +226,67 @@ def _list_changes(config_class: type[BaseConfig], overrides: Overrides) -> list[
             entries.append(flatten_sections(config_class, {key: value}))
         else:
             changes.append({key: value})
-    return [*changes, *entries]
+    changes += entries
+    return changes if isinstance(overrides, Mapping) else _add_up(config_class, changes)
+
+
+def _add_up(config_class: type[BaseConfig], changes: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Returns a command line's changes, in which each list or mapping includes the same setting's earlier items."""
+    tree: dict[str, Any] = {}
+    totals: list[Mapping[str, Any]] = []
+    for change in changes:
+        for key, value in flatten_sections(config_class, change).items():
+            earlier = _get_nested(tree, key)
+            field = find_field(config_class, key)
+            totals.append({key: _combine(field, earlier, value) if field and earlier and value else value})
+            _merge(tree, totals[-1], config_class)
+    return totals
+
+
+def _combine(field: FieldInfo, earlier: object, later: object) -> object:
+    has_two_lists = isinstance(earlier, list) and isinstance(later, list)
+    # In a union, a single value such as `all-linear` is an alternative to the list rather than an item.
+    if _takes_list(field) and (has_two_lists or get_origin(field.annotation) in (list, tuple)):
+        return [item for value in (earlier, later) for item in (value if isinstance(value, list) else [value])]
+    return earlier | later if isinstance(earlier, dict) and isinstance(later, dict) else later
+
+
+def _takes_list(field: FieldInfo) -> bool:
+    """Returns whether a setting takes any number of items, unlike a range such as `num_workers=[2, 8]`."""
+    types = collect_types(field.annotation)
+    return dict not in types and (list in types or EllipsisType in types)
 
 
 def _parse_override(item: str, config_class: type[BaseConfig]) -> tuple[str, Any]:
     name, equals, text = item.partition("=")
     if not equals or not name:
         raise ConfigError(f"override {item!r}", "is not of the form key=value.")
+    if not text:
+        raise ConfigError(name, "is empty.", f"Check for an unset shell variable. To unset it, write {name}=null.")
+    value = _parse_value(text)
+    field = find_field(config_class, qualify_name(config_class, name, value))
+    if field is None:
+        return name, value
+    if isinstance(value, dict | list) and not accepts(collect_types(field.annotation), value):
+        value = text  # such as `User: {input_text}` for a template
+    if Mark.TEXT in field.metadata:
+        value = text if re.fullmatch(r"\[/?[A-Z_\d]+\]", text) else value  # a marker such as [INST]
+    elif _takes_list(field) and _COMMA_LIST.fullmatch(text) and not os.path.exists(text):
+        value = _parse_value(f"[{text}]")
+    if Mark.NEWLINES in field.metadata and not re.search(r"""(^|[\[,])\s*['"]""", text):
+        value = map_texts(value, lambda item: item.replace(r"\n", "\n"))
+    return name, value
+
+
+def _parse_value(text: str) -> Any:
+    """Returns a YAML value, or unquoted text as it is, because YAML would drop comments, line breaks and `---`."""
     try:
         value = yaml.load(text, Loader=UniqueKeyLoader)  # noqa: S506  (a SafeLoader)
     except yaml.YAMLError:
-        return name, text
+        return text
     is_bare_text = type(value) is str and not text.lstrip().startswith(("'", '"'))
-    if is_bare_text or text.lstrip().startswith("#"):  # YAML would drop comments and line breaks
-        return name, text
-    field = find_field(config_class, qualify_name(config_class, name, value))
-    if isinstance(value, dict | list) and field and not accepts(collect_types(field.annotation), value):
-        return name, text  # such as `User: {input_text}` for a template
-    return name, value
+    is_lost = value is None and text.strip().lower() not in ("null", "~")
+    return text if is_bare_text or is_lost or text.lstrip().startswith("#") else value
 
 
 def _merge(
@@ -358,8 +416,8 @@ def _describe_expectation(fault: Mapping[str, Any], section_class: type[BaseConf
     texts = {
         "model_type": f"expected a section with keys {section_keys}",
         "dict_type": "expected a mapping",
-        "tuple_type": "expected a list",
-        "list_type": "expected a list",
+        "tuple_type": "expected a list, such as [a] or [a, b]",
+        "list_type": "expected a list, such as [a] or [a, b]",
         "too_short": "too few items",
         "too_long": "too many items",
     }

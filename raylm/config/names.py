@@ -162,10 +162,11 @@ def _map_setting(value: Any, key: str, change: Callable[[Any], object]) -> Any:
 def _find_key(config_class: type[BaseConfig], name: str) -> str | None:
     first, *inner_names = name.split(".")
     keys = _map_names_to_keys(config_class).get(first.replace("-", "_"))
-    if keys is None and config_class.PASSES_ON:
+    if config_class.PASSES_ON and (keys is None or name.startswith(f"{config_class.PASSES_ON[0]}.")):
         prefix, inner_class = config_class.PASSES_ON
-        key = _find_key(inner_class, name)
-        return key and f"{prefix}.{key}"
+        key = _find_key(inner_class, name.removeprefix(f"{prefix}."))
+        if key:
+            return f"{prefix}.{key}"
     if keys is None:
         return None
     if len(keys) > 1:

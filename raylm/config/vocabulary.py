@@ -2,10 +2,10 @@
 
 from typing import Annotated, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location
-from raylm.config.data import Sources, wrap_in_list
+from raylm.config.data import Sources, Texts
 from raylm.config.shared import ModelConfig
 
 
@@ -30,9 +30,9 @@ class VocabularyConfig(BaseConfig):
     """Number of tokens to learn from `corpus`."""
     min_frequency: int = Field(default=5, ge=1)
     """Learn a token only if it shortens `corpus` by at least this many tokens."""
-    tokens: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
+    tokens: Texts = ()
     """Strings that become one token each, wherever they occur. Use this for tags in answers, such as `<sum>`."""
-    special: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
+    special: Texts = ()
     """Control tokens, such as `<|act|>`. Clients and reward functions don't see them in answers, and training treats
     them as plain text unless `data.allow_special_tokens` is set."""
 

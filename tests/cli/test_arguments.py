@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from raylm.cli import entry, main, parse
-from raylm.cli.arguments import find_class
+from raylm.cli.arguments import find_class, format_override
 from raylm.config.load import load_config
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, UsageError
 from raylm.optim.registry import get_optimizer_spec
 from tests.cli.commands import iter_commands
 
@@ -61,6 +61,83 @@ def test_a_command_own_options_can_be_spelled_as_settings() -> None:
     assert parse(["sweep", "dry_run=true"]).dry_run
     assert not parse(["sweep", "dry_run=false"]).dry_run
     assert parse(["sweep", "resume=runs/a", "trials=3"]).resume == "runs/a"
+
+
+@pytest.mark.parametrize(
+    ("command", "words", "meaning"),
+    [
+        ("train M", "--data a --data b", "data=[a,b]"),
+        ("train M", "data=a data.train=[b,c] 'data={train: d}' 'data={path: e}'", "data=[a,b,c,d,e]"),
+        ("train M data=f", "method=full freeze=[a] training.method=lora training.freeze=[]", "method=lora"),
+        ("train M data=f", "num_workers=[1,2] num_workers=[2,4]", "num_workers=[2,4]"),
+        ("train M data=f", "target_modules=q,k target_modules=[v]", "target_modules=[q,k,v]"),
+        ("train M data=f", "target_modules=[q] target_modules=all-linear", "target_modules=all-linear"),
+        ("train M data=f", "target_modules=[q] lora=null target_modules=[v]", "target_modules=[v]"),
+        ("sweep M trials=1 space.learning_rate=suggested", "set.rewards=a rewards=b --rewards c", "rewards=[a,b,c]"),
+        ("evaluate M", "--tasks piqa --tasks gsm8k", "tasks=[piqa,gsm8k]"),
+        ("evaluate M data=f", "metrics=exact_match,chrf metrics=nll", "metrics=[exact_match,chrf,nll]"),
+        ("serve M", "engine.a=1 'engine={b: 2}' 'engine={c: 3}'", "'engine={a: 1, b: 2, c: 3}'"),
+    ],
+)
+def test_only_lists_and_mappings_add_up(command: str, words: str, meaning: str) -> None:
+    assert load(f"{command} {words}").model_dump() == load(f"{command} {meaning}").model_dump()
+
+
+def test_a_command_line_replaces_a_files_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("c.yaml").write_text("{model: M, data: [old]}")
+    Path("c,d").touch()
+    assert [source.path for source in load("train c.yaml data=a,b data=c,d").data.train] == ["a", "b", "c,d"]
+
+
+@pytest.mark.parametrize("command", ["chat M", "generate M data=f"])
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("[END]", ["[END]"]),
+        ('["END"]', ["END"]),
+        (r"[END, \n]", ["END", "\n"]),
+        (r"\nUser:", ["\nUser:"]),
+        (r"'\n'", [r"\n"]),
+        ("\n", ["\n"]),
+        ("---", ["---"]),
+        ("a,b", ["a,b"]),
+    ],
+)
+def test_stop_strings_mean_what_they_look_like(command: str, text: str, expected: list[str]) -> None:
+    assert list(load(f"{command} stop={shlex.quote(text)}").stop) == expected
+
+
+def test_formatted_prompts_arrive_unchanged() -> None:
+    prompts = ["1e5", "null", r"\nu", "é😀\x85\x7f\n", "a  b " * 40]
+    assert load(shlex.join(["generate", "M", "prompts=a", format_override("prompts", prompts)])).prompts == (
+        "a",
+        *prompts,
+    )
+
+
+@pytest.mark.parametrize(
+    ("line", "where"),
+    [("serve M --api-key-file ''", "api-key-file"), ("train M data=f --resume ''", "resume"), ("replay ''", "RUN")],
+)
+def test_an_empty_setting_is_refused(line: str, where: str) -> None:
+    with pytest.raises(ConfigError) as error:
+        load(line)
+    assert error.value.where == where
+    assert load("serve M api_key_file=null").api_key_file is None
+
+
+@pytest.mark.parametrize(
+    "line", ["verify U M --api-key-file ''", "sweep resume=", "report ''", "export R --gguf a --gguf b"]
+)
+def test_an_option_that_would_be_dropped_is_refused(line: str) -> None:
+    with pytest.raises(SystemExit) as end:
+        parse(shlex.split(line))
+    assert isinstance(end.value.__cause__, UsageError)
+
+
+def test_columns_add_up() -> None:
+    assert parse(shlex.split("data convert a b --columns q=x --columns a=y")).columns == ["q=x", "a=y"]
 
 
 def test_text_arrives_unchanged() -> None:

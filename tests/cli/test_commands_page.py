@@ -26,7 +26,11 @@ Commands with [settings](configuration.md) all read them the same way:
 - `learning_rate=1e-4`, `--learning-rate 1e-4` and `--learning_rate=1e-4` mean the same, as does the Python keyword.
 - A name needs its section, as in `optimizer.name`, only if several sections have it. A plain value sets a section's
   main setting, as in `optimizer=lion`.
-- Values are YAML, so quote lists and mappings: `'data=[a.jsonl, b.jsonl]'`.
+- Values are YAML, so quote lists and mappings: `'data=[a.jsonl, b.jsonl]'`. Plain names only need commas:
+  `tasks=piqa,gsm8k`. An empty value is an error, so write `null` to unset something.
+- Repeated lists and mappings add up, as in `--data a.jsonl --data b.jsonl`, and together replace a YAML file's value.
+  For other settings, the last value wins.
+- In stop strings and tokens, an uppercase marker such as `[END]` is text. `stop='\\n'` stops at a line break.
 - Words after `--` are never settings, which helps if a prompt looks like one.
 
 For scripts, add `--json` to any command. It prints one JSON object to stdout and sends everything else to stderr.

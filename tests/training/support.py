@@ -103,7 +103,7 @@ class PairRows(Rows):
 
 
 def make_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
-    """Returns the configuration of a short run."""
+    """Returns the configuration of a short run. A later override replaces an earlier one, even for a list."""
     base = {
         **PLAIN_FULL,
         "model": {"path": str(model)},
@@ -113,7 +113,7 @@ def make_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
         "optimizer": {"learning_rate": 1e-2, "weight_decay": 0.01},
         "export": {"enabled": False},
     }
-    return load_config(TrainConfig, base, overrides)
+    return load_config(TrainConfig, base, *([override] for override in overrides))
 
 
 def make_attempt(config: TrainConfig) -> Attempt:

@@ -6,6 +6,8 @@ import pytest
 from transformers import LlamaConfig
 
 import raylm
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
 from raylm.training.planning.plan import Plan
 from tests.data.support import write_rows
@@ -26,7 +28,8 @@ def _plan(folder: Path, sizes: dict[str, int], *settings: str) -> Plan:
     build_tokenizer().save_pretrained(folder / "model")
     paths = [f"model.path={folder / 'model'}", f"output={folder / 'run'}", "data.cache=false"]
     paths.append(f"data.train={ROOT / 'examples/data/identity.json'}")
-    return raylm.plan(ROOT / "examples/methods/lisa_7b.yaml", [*paths, *settings], memory_gib=22.5)
+    config = load_config(TrainConfig, ROOT / "examples/methods/lisa_7b.yaml", paths, settings)
+    return raylm.plan(config, memory_gib=22.5)
 
 
 def _count_disk_bytes(plan: Plan) -> int:
