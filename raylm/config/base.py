@@ -44,6 +44,8 @@ class Mark(Flag):
     """A file or folder that workers read."""
     MODEL = auto()
     """A model, or a run that has exported one."""
+    ADAPTER = auto()
+    """A LoRA adapter, or a run that has exported one."""
     DATASET = auto()
     """A dataset's file, folder, pattern, URL or Hub ID."""
     CHECKPOINT = auto()
