@@ -27,6 +27,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import benchmarks  # noqa: F401  (ignores running Ray clusters)
 import raylm
 from raylm.evaluation.report import TaskResult, build_results_table, format_metric
+from raylm.runs.attempts import read_attempts
 from raylm.storage.files import write_atomically
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -192,7 +193,7 @@ def _locate_result(name: str, factor: str) -> Path:
 
 
 def _read_rate(run: str) -> float:
-    return float(yaml.safe_load(Path(run, "config.yaml").read_text())["optimizer"]["learning_rate"])
+    return read_attempts(Path(run))[-1].load_config().optimizer.peak_rate
 
 
 def _train(case: Case, run: str, rate: float | None) -> str:

@@ -366,6 +366,15 @@ class TrainConfig(BaseConfig):
             other.cluster.num_workers, other.training.strategy, other.training.micro_batch_tokens
         )
 
+    def restore_auto(self, requested: "TrainConfig") -> Self:
+        """Returns a copy that says `auto` wherever `requested` does."""
+        sections = {}
+        for name, section in self:
+            original = getattr(requested, name)
+            if section != original:
+                sections[name] = section.model_copy(update={key: value for key, value in original if value == "auto"})
+        return self.model_copy(update=sections)
+
     @property
     def shards_weights(self) -> bool:
         """Whether each rank holds only a shard of the weights: with FSDP and ZeRO stage 3."""

@@ -22,7 +22,7 @@ from raylm.storage.remote_path import AnyPath
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
-FORMAT = 8
+FORMAT = 9
 """Format version of run directories, checkpoints and sweeps. Bump it when stored settings, metrics or columns are
 renamed. Files in any other format are rejected, not converted."""
 OTHER_FORMAT_PROBLEM = "was written by another version of raylm, in a format that this version cannot read."
@@ -54,7 +54,7 @@ class Attempt:
     num_steps: int
     """The run's total steps, as planned by this attempt. With streamed data, it's an estimate."""
     settings: Mapping[str, Any]
-    """All settings, as in config.yaml."""
+    """All settings, with the values that were chosen where config.yaml says `auto`."""
     fingerprint: Mapping[str, str]
     """Setting that names an input -> digest of its content (training/resume/fingerprint.py)."""
     code: Mapping[str, str] = field(default_factory=dict)

@@ -61,6 +61,7 @@ from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath
 from raylm.training.callbacks.ema import WEIGHT_KINDS, read_trained_weight
 from raylm.training.resume.fingerprint import fingerprint_export_inputs
+from raylm.training.resume.pins import pin_defaults
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
@@ -140,6 +141,8 @@ def read_export_source(run: RunDir, step: int | str | None, *, trust_remote_code
     config = load_config(TrainConfig, run.path / CONFIG_FILE, is_stored=True)
     checkpoint = select_checkpoint(config, run) if step is None else None
     checkpoint = checkpoint or find_checkpoint(run.checkpoints, "last" if step is None else step)
+    if attempts := read_meta(checkpoint).attempts:
+        config = pin_defaults(config, attempts[-1])
     return replace_model_trust(config, run, "export", trust_remote_code=trust_remote_code), checkpoint
 
 

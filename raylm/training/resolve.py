@@ -62,8 +62,8 @@ class ResolvedRun:
     """Setting that names user code -> the code's digest."""
     commits: Mapping[str, str]
     """See `Attempt.commits`."""
-    has_auto_rate: bool = False
-    """Whether `resolve` chose the learning rate."""
+    requested: TrainConfig
+    """The settings before any `auto` was replaced, except for `output`."""
     agent_ignores_columns: bool = False
     """Whether `rollout.environment` gets no columns of the rows. `check_before_start` imports it and sets this."""
 
@@ -82,6 +82,7 @@ def resolve(
     """
     config = make_paths_absolute(config)
     check_settings(config)
+    requested = config
     run = RunDir(Path(config.run.output), uri=resolve_storage_uri(config))
     if origin := find_origin(config, run):
         config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
@@ -101,12 +102,11 @@ def resolve(
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
     from raylm.data.tokenization.source import TokenizerSource
 
-    has_auto_rate = config.optimizer.learning_rate == "auto"
     config = resolve_learning_rate(resolve_lengths(pins.pin_models(config)))
     model = config.model
     folder = resolve_model_folder(model.path, needs_weights=needs_weights)
     tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
-    return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), pins.commits, has_auto_rate)
+    return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), pins.commits, requested)
 
 
 def resolve_lengths(config: TrainConfig) -> TrainConfig:

@@ -41,6 +41,9 @@ class SweepData:
         self._first_settings, _ = samples[0]
         self._batch_size: int | None = None
         """`auto` for the smallest dataset. All trials use it, or a search over the data would change two things."""
+        self._num_epochs = 0.0
+        """If the batch size is searched, the `auto` epochs for all trials. Larger batches would otherwise get more."""
+        varies_batch_size = len({resolved.config.training.global_batch_size for _, resolved in samples}) > 1
         self._scored_rows = ""
         self._fingerprints: list[tuple[TrainConfig, dict[str, str]]] = []
         for settings, resolved in samples:
@@ -53,6 +56,10 @@ class SweepData:
             if resolved.config.training.global_batch_size == "auto":
                 batch_size = data.resolve_auto(resolved.config).training.batch_size
                 self._batch_size = min(batch_size, self._batch_size or batch_size)
+            if varies_batch_size and resolved.config.training.num_epochs == "auto":
+                training = resolved.config.training.model_copy(update={"global_batch_size": "auto"})
+                default = data.resolve_auto(resolved.config.model_copy(update={"training": training}))
+                self._num_epochs = max(self._num_epochs, default.training.epoch_limit or 0)
             self._check_rows(settings, replace_auto(resolved.config, global_batch_size=self._batch_size), data)
             fit_trial(settings, replace(data, config=resolved.config))
             self._fingerprints.append((resolved.config, fingerprint_data(data.dataset, data.table)))
@@ -70,7 +77,8 @@ class SweepData:
     def load(self, settings: Settings, resolved: ResolvedRun, folder: Path, scratch: Path) -> PreparedData:
         """Returns a trial's data, like `prepare_data`. Raises ConfigError if its score wouldn't be comparable."""
         key = compute_data_key(resolved.config)
-        resolved = replace(resolved, config=replace_auto(resolved.config, global_batch_size=self._batch_size))
+        config = replace_auto(resolved.config, global_batch_size=self._batch_size, num_epochs=self._num_epochs)
+        resolved = replace(resolved, config=config)
         if key in self._datasets and not (data := replace(self._datasets[key], config=resolved.config)).needs_counts:
             shutil.copytree(self._scratch / key, folder, ignore=shutil.ignore_patterns(EVENTS_FILE), dirs_exist_ok=True)
         else:

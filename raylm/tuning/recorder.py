@@ -9,13 +9,12 @@ from ray import tune
 from ray.tune.experiment import Trial as TuneTrial
 from ray.tune.logger import JsonLoggerCallback
 
-from raylm.config.load import load_config
 from raylm.config.shared import ClusterConfig
-from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, DataError, last_line
+from raylm.runs.attempts import read_attempts
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.progress import ProgressLines, RunProgress
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
 from raylm.training.launch.failures import describe_loss
 from raylm.training.launch.ray_train import free_placement_group
@@ -200,8 +199,7 @@ class TrialRecorder(JsonLoggerCallback):
         run_dir = self.configs.trial_dir(number)
         if number not in self._uploaders and (run_dir / PAUSE_FILE).is_file():
             metrics = self.configs.build(number, self.trials[number].settings).metrics  # the file has no secrets
-            config = load_config(TrainConfig, run_dir / CONFIG_FILE, is_stored=True)
-            config = config.model_copy(update={"metrics": metrics})
+            config = read_attempts(run_dir)[-1].load_config().model_copy(update={"metrics": metrics})
             self._uploaders[number] = start_uploaders(config, run_dir)
 
     def _end(self, trial: TuneTrial, stored: Trial) -> None:

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from pathlib import Path, PurePath
 from typing import Any
@@ -12,6 +13,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError, RunDirError
 from raylm.models.export.probe import read_probe
 from raylm.models.files.folder import derive_model_name
+from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events
 from raylm.runs.reports.curves import read_series
 from raylm.runs.reports.overview import find_last_step, find_state, select_latest
@@ -268,8 +270,12 @@ def _describe_state(run: Path, events: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _read_settings(run: AnyPath) -> dict[str, Any]:
+    """Returns the latest attempt's settings, which have what `auto` chose, or else config.yaml."""
     import yaml
 
+    with suppress(RunDirError):  # runs in other formats are still listed
+        if attempts := read_attempts(run):
+            return dict(attempts[-1].settings)
     try:
         return dict(yaml.safe_load((run / CONFIG_FILE).read_bytes()))
     except (OSError, yaml.YAMLError, TypeError, ValueError):

@@ -96,7 +96,6 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         linked_name=linked_name,
         run=run,
         config=config,
-        chosen=_load_chosen_settings(run_dir) or config,
         settings=(run_dir / CONFIG_FILE).read_text(encoding="utf-8"),
         changed=_list_changed_settings(config) if config else {},
         started=times[0] if times else None,
@@ -133,17 +132,11 @@ def _list_changed_settings(config: TrainConfig) -> dict[str, JsonValue]:
     return {key: "null" if value is None else value for key, value in flatten_settings(config, changed=True).items()}
 
 
-def _load_chosen_settings(run_dir: Path) -> TrainConfig | None:
-    """Returns the latest attempt's settings, which have the workers and the strategy that `auto` chose."""
-    attempts = read_attempts(run_dir)
-    with suppress(ConfigError):
-        return attempts[-1].load_config() if attempts else None
-    return None
-
-
 def _load_settings(run_dir: Path) -> TrainConfig | None:
-    """Returns None if config.yaml was edited, or has settings of a newer version of raylm."""
+    """Returns the latest settings with what `auto` chose, or None if this version of raylm can't read them."""
     with suppress(ConfigError):
+        if attempts := read_attempts(run_dir):
+            return attempts[-1].load_config()
         return load_config(TrainConfig, run_dir / CONFIG_FILE, is_stored=True)
     return None
 

@@ -56,9 +56,7 @@ def choose_online_steps(config: TrainConfig) -> TrainConfig:
     return replace_auto(config, global_batch_size=_ONLINE_PROMPTS, num_epochs=1.0)
 
 
-def describe_choice(
-    requested: TrainConfig, chosen: TrainConfig, *, has_auto_rate: bool = False, short_names: bool = False
-) -> str:
+def describe_choice(requested: TrainConfig, chosen: TrainConfig, *, short_names: bool = False) -> str:
     """Returns the values that `auto` filled in, as command-line overrides. Empty if it had no choice."""
     values = {name: getattr(chosen.training, name) for name in _SETTINGS if getattr(requested.training, name) == "auto"}
     training, optimizer = ("", "") if short_names else ("training.", "optimizer.")
@@ -67,7 +65,7 @@ def describe_choice(
         overrides.append(f"{'' if short_names else 'cluster.'}num_workers={chosen.cluster.num_workers}")
     if chosen.strategy != requested.strategy:
         overrides.append(f"{training}strategy={chosen.strategy}")
-    if has_auto_rate:
+    if chosen.optimizer.learning_rate != requested.optimizer.learning_rate:
         overrides.append(f"{optimizer}learning_rate={chosen.optimizer.peak_rate:g}")
     return " ".join(overrides)
 

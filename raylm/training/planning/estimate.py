@@ -144,7 +144,7 @@ def plan_training(
         global_batch_size=order.global_batch_size,
         pass_tokens=workload.count_pass_tokens(config),
         idle_ratio=passes.idle_ratio,
-        auto_settings=describe_choice(requested, config, has_auto_rate=resolved.has_auto_rate),
+        auto_settings=describe_choice(resolved.requested, config),
         tokens_per_step=round(tokens_per_step),
         loss_token_ratio=data.loss_token_ratio,
         flops_per_token=flops,

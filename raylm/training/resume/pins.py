@@ -15,12 +15,14 @@ from raylm.training.data.auto_steps import replace_auto
 
 
 def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
-    """Fills in what the user left open with the values of the attempt that's being resumed."""
+    """Fills in what the user left open with the values of the attempt that's being resumed or exported."""
     stored = earlier.settings
     data = config.data.model_copy(update={"chunk_len": config.data.chunk_len or stored["data"]["chunk_len"]})
     optimizer = config.optimizer
     if "date" not in data.model_fields_set:
         data = data.model_copy(update={"date": date.fromisoformat(stored["data"]["date"])})
+    if data.max_seq_len == "auto":
+        data = data.model_copy(update={"max_seq_len": stored["data"]["max_seq_len"]})
     if optimizer.learning_rate == "auto":
         optimizer = optimizer.model_copy(update={"learning_rate": stored["optimizer"]["learning_rate"]})
     return replace_auto(

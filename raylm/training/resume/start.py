@@ -104,8 +104,10 @@ def begin_attempt(
 ) -> WorkerJob:
     """Records a new attempt in the locked run directory, and returns the workers' job.
 
+    The attempt stores what `auto` chose. config.yaml keeps `auto`, so it still works with other settings.
+
     Args:
-        layout: Has the chosen workers, strategy and pass size. config.yaml keeps `auto`, so resuming chooses again.
+        layout: Has the chosen workers, strategy and pass size. Each attempt chooses them again.
 
     Raises:
         CheckpointError: The data doesn't match the attempt that it continues.
@@ -115,7 +117,7 @@ def begin_attempt(
     config = data.resolve_auto(data.config.copy_layout(layout or data.config))
     if not config.cluster.is_elastic:
         resources = replace(resources, num_workers=config.cluster.max_workers)
-    if choice := describe_choice(resolved.config, config, has_auto_rate=resolved.has_auto_rate, short_names=True):
+    if choice := describe_choice(resolved.requested, config, short_names=True):
         logger.info("%s", format_labeled([("auto", choice)]))
     resolved = replace(resolved, config=config)
     logger.info("%s", format_labeled([("steps", describe_steps(data.order))]))
@@ -129,7 +131,7 @@ def begin_attempt(
         log_fallback_template(hide_secrets(config.model.path))
     _log_resume(job, point, earlier, has_steps_left=data.order.has_step(point.step, point.epoch))
     take_over(run)
-    begin_run(config.copy_layout(data.config), run)
+    begin_run(config.restore_auto(resolved.requested), run)
     set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
     append_attempt(run.path, attempt)
     _clear_outdated_windows(job, len(data.dataset.windows))
@@ -161,7 +163,7 @@ def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt, *, w
         changes.append(f"the number of steps was {trained.num_steps} and is now {attempt.num_steps}")
     if not changes:
         return
-    extension = f"set training.max_steps above {point.step}"
+    extension = f"set training.max_steps above {point.step}, with training.num_epochs=auto"
     if was_stopped:
         extension = "raise training.early_stopping_patience or remove the callback that stopped it"
     raise CheckpointError(
