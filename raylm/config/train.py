@@ -237,8 +237,12 @@ class TrainConfig(BaseConfig):
                 "training.evals_per_epoch, eval_interval_* and eval_on_start need data.eval. Set data.eval or "
                 "data.eval_ratio, or remove them"
             )
-        evaluates_during_run = training.has_eval_interval or self.has_auto_eval_interval
-        if self.exports_best and not (evaluates_during_run and self.checkpoint.keep_best):
+        if training.early_stopping_patience and not self.evaluates_during_run:
+            raise ValueError(
+                "training.early_stopping_patience needs evaluations during the run. Set data.eval or data.eval_ratio, "
+                "with training.evals_per_epoch=auto"
+            )
+        if self.exports_best and not (self.evaluates_during_run and self.checkpoint.keep_best):
             raise ValueError(
                 "export.which=best, the default with early stopping, needs evaluations during the run and "
                 "checkpoint.keep_best=true. Set training.evals_per_epoch and checkpoint.keep_best, or export.which=last"
@@ -341,6 +345,16 @@ class TrainConfig(BaseConfig):
         """Whether there's a validation set, and it's left to raylm when to evaluate."""
         training = self.training
         return self.data.has_evaluation and training.evals_per_epoch == "auto" and not training.has_eval_interval
+
+    @property
+    def evaluates_during_run(self) -> bool:
+        """Whether the validation set is evaluated at intervals, and not just at the end."""
+        return self.training.has_eval_interval or self.has_auto_eval_interval
+
+    @property
+    def saves_best_evaluation(self) -> bool:
+        """Whether each evaluation that improves `checkpoint.metric` gets a checkpoint, outside of sweeps."""
+        return self.evaluates_during_run and self.checkpoint.keep_best and self.checkpoint.metric.startswith("eval/")
 
     @property
     def exports_best(self) -> bool:

@@ -13,6 +13,7 @@ from raylm.config.metrics import infer_metric_mode
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
 ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
 _AUTO_WARMUP_RATIO = 0.05
+MAX_AUTO_EVALUATIONS = 10
 MIN_AUTO_PASS_TOKENS = 1024
 """With fewer tokens in a pass, a fast GPU mostly waits for Python to launch its kernels."""
 
@@ -117,16 +118,15 @@ class TrainerConfig(BaseConfig):
     """Steps between evaluations. Needs `data.eval` or `data.eval_ratio`."""
     evals_per_epoch: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
     """Evaluations per epoch, instead of `eval_interval_steps`. The last one is at the end of the epoch. `auto`: with a
-    validation set and no other interval, after each epoch, but at most 10 times per run and not in sweep trials.
-    `null`: only when the run ends."""
+    validation set and no other interval, after each epoch, but at most 10 times per run and not in sweep trials. With
+    early stopping, 10 times per run. `null`: only when the run ends."""
     eval_interval_minutes: Annotated[float, Field(gt=0)] | None = None
     """Minutes of training between evaluations, instead of `eval_interval_steps`."""
     eval_on_start: bool | Literal["auto"] = "auto"
     """Also evaluate before step 1 to get the base model's loss. `auto`: if there's a validation set (`data.eval` or
     `data.eval_ratio`), except in sweep trials."""
     early_stopping_patience: Annotated[int, Field(ge=1)] | None = None
-    """Stop after this many evaluations without improvement. Needs `training.eval_interval_steps` or
-    `training.evals_per_epoch`."""
+    """Stop after this many evaluations without improvement. Needs `data.eval` or `data.eval_ratio`."""
     max_time_s: Annotated[float, Field(gt=0)] | None = None
     """Stop after this many seconds, then checkpoint and export. The clock starts at launch, so it includes data
     loading."""
@@ -175,12 +175,6 @@ class TrainerConfig(BaseConfig):
     @model_validator(mode="after")
     def check_intervals(self) -> Self:
         _check_one_interval(self, "eval_interval_steps", "evals_per_epoch", "eval_interval_minutes")
-        return self
-
-    @model_validator(mode="after")
-    def check_early_stopping(self) -> Self:
-        if self.early_stopping_patience is not None and not self.has_eval_interval:
-            raise ValueError("early_stopping_patience needs evaluations at set intervals. Set training.evals_per_epoch")
         return self
 
 
@@ -365,7 +359,8 @@ class CheckpointConfig(BaseConfig):
     keep_last: int = Field(default=2, ge=1)
     """Number of recent checkpoints to keep."""
     keep_best: bool = True
-    """Also keep the best checkpoint according to `metric`. Checkpoints that are saved by time don't compete."""
+    """Also keep the best checkpoint according to `metric`. With a validation set, every evaluation that improves on
+    it saves a checkpoint."""
     metric: str = "eval/loss"
     """Metric that selects the best checkpoint, such as `eval/piqa/accuracy`. Early stopping and `export.which=best` use
     it too."""

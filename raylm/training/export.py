@@ -160,7 +160,7 @@ def select_checkpoint(config: TrainConfig, run: RunDir) -> AnyPath | None:
 
 
 def _warn_about_unsaved_best(config: TrainConfig, run: RunDir, best: CheckpointMeta) -> None:
-    """Warns if a step beat the best checkpoint. By default, only the last step's checkpoint has a score."""
+    """Warns if a step beat the best checkpoint. That can happen with `keep_best=false`, or at a preemption."""
     assert best.score is not None
     first_step = max(1, find_first_comparable_step(best.attempts))
     better_scores = {}

@@ -11,6 +11,7 @@ from raylm.models.export.probe import PROBE_FILE, parse_probe
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.folder import has_score_head, read_json
 from raylm.runs.attempts import find_first_comparable_step, read_attempts
+from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import (
     EventsWriter,
@@ -79,6 +80,8 @@ class TrainResult(ReadableResult):
     """The value of `output` that resumes this run."""
     is_reward_model: bool = False
     """Whether the exported model scores completions instead of writing them."""
+    best_step: int | None = None
+    """Step of the best checkpoint by `checkpoint.metric`, or None if the last step has no score to compare with."""
 
     def __fspath__(self) -> str:
         """Lets the result stand for its run, as in `raylm.chat(result, "Hello")`."""
@@ -107,6 +110,11 @@ class TrainResult(ReadableResult):
             if self.exported_step != self.steps:
                 rows.append(("exported step", f"{self.exported_step} of {self.steps}: the best (checkpoint.metric)"))
             rows.append(("try it", self._suggest_use(folder, for_shell)))
+        if self.best_step not in (None, self.steps, self.exported_step):
+            command = shlex.join(["raylm", "export", folder, "--step", "best"])
+            call = f'raylm.export("{folder}", "best")'
+            rows.append(("best step", f"{self.best_step} of {self.steps}"))
+            rows.append(("to export it", command if for_shell else call))
         if self.stopped:
             rows.append(("stopped", f"after step {self.steps}: {self.stopped}"))
         if self.stopped in (REQUESTED, TIME_LIMIT):  # early stopping and callbacks would stop it again
@@ -187,6 +195,8 @@ def _read_result(run: RunDir) -> TrainResult:
     lines = read_metrics(run.path)
     attempts = read_attempts(run.path)
     exported_step = probe.step if probe else None
+    checkpoints = [read_meta(path) for path in list_checkpoints(run.checkpoints)]
+    best = select_best_checkpoint(checkpoints)
     outcome = describe_outcome(
         lines,
         exported_step or end["steps"],
@@ -204,6 +214,7 @@ def _read_result(run: RunDir) -> TrainResult:
         seconds=sum_phase_seconds(read_events(run.path), lines),
         report=to_location(run.store / _REPORT_FILE),
         exported_step=exported_step,
+        best_step=best.step if best and checkpoints[-1].score is not None else None,
         kept_ratio=probe.kept_ratio if probe else None,
         outcome=outcome,
         output=format_output(attempts[-1].settings),

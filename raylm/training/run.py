@@ -84,7 +84,7 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
 
         fit = fit_run(config, data.workload, find_machines(config, resources), resumes=bool(resume_point.step))
         if fit and not replay:
-            check_disks(fit, run, data.order.num_steps)
+            check_disks(replace(fit, config=data.resolve_auto(fit.config)), run, data.order.num_steps)
         job = begin_attempt(resolved, run, resume_point, data, resources, fit.config if fit else None)
         if not resume_point.checkpoint and not replay:
             note_small_dataset(config, round(sum(data.table.count_examples()) * data.scale))

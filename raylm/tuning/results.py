@@ -152,7 +152,8 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     config = make_inputs_absolute(configs.merge(trial.settings))
     if attempts := read_attempts(run_dir):  # on its own, the trial might not choose the sweep's batch size and epochs
         chosen = attempts[-1].settings["training"]
-        config = replace_auto(config, global_batch_size=chosen["global_batch_size"], num_epochs=chosen["num_epochs"])
+        num_epochs = chosen["num_epochs"] if "training.global_batch_size" in configs.config.space else None
+        config = replace_auto(config, global_batch_size=chosen["global_batch_size"], num_epochs=num_epochs)
     write_atomically(path, heading + dump_yaml(config))
     link = RunDir(configs.sweep_dir / BEST_LINK)
     link.path.symlink_to(run_dir.relative_to(configs.sweep_dir))

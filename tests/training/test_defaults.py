@@ -1,13 +1,19 @@
 """Runs that set little more than a model and a dataset."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+import raylm
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.optim.schedules import count_warmup_steps
+from raylm.runs.attempts import read_attempts
+from raylm.runs.reports.listing import compare_runs
 from raylm.training.resolve import resolve
+from tests.support import in_process
+from tests.support.conversations import PAIRS, write_conversations
 from tests.training.support import Rows, make_attempt, make_config, run_in_process
 
 DATA = Path(__file__).parents[2] / "examples/data/identity.json"
@@ -18,12 +24,29 @@ def load(model: Path, folder: Path, *overrides: str) -> TrainConfig:
     return load_config(TrainConfig, settings, overrides)
 
 
-def test_the_chosen_rate_is_stored_and_reloads(tiny_model_dir: Path, tmp_path: Path) -> None:
-    resolved = resolve(load(tiny_model_dir, tmp_path))
-    assert resolved.has_auto_rate
-    (tmp_path / "config.yaml").write_text(dump_yaml(resolved.config))
-    stored = load_config(TrainConfig, tmp_path / "config.yaml")
-    assert (stored.training.method, stored.optimizer.learning_rate) == ("lora", 1e-3)
+def test_a_default_run_keeps_its_best_step_and_its_file_extends_it(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """With `mode=max`, the first evaluation is the best."""
+    rows = write_conversations(tmp_path / "rows.json", PAIRS[:1])
+    settings = [f"data.train={rows}", f"data.eval={rows}", "checkpoint.mode=max", "export.enabled=false"]
+    result = in_process.train(load(tiny_model_dir, tmp_path, *settings, "report_to=[]"))
+    run = tmp_path / "run"
+    assert (result.steps, result.best_step) == (5, 1)
+    assert f"raylm export {run} --step best" in result.summarize(for_shell=True)
+    for other in (replace(result, best_step=5), replace(result, exported_step=1)):
+        assert "--step best" not in other.summarize(for_shell=True)
+    assert raylm.export(run, "best").step == 1
+
+    file = run / "config.yaml"
+    assert in_process.train(file, ["resume=auto", "max_steps=6"]).steps == 6
+    for config, expected in (
+        (load_config(TrainConfig, file), ("auto", "auto", "auto")),
+        (read_attempts(run)[-1].load_config(), (1e-3, 1, 256)),
+    ):
+        assert (config.optimizer.learning_rate, config.training.global_batch_size, config.data.max_seq_len) == expected
+    full = resolve(load_config(TrainConfig, file, ["method=full", f"output={tmp_path}/full"])).config
+    assert full.optimizer.learning_rate == 5e-5
+    (tmp_path / "config.yaml").write_text(dump_yaml(full))
+    assert compare_runs([run, tmp_path])["optimizer.learning_rate"] == [1e-3, 5e-5]
 
 
 @pytest.mark.parametrize(

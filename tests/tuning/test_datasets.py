@@ -93,6 +93,19 @@ def test_trials_share_one_auto_batch_size_unless_it_is_searched(
     assert [orders[value].global_batch_size for value in values] == batch_sizes
 
 
+@pytest.mark.parametrize(("key", "epochs"), [("training.global_batch_size", 2.7), ("run.seed", 5)])
+def test_a_search_over_the_batch_size_does_not_change_the_epochs(
+    key: str, epochs: float, sweep: dict[str, Any], write_dataset: WriteDataset, tmp_path: Path
+) -> None:
+    rows = write_dataset([(f"question {number}", "yes") for number in range(300)], "many.json")
+    sweep["base"] |= {"data.train": str(rows), "training.global_batch_size": 16}
+    sweep["base"] |= {"training.num_epochs": "auto", "training.max_steps": None}
+    samples = load_sweep(sweep | {"space": {key: {"choice": [2, 16]}}}).check()
+    data = SweepData(samples, tmp_path)
+    trials = [data.load(*sample, tmp_path / "trial", tmp_path) for sample in samples]
+    assert [trial.resolve_auto(trial.config).training.num_epochs for trial in trials] == [epochs, epochs]
+
+
 def test_a_shuffled_trial_does_not_reuse_the_windows_of_an_unshuffled_one(
     sweep: dict[str, Any], tmp_path: Path
 ) -> None:

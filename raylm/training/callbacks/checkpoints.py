@@ -153,7 +153,7 @@ class Checkpoints(Callback):
 
 def _can_be_best(run: Run) -> bool:
     """Returns whether this step's checkpoint gets a score: only if it would exist on a machine of any speed, and
-    without interruptions. With `exports_best`, every improvement is requested."""
+    without interruptions. `EarlyStopping` requests one for every improvement."""
     if run.job.is_trial and run.stopped:  # it ends for good at its time limit, but a step too late on request
         return run.stopped != REQUESTED
     return run.save_requested or (run.is_over and run.stopped not in (REQUESTED, TIME_LIMIT))

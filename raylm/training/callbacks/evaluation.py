@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 from torch import Tensor
 
+from raylm.config.trainer import MAX_AUTO_EVALUATIONS
 from raylm.data.batching.batch import PackedBatch
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.control import TIME_LIMIT
@@ -15,7 +16,6 @@ from raylm.training.callbacks.ema import use_averaged_weights
 from raylm.training.callbacks.interval import Interval
 from raylm.utils.device import autocast
 
-_MAX_AUTO_EVALUATIONS = 10
 _MAX_EXPONENT = 700
 """Limit of the loss for the perplexity: `math.exp` overflows a little above it."""
 
@@ -61,13 +61,13 @@ class Evaluation(Callback):
 
 
 def _choose_interval(run: Run) -> Interval:
-    """`auto` adds no evaluations to a sweep's trials, which are compared only where they report."""
+    """`auto` adds no evaluations to a sweep's trials, unless early stopping needs them."""
     config = run.config.training
     steps = config.eval_interval_steps
     per_epoch = config.explicit_evals_per_epoch
-    if run.config.has_auto_eval_interval and not run.job.is_trial:
-        if len(run.job.steps_per_epoch) > _MAX_AUTO_EVALUATIONS:
-            steps = math.ceil(run.job.num_steps / _MAX_AUTO_EVALUATIONS)
+    if run.config.has_auto_eval_interval and (config.early_stopping_patience or not run.job.is_trial):
+        if config.early_stopping_patience or len(run.job.steps_per_epoch) > MAX_AUTO_EVALUATIONS:
+            steps = math.ceil(run.job.num_steps / MAX_AUTO_EVALUATIONS)
         else:
             per_epoch = 1
     return Interval(run, steps=steps, per_epoch=per_epoch, minutes=config.eval_interval_minutes)

@@ -15,7 +15,7 @@ _PAUSE_POLL_S = 0.05
 class EarlyStopping(Callback):
     """Stops after `training.early_stopping_patience` evaluations without an improvement.
 
-    If the best weights are exported, requests a checkpoint after each improvement.
+    Also requests a checkpoint after each improvement, to keep the best one. A sweep schedules its trials' checkpoints.
     """
 
     _best_score = float("inf")
@@ -47,7 +47,8 @@ class EarlyStopping(Callback):
         num_since_best = self.record(score)
         if patience is not None and num_since_best >= patience:
             run.stop(NO_IMPROVEMENT)
-        if run.config.exports_best and not num_since_best:
+        saves_best = run.config.exports_best or (run.config.saves_best_evaluation and not run.job.is_trial)
+        if saves_best and not num_since_best:
             run.save()
 
     def record(self, score: float) -> int:

@@ -11,6 +11,7 @@ from pathlib import Path
 from raylm.cluster.connection import call_on_nodes, is_on_cluster
 from raylm.cluster.placement import list_nodes
 from raylm.config.train import TrainConfig
+from raylm.config.trainer import MAX_AUTO_EVALUATIONS
 from raylm.errors import RaylmError, RunDirError
 from raylm.models.files.folder import fetch_model_files, list_model_files
 from raylm.models.files.weight_sizes import read_weight_sizes
@@ -89,9 +90,14 @@ def _plan_checkpoints(config: TrainConfig, root: Path, num_bytes: int, keep_last
     """Old checkpoints are only deleted once a new one is complete. Those of an overwritten run are deleted first."""
     checkpoint = config.checkpoint
     resumed = list_checkpoints(root) if config.training.resume else []
-    has_scores = config.exports_best or checkpoint.interval_steps or checkpoint.saves_per_epoch
+    first_step = max(map(parse_checkpoint_step, resumed), default=0)
+    last_step = num_steps or config.training.max_steps
+    steps_left = max(0, last_step - first_step) if last_step else math.inf
+    num_regular = _count_intervals(config, checkpoint.interval_steps, checkpoint.saves_per_epoch, first_step, last_step)
+    num_improvements = _count_improvements(config, first_step, last_step)
+    has_scores = num_improvements or checkpoint.interval_steps or checkpoint.saves_per_epoch
     num_kept = keep_last + bool(checkpoint.keep_best and has_scores)
-    num_written = len(resumed) + _count_saves(config, max(map(parse_checkpoint_step, resumed), default=0), num_steps)
+    num_written = len(resumed) + min(steps_left, num_regular + num_improvements)
     peak = int(min(num_written, max(num_kept, len(resumed)) + 1))
     final = min(peak, num_kept) if peak > len(resumed) else peak
     deleted = [*root.glob(".step-*"), *(() if config.training.resume else list_checkpoint_folders(root))]
@@ -100,18 +106,29 @@ def _plan_checkpoints(config: TrainConfig, root: Path, num_bytes: int, keep_last
     return _Need(name, root, "output", peak * num_bytes - held, final * num_bytes - held)
 
 
-def _count_saves(config: TrainConfig, first_step: int, num_steps: int | None) -> float:
-    """Returns how many checkpoints the remaining steps write at most, which is infinite for an unknown length."""
+def _count_improvements(config: TrainConfig, first_step: int, last_step: int | None) -> float:
+    """Returns how many unscheduled checkpoints are saved at most because they're the best so far."""
+    if not config.saves_best_evaluation:
+        return math.inf if config.exports_best else 0
     training = config.training
-    last_step = num_steps or training.max_steps
-    steps_left = max(0, last_step - first_step) if last_step else math.inf
-    if config.exports_best:  # every improvement is saved
-        return steps_left
-    if last_step and (interval := config.checkpoint.interval_steps):
-        return min(steps_left, max(0, math.ceil(last_step / interval) - first_step // interval))
-    if config.checkpoint.saves_per_epoch and not training.max_steps and isinstance(training.num_epochs, int | float):
-        return min(steps_left, config.checkpoint.saves_per_epoch * math.ceil(training.num_epochs))
-    return steps_left
+    if config.has_auto_eval_interval:
+        num_epochs = math.inf if training.early_stopping_patience else training.epoch_limit or math.inf
+        return math.ceil(min(num_epochs, MAX_AUTO_EVALUATIONS)) - 1  # the last step is saved anyway
+    interval = (training.eval_interval_steps, training.explicit_evals_per_epoch)
+    if any(interval) and interval == (config.checkpoint.interval_steps, config.checkpoint.saves_per_epoch):
+        return 0
+    return max(0, _count_intervals(config, *interval, first_step, last_step) - 1)
+
+
+def _count_intervals(
+    config: TrainConfig, steps: int | None, per_epoch: int | None, first_step: int, last_step: int | None
+) -> float:
+    """Returns how many intervals end in the remaining steps at most, which is infinite if it's unknown."""
+    if steps and last_step:
+        return max(0, math.ceil(last_step / steps) - first_step // steps)
+    if per_epoch and config.training.epoch_limit:
+        return per_epoch * math.ceil(config.training.epoch_limit)
+    return math.inf
 
 
 def _list_downloads(config: TrainConfig) -> Iterator[_Need]:

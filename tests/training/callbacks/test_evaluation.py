@@ -84,7 +84,12 @@ def test_validation_goes_through_one_set_after_the_other() -> None:
 
 def test_evaluations_and_checkpoints_per_epoch_end_with_the_epochs(tiny_model_dir: Path, tmp_path: Path) -> None:
     """Also if the run resumes between them."""
-    settings = ["data.eval=unused.json", "training.evals_per_epoch=2", "checkpoint.saves_per_epoch=1"]
+    settings = [
+        "data.eval=unused.json",
+        "training.evals_per_epoch=2",
+        "checkpoint.saves_per_epoch=1",
+        "checkpoint.keep_best=false",
+    ]
     settings += ["training.global_batch_size=6", "checkpoint.keep_last=9", "training.micro_batch_tokens=128"]
     config = make_config(tiny_model_dir, tmp_path, *settings)
     plan = make_plan(config, ROWS)

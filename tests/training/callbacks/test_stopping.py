@@ -283,10 +283,33 @@ def test_a_time_limit_ends_a_run_with_a_checkpoint(tiny_model_dir: Path, tmp_pat
     assert (tmp_path / "stopped.txt").read_text() == "training.max_time_s is over"
 
 
+@pytest.mark.parametrize(
+    ("settings", "is_trial", "saved"),
+    [
+        ("eval_interval_steps=1", False, [1, 3]),
+        ("eval_interval_steps=1", True, [3]),
+        ("eval_interval_steps=1 keep_best=false", False, [3]),
+        ("eval_interval_steps=1 checkpoint.metric=train/loss", False, [3]),
+        ("early_stopping_patience=1", False, [1, 2]),
+        ("early_stopping_patience=1", True, [1, 2]),
+    ],
+)
+def test_an_evaluation_is_saved_if_it_is_the_best_so_far(
+    settings: str, is_trial: bool, saved: list[int], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    """The rate is too small to change a weight, so no evaluation improves on the first."""
+    base = ["data.eval=unused.json", "evals_per_epoch=auto", "max_steps=3", "keep_last=9", "learning_rate=1e-30"]
+    config = make_config(tiny_model_dir, tmp_path, *base, *settings.split())
+    run_in_process(config, ROWS, evaluation=lambda: [HELD_OUT.batch(range(2))], is_trial=is_trial)
+    assert _steps(tmp_path) == saved
+
+
 def test_patience_needs_evaluations() -> None:
     base: Any = {"model.path": "m", "data.train": "d.json", "training.early_stopping_patience": 2}
-    with pytest.raises(ConfigError, match=r"needs evaluations .* Set training\.evals_per_epoch"):
+    with pytest.raises(ConfigError, match=r"needs evaluations .* Set data\.eval"):
         load_config(TrainConfig, {}, base)
+    with pytest.raises(ConfigError):
+        load_config(TrainConfig, {}, base | {"data.eval_ratio": 0.05, "evals_per_epoch": None, "export.which": "last"})
     base["training.eval_interval_steps"] = 5
     with pytest.raises(ConfigError, match=r"eval_on_start need data\.eval"):
         load_config(TrainConfig, {}, base)

@@ -55,6 +55,11 @@ def assert_needs(config: TrainConfig, num_bytes: int, export_bytes: int = 200, u
         ("checkpoint.interval_steps=5 keep_best=false", 200, 3000),
         ("checkpoint.interval_steps=5 max_steps=21 keep_last=99", 200, 5200),
         ("saves_per_epoch=2 keep_last=99", 200, 4200),
+        ("eval_ratio=0.1 evals_per_epoch=auto", 200, 4000),
+        ("eval_ratio=0.1 evals_per_epoch=auto num_epochs=1", 200, 3000),
+        ("eval_ratio=0.1 evals_per_epoch=auto keep_best=false", 200, 3000),
+        ("eval_ratio=0.1 evals_per_epoch=2 saves_per_epoch=2 keep_last=99", 200, 4200),
+        ("eval_ratio=0.1 eval_interval_steps=7 checkpoint.interval_steps=5 max_steps=21 keep_last=99", 200, 7200),
     ],
 )
 def test_a_new_run_needs_its_peak(settings: str, export_bytes: int, expected: int, tmp_path: Path) -> None:
