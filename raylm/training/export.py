@@ -61,6 +61,7 @@ from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath
 from raylm.training.callbacks.ema import WEIGHT_KINDS, read_trained_weight
 from raylm.training.resume.fingerprint import fingerprint_export_inputs
+from raylm.training.resume.pins import pin_defaults
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
@@ -140,6 +141,8 @@ def read_export_source(run: RunDir, step: int | str | None, *, trust_remote_code
     config = run.find_copies(load_config(TrainConfig, run.path / CONFIG_FILE, is_stored=True))
     checkpoint = select_checkpoint(config, run) if step is None else None
     checkpoint = checkpoint or find_checkpoint(run.checkpoints, "last" if step is None else step)
+    if attempts := read_meta(checkpoint).attempts:
+        config = pin_defaults(config, attempts[-1])
     return replace_model_trust(config, run, "export", trust_remote_code=trust_remote_code), checkpoint
 
 
@@ -157,7 +160,7 @@ def select_checkpoint(config: TrainConfig, run: RunDir) -> AnyPath | None:
 
 
 def _warn_about_unsaved_best(config: TrainConfig, run: RunDir, best: CheckpointMeta) -> None:
-    """Warns if a step beat the best checkpoint. By default, only the last step's checkpoint has a score."""
+    """Warns if a step beat the best checkpoint. That can happen with `keep_best=false`, or at a preemption."""
     assert best.score is not None
     first_step = max(1, find_first_comparable_step(best.attempts))
     better_scores = {}
