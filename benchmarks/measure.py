@@ -55,6 +55,7 @@ RUNS = {
     "serve_overhead": "--rounds 3 --baseline 58ad08cf",
     "serve_startup": "--rounds 3",
     "defaults": "--data DATA",  # only collects the cases that have been run
+    "default_rates": "--data DATA",
     "grpo_losses": "",
     "distillation_vs_trl": "--rounds 1",
     "sequence_parallel": "",

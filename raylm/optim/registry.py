@@ -16,6 +16,7 @@ class OptimizerSpec:
         source: The paper that defines the update rule.
         options: Keyword arguments, with the paper's defaults.
         learning_rates: Suggested peak learning rate range for full fine-tuning of a 7B model. `auto` uses its middle.
+        family: What sets the size of a step, and so how the range scales to other runs (optim/learning_rate.py).
         decay: "decoupled", or "L2" if it is added to the gradient.
         state: Values stored per matrix element, in fp32 unless noted.
         eight_bit: Number of 8-bit tensors in the state.
@@ -34,6 +35,7 @@ class OptimizerSpec:
     source: str
     options: dict[str, Any]
     learning_rates: tuple[float, float] = (1e-6, 1e-4)
+    family: Literal["adam", "sgd", "relative"] = "adam"
     decay: Literal["decoupled", "L2"] = "decoupled"
     state: str = "2"
     eight_bit: int = 0
@@ -73,6 +75,7 @@ OPTIMIZERS = {
         "arXiv:1212.5701, Algorithm 1",
         {"rho": 0.9, "eps": 1e-6},
         learning_rates=(0.01, 1.0),
+        family="sgd",  # a language model's gradients are mostly below sqrt(eps), where the update is the gradient
         decay="L2",
     ),
     "adafactor": OptimizerSpec(
@@ -80,6 +83,7 @@ OPTIMIZERS = {
         "arXiv:1804.04235, Algorithm 5",
         {"beta2_decay": -0.8, "eps": (None, 1e-3), "d": 1.0},
         learning_rates=(1e-4, 0.01),
+        family="relative",
         state="rows + columns",
         from_full_weight="rows, columns, norms of weight and update",
         note="the step size is min(learning rate, 1/sqrt(t)) times the weight's root mean square.",
@@ -193,6 +197,7 @@ OPTIMIZERS = {
         "arXiv:1904.00962, Algorithm 2",
         {"betas": (0.9, 0.999), "eps": 1e-6},
         learning_rates=(1e-5, 1e-3),
+        family="relative",
         from_full_weight="norms of weight and update",
     ),
     "lars": OptimizerSpec(
@@ -200,6 +205,7 @@ OPTIMIZERS = {
         "arXiv:1708.03888, Algorithm 1",
         {"momentum": 0.9, "trust_coefficient": 1e-3},
         learning_rates=(1e-3, 0.1),
+        family="relative",
         decay="L2",
         state="1",
         from_full_weight="norms of weight and gradient",
@@ -242,6 +248,7 @@ OPTIMIZERS = {
         "arXiv:1905.11286, Algorithm 1",
         {"betas": (0.95, 0.98), "eps": 1e-8},
         learning_rates=(1e-5, 1e-3),
+        family="sgd",
         decay="L2",
         state="1",
         from_full_weight="the gradient's norm",
@@ -256,6 +263,7 @@ OPTIMIZERS = {
         "torch.optim:RMSprop",
         "Tieleman and Hinton, lecture 6e, 2012",
         {"alpha": 0.99, "eps": 1e-8},
+        learning_rates=(1e-7, 1e-4),  # without bias correction, its early steps are up to ten times Adam's
         decay="L2",
         state="1",
     ),
@@ -272,6 +280,7 @@ OPTIMIZERS = {
         "arXiv:2405.15682, equations 1 to 3",
         {"momentum": 0.9},
         learning_rates=(1e-3, 1.0),
+        family="sgd",
         decay="L2",
         state="1",
         counters=("step", "weight_sum", "lr_max"),
@@ -282,6 +291,7 @@ OPTIMIZERS = {
         "Sutskever et al., ICML 2013",
         {"momentum": 0.9},
         learning_rates=(1e-4, 0.1),
+        family="sgd",
         decay="L2",
         state="1",
         note="the learning rate multiplies the momentum.",
@@ -291,6 +301,7 @@ OPTIMIZERS = {
         "arXiv:2006.08217, Algorithm 1",
         {"momentum": 0.9, "delta": 0.1, "wd_ratio": 0.1},
         learning_rates=(1e-4, 0.1),
+        family="sgd",
         state="1",
         from_full_weight="norms and products of weight, gradient and update",
         note="decay is divided by 1 - momentum, as in the authors' code.",

@@ -6,7 +6,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.optim.checks import check_optimizer_use
-from raylm.optim.learning_rate import choose_learning_rate
+from raylm.optim.learning_rate import choose_learning_rate, suggest_learning_rates
 
 
 @pytest.mark.parametrize(
@@ -18,10 +18,25 @@ from raylm.optim.learning_rate import choose_learning_rate
         ("lora", "kto", "adamw", 576, 1e-4),
         ("trainable_tokens", "sft", "adamw", 576, 1e-3),
         ("full", "sft", "adafactor", None, 1e-3),
+        ("full", "sft", "adafactor", 1024, 2e-3),
+        ("lora", "sft", "lamb", 4096, 2e-3),
+        ("lora", "sft", "adadelta", 576, 1),
+        ("lora", "sft", "adadelta", 8192, 1),
+        ("trainable_tokens", "sft", "adadelta", 576, 1),
+        ("lisa", "sft", "adadelta", 576, 0.5),
+        ("lora", "dpo", "adadelta", 576, 0.1),
+        ("full", "sft", "sgd", 576, 3.2e-3),
+        ("lora", "sft", "rmsprop", 576, 3.2e-4),
     ],
 )
 def test_the_rule(method: str, objective: str, optimizer: str, width: int | None, expected: float) -> None:
     assert choose_learning_rate(method, objective, optimizer, width) == expected
+
+
+def test_sweeps_search_around_the_family_rate() -> None:
+    assert suggest_learning_rates("lora", "sft", "adadelta", 576) == (0.1, 10)
+    assert suggest_learning_rates("full", "sft", "adadelta", 576) == (0.01, 1)
+    assert suggest_learning_rates("full", "sft", "adamw", 576) == (5e-6, 5e-4)
 
 
 @pytest.mark.parametrize(
