@@ -1,6 +1,7 @@
 """benchmarks/: the page has the stored results, a failed script has no result, and sides take turns."""
 
 import json
+import math
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -8,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import measure, optimizer_table
+from benchmarks import default_rates, measure, optimizer_table
 from benchmarks.headlines import HEADLINES, Headline
 from benchmarks.rounds import Program, start_sides, take_turns
+from raylm.optim.learning_rate import choose_learning_rate
 
 SPEED = Headline(
     title="Speed",
@@ -40,6 +42,23 @@ def test_every_script_is_measured() -> None:
     scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("[!_]*.py")} - tools
     assert scripts == set(measure.RUNS)
     assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts
+
+
+def test_the_default_rates_are_the_measured_ones() -> None:
+    rows = measure.stored_results()["default_rates"]["result"]
+    loss_before = rows.pop("held-out loss before training")
+    for name, row in rows.items():
+        assert row["learning rate"] == choose_learning_rate(row["method"], "sft", name, 576), name
+        assert row["held-out loss"] < loss_before, name
+
+
+@pytest.mark.parametrize("loss", [5.0, 18.9, math.nan])
+def test_an_optimizer_that_does_not_learn_fails_the_benchmark(loss: float) -> None:
+    outcomes = {"adamw": default_rates.Outcome("lora", rate=1e-3, loss=4.9)}
+    default_rates.report(5.0, outcomes)
+    outcomes["adadelta"] = default_rates.Outcome("lora", rate=10, loss=loss)
+    with pytest.raises(SystemExit, match="adadelta"):
+        default_rates.report(5.0, outcomes)
 
 
 def test_there_are_at_most_ten_comparisons_of_three_rounds() -> None:
