@@ -17,6 +17,7 @@ from pathlib import Path
 from raylm.errors import RunDirError, StorageError
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.folder import find_exported_model
+from raylm.models.files.licenses import list_licenses
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy, delete_model
@@ -173,8 +174,9 @@ def store_model(run: RunDir, folder: Path) -> str:
     if run.uri:
         retry(check_ownership, run)
         retry(delete_model, target)
-        if retry((target / "README.md").is_file):  # the user has written it
-            delete_path(folder / "README.md")
+        for file in (folder / "README.md", *list_licenses(folder)):
+            if retry((target / file.name).is_file):  # the user has written it
+                delete_path(file)
         files = [path for path in folder.rglob("*") if path.is_file()]
         for file in sorted(files, key=lambda path: path.name in MODEL_CONFIGS):
             retry(check_ownership, run)

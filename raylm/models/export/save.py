@@ -4,6 +4,8 @@
 """
 
 import copy
+import logging
+import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -15,15 +17,24 @@ from raylm.cluster.ray_jobs import IGNORE_FILE, check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.export.shards import iterate_unique_tensors, write_model
-from raylm.models.files.folder import get_loaded_commit, write_model_folder
+from raylm.models.files.download import fetch_model
+from raylm.models.files.folder import fetch_model_files, get_loaded_commit, hide_progress_bars, write_model_folder
 from raylm.models.files.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
+from raylm.models.files.licenses import LICENSE_FILES, copy_licenses
 from raylm.models.load import read_stored_dtype
+from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import accepts_images, copy_processor
 from raylm.utils.dtypes import DTYPES
 
 if TYPE_CHECKING:
     from peft import PeftModel
     from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerBase
+
+logger = logging.getLogger(__name__)
+
+_VOCABULARY_FILES = ("*.model", "*.tiktoken", "vocab.*", "merges.txt", "added_tokens.json")
+"""Transformers doesn't write these, but programs such as llama.cpp's converter read them. Mistral's tekken.json and
+tokenizer.model.v3 are left out, because loaders that pick them ignore the trained chat template."""
 
 
 def export_model(
@@ -49,7 +60,8 @@ def export_model(
     _set_for_inference(model, tokenizer, end_tokens)
     with write_model_folder(target, model.config) as scratch:
         write_model(model, iterate_unique_tensors(model) if weights is None else weights, scratch, dtype)
-        save_tokenizer(tokenizer, model, scratch)
+        tokenizer.save_pretrained(scratch)
+        copy_base_files(model, scratch, tokenizer)
 
 
 def _set_for_inference(
@@ -76,16 +88,40 @@ def export_adapter(
         # New tokens are part of the adapter. By default, PEFT would look up the base model on the Hub.
         peft_model.save_pretrained(scratch, safe_serialization=True, save_embedding_layers=False)
         (scratch / "README.md").unlink()  # an empty model card
-        save_tokenizer(tokenizer, model, scratch)
+        tokenizer.save_pretrained(scratch)
+        copy_base_files(model, scratch, tokenizer)
         if model.can_generate():
             _make_generation_config(model, tokenizer, end_tokens).save_pretrained(scratch)
 
 
-def save_tokenizer(tokenizer: "PreTrainedTokenizerBase", model: "PreTrainedModel", folder: Path) -> None:
-    """Writes a tokenizer, and the processor of a vision-language model, from where `model` was loaded."""
-    tokenizer.save_pretrained(folder)
+def copy_base_files(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrainedTokenizerBase | None") -> None:
+    """Copies the base model's license and image processor, and its vocabulary files if they match `tokenizer`."""
+    if not model.name_or_path:
+        return
+    base = fetch_model(model.name_or_path, weights=False)
+    commit = get_loaded_commit(model.config)
     if accepts_images(model.config):
-        copy_processor(model.name_or_path, get_loaded_commit(model.config), folder)
+        copy_processor(base, commit, folder)
+    source = Path(_download_base_files(base, commit) if commit and not Path(base).is_dir() else base)
+    copy_licenses(source, folder)
+    files = [file for pattern in _VOCABULARY_FILES for file in source.glob(pattern) if file.is_file()]
+    if tokenizer is None or not files:
+        return
+    if tokenizer.name_or_path == base or tokenizer.get_vocab() == load_tokenizer(base, revision=commit).get_vocab():
+        for file in files:
+            shutil.copyfile(file, folder / file.name)
+
+
+def _download_base_files(name: str, commit: str) -> str:
+    """Returns a Hub model's snapshot with its license and vocabulary files, which loading a model doesn't download."""
+    from huggingface_hub import snapshot_download
+
+    try:
+        with hide_progress_bars():
+            return snapshot_download(name, revision=commit, allow_patterns=[*LICENSE_FILES, *_VOCABULARY_FILES])
+    except Exception as error:  # the errors of the Hub and of its HTTP client have no common class
+        logger.warning("%s: copying only its cached license and vocabulary files: %s", name, first_line(error))
+        return fetch_model_files(["config.json"], name, commit)
 
 
 def check_savable(name: str, *writers: Callable[[Path], tuple[str, ...] | None]) -> None:

@@ -34,7 +34,8 @@ ONLY_PICKLE = (
     "Convert them to safetensors first.",
 )
 """Problem and remedy of a model without safetensors."""
-_FILE = re.compile(r"\w[\w.-]*\.(safetensors|json|jinja|txt|model(\.v\d+)?|tiktoken|py|md)|LICENSE|NOTICE")
+_LICENSE = r"(?i:[\w-]*LICEN[SC]E|NOTICE|COPYING|USE_POLICY)[\w-]*"
+_FILE = re.compile(r"\w[\w.-]*\.(safetensors|json|jinja|txt|model(\.v\d+)?|tiktoken|py|md)|" + _LICENSE)
 _SUBFOLDER = re.compile(r"additional_chat_templates|\d_\w+|\w*Pooling")
 """Only these names are downloaded. That rules out pickles, checkpoints, and keys that lead out of the cache."""
 _NUM_THREADS = 8

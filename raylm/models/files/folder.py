@@ -28,6 +28,7 @@ from raylm.errors import ModelError
 from raylm.models.files.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri
 from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.models.files.legacy_keys import add_config_keys, add_tokenizer_keys
+from raylm.models.files.licenses import copy_licenses, list_copied_licenses, list_licenses
 from raylm.storage.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.locks import is_locked, lock_file, work_folder
@@ -233,13 +234,13 @@ def is_embedding_model(model: str) -> bool:
 
 
 def list_model_files(folder: PathT) -> list[PathT]:
-    """Returns the files in a model or adapter folder that an export writes. Other files, such as a license or a
-    conversion to another format, belong to the user."""
+    """Returns the files in a model or adapter folder that an export writes. Other files, such as an edited license
+    or a conversion to another format, belong to the user."""
     files = [path for path in folder.glob("*") if any(fnmatch.fnmatch(path.name, pattern) for pattern in _MODEL_FILES)]
     card = folder / "README.md"
     if card.is_file() and card.read_text() == sign_card(card.read_text().rpartition(_SIGNATURE)[0]):
         files.append(card)
-    return cast("list[PathT]", files)
+    return cast("list[PathT]", files) + list_copied_licenses(folder)
 
 
 def sign_card(card: str) -> str:
@@ -268,11 +269,12 @@ def list_small_files(folder: Path) -> list[Path]:
 
 
 def copy_model_files(source: Path, target: Path) -> None:
-    """Copies the files of `list_small_files` into the folder `target`."""
+    """Copies the files of `list_small_files` and the licenses into the folder `target`."""
     for file in list_small_files(source):
         copy = target / file.relative_to(source)
         copy.parent.mkdir(exist_ok=True)  # further chat templates have a folder
         shutil.copyfile(file, copy)
+    copy_licenses(source, target)
 
 
 def read_config_json(model: str, revision: str | None = None) -> dict[str, Any]:
@@ -390,7 +392,7 @@ def write_model_folder(target: Path, hf_config: "PreTrainedConfig | None" = None
             replaced.rename(target)
             return
         for path in set(replaced.iterdir()) - set(list_model_files(replaced)):
-            if not (target / path.name).exists():
+            if not (target / path.name).exists() or path in list_licenses(replaced):
                 path.rename(target / path.name)
 
     with work_folder(target, keep_files) as work:

@@ -36,6 +36,7 @@ from raylm.models.files.folder import (
     resolve_local_model,
     resolve_model_folder,
 )
+from raylm.models.files.licenses import LICENSE_FILES
 from raylm.storage.filesystem import get_scheme
 
 if TYPE_CHECKING:
@@ -212,7 +213,7 @@ def download_model(name: str, revision: str | None = None) -> Path:
     from huggingface_hub.errors import LocalEntryNotFoundError
 
     try:
-        patterns = [*SMALL_FILES, "*.py", "modules.json", "model.safetensors.index.json"]
+        patterns = [*SMALL_FILES, *LICENSE_FILES, "*.py", "modules.json", "model.safetensors.index.json"]
         folder = Path(snapshot_download(name, revision=revision, allow_patterns=patterns))
         patterns = [str(file.relative_to(folder)) for file in list_weight_files(folder)] or ["model.safetensors"]
         return Path(snapshot_download(name, revision=folder.name, allow_patterns=patterns))

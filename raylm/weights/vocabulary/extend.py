@@ -2,7 +2,6 @@
 (models/vocabulary.py)."""
 
 import logging
-import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,22 +10,19 @@ from raylm.config.vocabulary import VocabularyConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError, ModelError
 from raylm.models.export.base_files import report_differences
-from raylm.models.export.save import check_output_folder
+from raylm.models.export.save import check_output_folder, copy_base_files
 from raylm.models.export.shards import iterate_unique_tensors, write_model
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import find_exported_model, resolve_model_folder, write_model_folder
 from raylm.models.files.weight_files import check_conversion
 from raylm.models.load import load_as_stored, read_stored_dtype
 from raylm.models.tokenizer import load_tokenizer
-from raylm.models.vision import copy_processor
 from raylm.models.vocabulary import extend_embeddings, read_vocab_size
 from raylm.utils.display import ReadableResult
 from raylm.weights.vocabulary.corpus import iterate_texts
 from raylm.weights.vocabulary.tokenizer import VocabularyExtension, check_supports_merges
 
 logger = logging.getLogger(__name__)
-
-_NOTICES = ("LICENSE*", "LICENCE*", "NOTICE*", "COPYING*", "USE_POLICY*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,10 +103,6 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
         write_model(model, iterate_unique_tensors(model), scratch, read_stored_dtype(config.base_model_config))
         extension.save(scratch)
         exclude_from_uploads(scratch)
-        copy_processor(folder, config.revision, scratch)
-        if Path(folder).is_dir():
-            for pattern in _NOTICES:
-                for file in filter(Path.is_file, Path(folder).glob(pattern)):
-                    shutil.copyfile(file, scratch / file.name)
+        copy_base_files(model, scratch, tokenizer=None)
     report_differences(model, output)
     return VocabularyResult(str(output), num_listed, num_learned, extension.first_id, old_vocab_size, vocab_size)
