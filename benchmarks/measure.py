@@ -61,6 +61,7 @@ RUNS = {
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
     "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3",
     "large_models": "",
+    "export_time": "--rounds 3",
     "gpu_fit": "",
     "gpu_estimate": "",
     "pass_planning": "",

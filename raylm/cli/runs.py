@@ -35,6 +35,7 @@ def add(commands: Commands) -> None:
         help="checkpoint to export; best goes by checkpoint.metric (default: the run's export.which)",
     )
     export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="data type (default: the run's export.dtype)")
+    export.add_argument("--checks", metavar="auto|full|quick", help="checks to run (default: the run's export.checks)")
     export.add_argument(
         "--gguf", nargs="+", metavar=("FILE", "type=TYPE"), help="write a GGUF file: auto, f32, f16, bf16, q8_0 or q4_0"
     )
@@ -85,10 +86,9 @@ def _parse_step(text: str) -> int | str:
 def _export(options: Namespace) -> None:
     publishes = options.gguf or options.push or options.quantize
     result: dict[str, Any] = {}
-    if not publishes or options.step or options.dtype:
-        result = dataclasses.asdict(
-            raylm.export(options.model, options.step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
-        )
+    if not publishes or options.step or options.dtype or options.checks:
+        keywords = {"dtype": options.dtype, "checks": options.checks, "trust_remote_code": options.trust_remote_code}
+        result = dataclasses.asdict(raylm.export(options.model, options.step, **keywords))
     elif options.trust_remote_code:
         from raylm.weights.source import export_if_outdated
 

@@ -143,6 +143,8 @@ def _compare_encodings(
     client: openai.OpenAI, name: str, encodings: Sequence[Encoding], max_model_len: int, weights: Comparison
 ) -> Comparison:
     """Adds the tokenizer and chat template comparison to the weight comparison."""
+    if not encodings:
+        return replace(weights, verdict="cannot tell", text=f"its {PROBE_FILE} has no token ids to check the tokenizer")
     result = weights
     for encoding in encodings:
         if isinstance(encoding.prompt, str):

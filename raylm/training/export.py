@@ -6,8 +6,11 @@ through launch/export_task.py.
 """
 
 import logging
+import math
+import shlex
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -31,6 +34,7 @@ from raylm.models.export.read_back import (
 )
 from raylm.models.export.save import export_adapter, resolve_export_dtype
 from raylm.models.export.shards import iterate_merged_tensors, iterate_unique_tensors
+from raylm.models.export.weight_change import sample_weight
 from raylm.models.files.download import fetch_adapter
 from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_for_sharding, read_stored_dtype
@@ -68,8 +72,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_NUM_ROUNDS = 7
-"""How often an ordinary export goes through the model: four forward passes, writing, and two comparisons of weights."""
+_MAX_FULLY_CHECKED_PARAMETERS = 10**9
+"""Full checks take about 4,000 FLOPs per parameter, so this is a minute or two on two cores."""
+_NUM_ROUNDS = {"full": 7, "quick": 2}
+"""Trips through the model: writing, plus either four forward passes and two comparisons, or sampling."""
 
 
 def prepare_export_tokenizer(
@@ -116,16 +122,14 @@ class ExportResult(ReadableResult):
 
 
 def export_run(
-    run: RunDir, step: int | str | None = None, dtype: str | None = None, *, trust_remote_code: bool = False
+    run: RunDir, step: int | str | None = None, *, trust_remote_code: bool = False, **settings: str | None
 ) -> ExportResult:
-    """Exports one of a run's checkpoints, replacing any earlier export. Implements `raylm.export`."""
+    """Exports one of a run's checkpoints, replacing any earlier export. See `raylm.export` for the settings."""
     config, checkpoint = read_export_source(run, step, trust_remote_code=trust_remote_code)
     if step == "best":
         _warn_about_unsaved_best(config, run, read_meta(checkpoint))
-    if dtype is not None:
-        config = config.model_copy(
-            update={"export": load_config(ExportConfig, {**dict(config.export), "dtype": dtype})}
-        )
+    overrides = {key: value for key, value in settings.items() if value is not None}
+    config = config.model_copy(update={"export": load_config(ExportConfig, {**dict(config.export), **overrides})})
     with watch_export(run.path), log_to_events(run.path, rank=0, is_driver=True):
         return export_checkpoint(config, run, checkpoint)
 
@@ -237,15 +241,16 @@ def _check_unchanged(config: TrainConfig, model: nn.Module, checkpoint: AnyPath,
 class _Progress:
     """Writes an export's progress to events.jsonl, where the driver reads it from any node (runs/progress.py)."""
 
-    def __init__(self, run: RunDir) -> None:
+    def __init__(self, run: RunDir, total_rounds: int) -> None:
         self._events = EventsWriter(run.path)
+        self._total_rounds = total_rounds
         self._num_rounds = 0.0
         self._percent = 0
 
     def advance(self, fraction: float) -> None:
         """Adds a fraction of a round."""
         self._num_rounds += fraction
-        percent = min(100, 2 * round(50 * self._num_rounds / _NUM_ROUNDS))
+        percent = min(100, 2 * round(50 * self._num_rounds / self._total_rounds))
         if percent > self._percent:
             self._percent = percent
             self._events.write_message(**{EXPORT_PERCENT: percent})
@@ -263,7 +268,11 @@ def _export_model(
         if num_in_experts:  # loading the base copies them to the disk, which must still have room for the export
             _check_disk_space(config, run, model, num_in_experts * read_stored_dtype(config.model).itemsize)
         base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
-    trained = _measure_trained_model(config, model, base, state, tokenizer, _Progress(run).advance)
+    checks = config.export.checks
+    if checks == "auto":
+        checks = "full" if unwrap_model(model).num_parameters() <= _MAX_FULLY_CHECKED_PARAMETERS else "quick"
+    advance = _Progress(run, _NUM_ROUNDS[checks]).advance
+    trained = _measure_trained_model(config, model, base, state, tokenizer, advance, is_quick=checks == "quick")
     events = read_events(run.path)
     started = events[0]["time"] if events else 0.0
     probe = replace(trained.probe, run=run.path.name, started=started, step=meta.step)
@@ -287,6 +296,9 @@ def _export_model(
     write_atomically(run.exported_step, str(meta.step))
     if adapter_error:
         raise adapter_error
+    if checks == "quick":
+        command = f"raylm export {shlex.quote(str(run.store))} --step {meta.step} --dtype {written.dtype} --checks full"
+        logger.warning("Checked a sample of the export's weights, not its outputs. `raylm verify` needs `%s`.", command)
     write_model_card(config, run, run.export, meta)
     adapter_dir = store_model(run, run.adapter) if config.method.adapter else None
     return ExportResult(meta.step, store_model(run, run.export), adapter_dir, written.dtype, written.kept_ratio)
@@ -316,6 +328,8 @@ def _measure_trained_model(
     state: State,
     tokenizer: "PreTrainedTokenizerBase",
     advance: Callable[[float], None],
+    *,
+    is_quick: bool,
 ) -> TrainedModel:
     """Computes the log-probabilities of the trained weights and of the base, without the code that merges and writes.
 
@@ -324,6 +338,7 @@ def _measure_trained_model(
     Args:
         base: None if it cannot be loaded. Nothing is measured then.
         advance: Gets the progress of each forward pass, and of each iteration over the weights.
+        is_quick: Sample the weights instead.
     """
     unwrapped = unwrap_model(model)
     in_memory = dict(iterate_unique_tensors(unwrapped))
@@ -342,26 +357,37 @@ def _measure_trained_model(
             yield name, weight
             advance(weight.numel() / num_elements)
 
+    def run_trained(prompts: list[list[int]], *hooks: AbstractContextManager[None]) -> list[float]:
+        if not config.method.merges:
+            hooks = (replace_weights(runner, read_weight), *hooks)
+        return compute_probe_log_probs(runner, prompts, record_peaks(runner, peaks), *hooks)
+
+    def measure_peak() -> float:
+        if probe.is_quick:
+            with warn_if_unreadable("the exported model"):
+                run_trained(make_probe_prompts(tokenizer)[:1])
+                return max(peaks)
+        return max(peaks) if probe.prompts else math.inf
+
     probe = Probe([], [], [])
     peaks = [0.0]
     if base is not None and not config.objective.spec.scores:
+        runner = model if config.method.merges else base
         with warn_if_unreadable("the exported model"):
-            prompts = make_probe_prompts(tokenizer)
-            if config.method.merges:
-                trained = compute_probe_log_probs(
-                    model, prompts, record_peaks(model, peaks), track_blocks(model, advance)
-                )
+            if is_quick:
+                probe = replace(probe, is_quick=True)
             else:
-                hooks = (replace_weights(base, read_weight), record_peaks(base, peaks), track_blocks(base, advance))
-                trained = compute_probe_log_probs(base, prompts, *hooks)
-            initial_adapter = config.lora.adapter if config.method.adapter else None
-            start = []
-            if initial_adapter:
-                start = compute_probe_log_probs(attach_adapter(base, fetch_adapter(initial_adapter)), prompts)
-            probe = Probe(prompts, trained, compute_probe_log_probs(base, prompts, track_blocks(base, advance)), start)
+                prompts = make_probe_prompts(tokenizer)
+                trained = run_trained(prompts, track_blocks(runner, advance))
+                start = []
+                if config.method.adapter and config.lora.adapter:
+                    start = compute_probe_log_probs(attach_adapter(base, fetch_adapter(config.lora.adapter)), prompts)
+                untrained = compute_probe_log_probs(base, prompts, track_blocks(base, advance))
+                probe = Probe(prompts, trained, untrained, start)
             render = build_prompt_renderer(tokenizer, config.data.chat_template_kwargs)
             probe = add_tokenizer_encodings(probe, tokenizer, render, unwrapped.config.get_text_config().vocab_size)
     base_weights = {} if base is None else base.state_dict()
+    samples = {name: sample_weight(weight).clone() for name, weight in iterate_weights()} if is_quick else None
     return TrainedModel(
-        unwrapped, iterate_weights, base_weights, probe, max(peaks), config.model.trust_remote_code, advance
+        unwrapped, iterate_weights, base_weights, probe, measure_peak, config.model.trust_remote_code, advance, samples
     )

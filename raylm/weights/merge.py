@@ -1,6 +1,7 @@
 """`raylm adapter merge`: merges an adapter into its base model."""
 
 import logging
+import math
 import os
 from dataclasses import dataclass, replace
 from functools import partial
@@ -98,8 +99,9 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     model = merge_and_verify(peft_model, str(adapter))
     output.parent.mkdir(parents=True, exist_ok=True)
     base_weights = load_memory_mapped(base_config, output.parent, scores=is_reward_model).state_dict()
+    peak = max(peaks) if probe.prompts else math.inf
     written = export_and_read_back(
-        TrainedModel(model, partial(iterate_unique_tensors, model), base_weights, probe, max(peaks)),
+        TrainedModel(model, partial(iterate_unique_tensors, model), base_weights, probe, lambda: peak),
         tokenizer,
         output,
         dtype=resolve_export_dtype(dtype, base_config, scores=is_reward_model),

@@ -70,6 +70,8 @@ def test_the_right_weights_with_another_template_or_tokenizer_are_refused(
     probe["encodings"][0]["ids"][-1] += 1
     (tmp_path / "verify.json").write_text(json.dumps(probe))
     assert "tokenizer differs" in raylm.verify(f"{server.url}#right", tmp_path, KEY).text
+    (tmp_path / "verify.json").write_text(json.dumps({**probe, "encodings": []}))
+    assert raylm.verify(f"{server.url}#right", tmp_path, KEY).verdict == "cannot tell"
 
 
 def test_files_that_cannot_be_compared_give_no_verdict(server: Running, runs: Path, tmp_path: Path) -> None:

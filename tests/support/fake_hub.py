@@ -51,10 +51,10 @@ class _Handler(BaseHTTPRequestHandler):
             self._send_range(commits[match[1]][match[2]])
         elif self.headers["Authorization"] != f"Bearer {TOKEN}":
             self._send(401)
-        elif match := re.fullmatch(r"/api/datasets/org/rows(?:/revision/(\w+))?", path):
+        elif match := re.fullmatch(r"/api/(?:datasets|models)/org/rows(?:/revision/(\w+))?", path):
             sha = match[1] or list(commits)[-1]
             self._send(200 if sha in commits else 404, json.dumps({"id": "org/rows", "sha": sha}).encode())
-        elif match := re.fullmatch(r"/api/datasets/org/rows/tree/(\w+)", path):
+        elif match := re.fullmatch(r"/api/(?:datasets|models)/org/rows/tree/(\w+)", path):
             entries = [
                 {"type": "file", "path": name, "size": len(content), "oid": hashlib.sha1(content).hexdigest()}
                 for name, content in commits[match[1]].items()

@@ -97,6 +97,8 @@ class Probe:
     """Root mean square of the change of `written` if the model computes in bf16, in nats."""
     is_quantized: bool = False
     """Whether these files are quantized."""
+    is_quick: bool = False
+    """Whether the export skipped the log-probabilities (`export.checks`)."""
     encodings: list[Encoding] = field(default_factory=list)
     template: str = ""
     """`digest_template` of the chat template used in training."""
@@ -109,6 +111,9 @@ class Probe:
 
     def explain_unusable(self) -> str | None:
         """Returns why no engine can be compared with this probe, or None."""
+        if self.is_quick:
+            command = f"raylm export RUN --step {self.step} --checks full"
+            return f"it was exported with quick checks, which record no log-probabilities (`{command}` does)"
         if not self.written:
             return f"its {PROBE_FILE} is damaged or has no log-probabilities"
         return None
@@ -162,7 +167,9 @@ def parse_probe(content: bytes) -> Probe:
 
 def digest_probe(probe: Probe | None) -> str:
     """Returns a digest that changes whenever different weights are exported. Empty for None."""
-    return hashlib.sha256(repr((probe.base, probe.trained)).encode()).hexdigest()[:16] if probe else ""
+    if probe is None:
+        return ""
+    return hashlib.sha256(repr((probe.started, probe.step, probe.base, probe.trained)).encode()).hexdigest()[:16]
 
 
 def digest_template(template: str | dict[str, str] | None) -> str:

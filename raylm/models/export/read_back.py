@@ -3,8 +3,8 @@
 Updates smaller than half the gap between bf16 values are rounded away, so a short or gentle run can lose most of its
 update in the base model's dtype. All models here are memory-mapped and run one decoder block at a time.
 
-A large model's forward pass takes minutes on a CPU, so a typical export runs only four: the trained model, its base,
-the saved model, and a pass that simulates a 16-bit engine's rounding.
+Full checks typically take four forward passes: the trained model, its base, the saved model, and a pass that simulates
+a 16-bit engine's rounding. For a large model, each takes minutes on a CPU, so quick checks only sample the weights.
 """
 
 import copy
@@ -30,7 +30,7 @@ from raylm.models.export.comparison import compute_rms_distance, is_within_round
 from raylm.models.export.log_probs import compute_probe_log_probs, round_outputs, track_blocks
 from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
 from raylm.models.export.save import export_model
-from raylm.models.export.weight_change import measure_weight_fractions
+from raylm.models.export.weight_change import StoredVersion, measure_weight_fractions, sample_weight
 from raylm.models.files.folder import write_model_folder
 from raylm.models.files.weight_files import get_fp32_names
 from raylm.models.load import load_for_sharding
@@ -64,17 +64,26 @@ class TrainedModel:
         weights: Yields the trained weights, see `write_model`.
         base: The weights of the base model, by name.
         probe: Has the log-probabilities of the trainer and of the base model.
-        peak: Largest magnitude of an activation on the probe.
+        measure_peak: Returns the largest magnitude of an activation on the probe, or infinity if it's unknown.
         advance: Reports progress, in fractions of a forward pass.
+        samples: `sample_weight` of each trained weight, for quick checks.
     """
 
     model: "PreTrainedModel"
     weights: Callable[[], Iterable[tuple[str, Tensor]]]
     base: Mapping[str, Tensor]
     probe: Probe
-    peak: float
+    measure_peak: Callable[[], float]
     trust_remote_code: bool = False
     advance: Callable[[float], None] = lambda fraction: None
+    samples: Mapping[str, Tensor] | None = None
+
+    def measure_fractions(self, *versions: StoredVersion) -> list[float] | None:
+        """Returns `measure_weight_fractions` for the samples if there are any, and otherwise for all weights."""
+        if not self.samples:
+            return measure_weight_fractions(self.base, self.weights(), versions)
+        base = {name: sample_weight(weight) for name, weight in self.base.items()}
+        return measure_weight_fractions(base, self.samples.items(), versions)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +162,8 @@ def read_back_adapter(trained: TrainedModel, base: "PreTrainedModel", folder: Pa
             is_exact = probe.written == probe.trained != probe.base  # also for a change that is too small to measure
             probe = replace(probe, kept_ratio=1.0 if is_exact else _estimate_kept_fraction(probe))
             _log_kept_fraction(name, probe)
+        elif probe.is_quick and not _has_same_adapter(attach_adapter(base, folder).get_base_model(), trained.model):
+            logger.warning("%s differs from the trained adapter. To measure by how much, use --checks full.", name)
     probe.write(folder)
     return probe
 
@@ -187,6 +198,8 @@ def read_back_derived(source: Path, folder: Path, model: "PreTrainedModel") -> f
     reason = probe.explain_unusable() if probe else f"it has no {PROBE_FILE}"
     if probe is None or reason:
         logger.info("%s: cannot measure how much of the fine-tuning update is kept, because %s.", source, reason)
+        if probe and probe.is_quick:  # it still names the run, the step and the chat template
+            replace(probe, is_quantized=True, dtype_ratios={}, kept_ratio=None).write(folder)
         return None
     probe = _add_log_probs(replace(probe, is_quantized=True, dtype_ratios={}, rounding=0.0), model)
     probe = replace(probe, kept_ratio=_estimate_kept_fraction(probe))
@@ -230,13 +243,15 @@ def _predict_fractions(trained: TrainedModel, dtype: str) -> dict[str, float]:
     def cast(stored_dtype: torch.dtype, name: str, weight: Tensor) -> Tensor:
         return weight if name in fp32_names else weight.to(stored_dtype)
 
-    casts = [partial(cast, torch.bfloat16), partial(cast, torch.float16)]
-    fractions = measure_weight_fractions(trained.base, trained.weights(), casts)
+    fractions = trained.measure_fractions(partial(cast, torch.bfloat16), partial(cast, torch.float16))
     if fractions is None:
         return {}
-    has_small_peak = bool(trained.probe.prompts) and trained.peak <= _MAX_FP16_PEAK  # without prompts it is unknown
-    runs_in_fp16 = has_small_peak and not _avoids_fp16(trained.model.config)
-    return {"bf16": fractions[0], "fp16": fractions[1] if runs_in_fp16 or dtype == "fp16" else 0.0}
+    in_bf16, in_fp16 = fractions
+    runs_in_fp16 = not _avoids_fp16(trained.model.config)
+    # With quick checks, the peak costs a forward pass, so it's only measured if it can decide the dtype.
+    if runs_in_fp16 and dtype != "fp16" and (not trained.samples or in_bf16 < MIN_KEPT_RATIO <= in_fp16):
+        runs_in_fp16 = trained.measure_peak() <= _MAX_FP16_PEAK
+    return {"bf16": in_bf16, "fp16": in_fp16 if runs_in_fp16 or dtype == "fp16" else 0.0}
 
 
 def _avoids_fp16(hf_config: "PreTrainedConfig") -> bool:
@@ -253,7 +268,9 @@ def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
     with warn_if_unreadable(target):
         model = load_memory_mapped(config, folder.parent, scores=scores)
         stored = model.state_dict()
-        fractions = measure_weight_fractions(trained.base, trained.weights(), [lambda name, _: stored[name]])
+        if trained.samples:
+            stored = {name: sample_weight(weight) for name, weight in stored.items()}
+        fractions = trained.measure_fractions(lambda name, _: stored[name])
         probe = replace(probe, kept_ratio=fractions[0] if fractions else None)
         if probe.prompts:
             probe = _add_log_probs(probe, model, trained.advance)

@@ -8,6 +8,7 @@ import logging
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -107,9 +108,11 @@ def copy_base_files(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrain
     files = [file for pattern in _VOCABULARY_FILES for file in source.glob(pattern) if file.is_file()]
     if tokenizer is None or not files:
         return
-    if tokenizer.name_or_path == base or tokenizer.get_vocab() == load_tokenizer(base, revision=commit).get_vocab():
-        for file in files:
-            shutil.copyfile(file, folder / file.name)
+    with suppress(ModelError):  # merging uses the adapter's tokenizer, so the base's doesn't have to load
+        original = tokenizer if tokenizer.name_or_path == base else load_tokenizer(base, revision=commit)
+        if tokenizer.get_vocab() == original.get_vocab():
+            for file in files:
+                shutil.copyfile(file, folder / file.name)
 
 
 def _download_base_files(name: str, commit: str) -> str:

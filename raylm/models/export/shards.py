@@ -216,9 +216,20 @@ def _merge(weight: Tensor, layers: Sequence["BaseTunerLayer"], device: torch.dev
                     stack.callback(setattr, module, name, parameter)
                     setattr(module, name, copies[id(parameter)])
         for layer in layers:
-            layer.merge()
-            layer.merged_adapters.clear()
+            _merge_in_place(layer)
     return copies[id(weight)].data
+
+
+def _merge_in_place(layer: "BaseTunerLayer") -> None:
+    """Merges a layer's adapter. Plain LoRA bypasses PEFT, whose two weight-sized temporaries take most of the time."""
+    from peft.tuners.lora import Linear
+
+    if isinstance(layer, Linear) and not (layer.lora_variant or layer.fan_in_fan_out or any(layer.lora_bias.values())):
+        for name in layer.lora_A.keys() & layer.active_adapters:
+            layer.weight.addmm_(layer.lora_B[name].weight, layer.lora_A[name].weight, alpha=layer.scaling[name])
+    else:
+        layer.merge()
+        layer.merged_adapters.clear()
 
 
 def iterate_unique_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:

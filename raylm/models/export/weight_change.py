@@ -12,9 +12,16 @@ import torch
 from torch import Tensor
 
 _CHUNK_ELEMENTS = 2**20
+_SAMPLE_STRIDE = 509
+"""A prime below any large model's width, so a sample covers every row, such as a new token's, and varies the column."""
 
 StoredVersion = Callable[[str, Tensor], Tensor]
 """Returns a stored version of a trained weight, from its name and its values."""
+
+
+def sample_weight(weight: Tensor) -> Tensor:
+    """Returns a view of evenly spaced values from a weight."""
+    return weight.detach().flatten()[::_SAMPLE_STRIDE]
 
 
 @torch.no_grad()

@@ -3,6 +3,7 @@
 import json
 import logging
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from raylm.errors import ModelError
 from raylm.inference.generate import check_generation
 from raylm.models.export import read_back, save
 from raylm.models.export.comparison import compare_with_trainer
-from raylm.models.export.probe import read_probe
+from raylm.models.export.probe import digest_probe, read_probe
 from raylm.models.files.folder import resolve_model_folder
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.serving.engine_args import build_vllm_argv
@@ -109,6 +110,52 @@ def test_an_ordinary_export_takes_four_forward_passes(
         probe = read(file.parent)
         assert probe["written"]
         assert probe["rounding"] > 0
+
+
+@pytest.mark.parametrize(
+    ("settings", "dtype", "num_passes"),
+    [
+        ((*LORA, ONE_PASS), "bf16", 0),
+        ((*FULL, "optimizer.learning_rate=6e-5"), "fp16", 1),
+        ((*FULL, "optimizer.learning_rate=2e-7"), "fp32", 0),
+    ],
+)
+def test_quick_checks_protect_small_updates_and_run_the_model_only_for_fp16(
+    tmp_path: Path, settings: tuple[str, ...], dtype: str, num_passes: int
+) -> None:
+    base = build_bf16_model(tmp_path / "base", hidden_size=256)
+    run = train_and_export(base, tmp_path / "run", *settings)
+    full = read(run / "export")
+    modules: list[torch.nn.Module] = []
+    with register_module_forward_pre_hook(lambda module, _: modules.append(module)):
+        result = raylm.export(run, checks="quick")
+    assert sum(isinstance(module, LlamaModel) for module in modules) == num_passes
+    assert result.dtype == dtype
+    assert result.kept_ratio == pytest.approx(full["kept_ratio"], abs=0.05)
+    assert read(run / "export")["encodings"] == full["encodings"]
+
+
+def test_a_large_model_has_no_evidence_for_verify_until_the_logged_command_is_run(
+    base: Path, gentle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = shutil.copytree(gentle, tmp_path / "run")
+    monkeypatch.setattr(export, "_MAX_FULLY_CHECKED_PARAMETERS", load(base).num_parameters() - 1)
+    step = raylm.export(run).step
+    (warning,) = (record.message for record in caplog.records if record.levelno > logging.INFO)
+    assert raylm.quantize(run, tmp_path / "int8", "int8").kept_ratio is None
+    probes = [*find_probes(run), *find_probes(tmp_path / "int8")]
+    assert [probe.step for probe in probes if probe.explain_unusable()] == [step] * 3
+    assert digest_probe(probes[0]) != digest_probe(replace(probes[0], step=step + 1))
+    assert main(warning.split("`")[-2].split()[1:]) == 0
+    assert [probe.explain_unusable() for probe in find_probes(run)] == [None, None]
+
+
+def test_quick_checks_read_the_written_files(gentle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write_unmerged(model: Any, tokenizer: Any, folder: Path, weights: Any, **options: Any) -> None:
+        save.export_model(load(model.name_or_path), tokenizer, folder, **options)
+
+    monkeypatch.setattr(read_back, "export_model", write_unmerged)
+    assert raylm.export(shutil.copytree(gentle, tmp_path / "run"), checks="quick").kept_ratio == 0
 
 
 @pytest.mark.parametrize("damage", ["weights", "scale"])
