@@ -123,12 +123,13 @@ def _measure_adapter(
 ) -> Probe:
     """Returns the log-probabilities of base and adapter before they are merged.
 
-    The probe names the adapter's run only if they match its trainer's.
+    The probe names the adapter's run unless they differ from its trainer's.
 
     Args:
         peaks: See `record_peaks`.
     """
     saved = read_probe(folder)
+    origin = replace(saved, is_quick=False) if saved and saved.is_quick else Probe([], [], [])
     if saved and saved.explain_unusable():
         saved = None
     prompts = saved.prompts if saved else make_probe_prompts(tokenizer)
@@ -141,4 +142,4 @@ def _measure_adapter(
             f"{message} Was it trained on another model?", folder, compute_rms_distance(trained, saved.trained)
         )
     with peft_model.disable_adapter():
-        return Probe(prompts, trained, compute_probe_log_probs(peft_model, prompts))
+        return replace(origin, prompts=prompts, trained=trained, base=compute_probe_log_probs(peft_model, prompts))

@@ -146,6 +146,8 @@ def test_a_large_model_has_no_evidence_for_verify_until_the_logged_command_is_ru
     probes = [*find_probes(run), *find_probes(tmp_path / "int8")]
     assert [probe.step for probe in probes if probe.explain_unusable()] == [step] * 3
     assert digest_probe(probes[0]) != digest_probe(replace(probes[0], step=step + 1))
+    raylm.merge_adapter(run / "adapter", tmp_path / "merged")
+    assert read(tmp_path / "merged")["step"] == step
     assert main(warning.split("`")[-2].split()[1:]) == 0
     assert [probe.explain_unusable() for probe in find_probes(run)] == [None, None]
 
