@@ -36,6 +36,7 @@ def add(commands: Commands) -> None:
         help="checkpoint to export; best goes by checkpoint.metric (default: the run's export.which)",
     )
     export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="data type (default: the run's export.dtype)")
+    export.add_argument("--checks", metavar="auto|full|quick", help="checks to run (default: the run's export.checks)")
     export.add_argument(
         "--gguf",
         action=StoreOnce,
@@ -99,11 +100,10 @@ def _export(options: Namespace) -> None:
 
         with suppress(NotExportedError):
             step = resolve_model(model, for_publishing=True).step
-            exports = options.dtype is not None
+            exports = options.dtype is not None or options.checks is not None
     if exports:
-        result = dataclasses.asdict(
-            raylm.export(model, step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
-        )
+        keywords = {"dtype": options.dtype, "checks": options.checks, "trust_remote_code": options.trust_remote_code}
+        result = dataclasses.asdict(raylm.export(model, step, **keywords))
         model = result["export_dir"]  # this very step, even if training goes on
     if options.gguf:
         file, *settings = options.gguf

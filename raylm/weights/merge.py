@@ -1,6 +1,7 @@
 """`raylm adapter merge`: merges an adapter into its base model."""
 
 import logging
+import math
 import os
 from dataclasses import dataclass, replace
 from functools import partial
@@ -101,8 +102,9 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     model = merge_and_verify(peft_model, str(adapter))
     output.parent.mkdir(parents=True, exist_ok=True)
     base_weights = load_memory_mapped(base_config, output.parent, scores=is_reward_model).state_dict()
+    peak = max(peaks) if probe.prompts else math.inf
     written = export_and_read_back(
-        TrainedModel(model, partial(iterate_unique_tensors, model), base_weights, probe, max(peaks)),
+        TrainedModel(model, partial(iterate_unique_tensors, model), base_weights, probe, lambda: peak),
         tokenizer,
         output,
         dtype=resolve_export_dtype(dtype, base_config, scores=is_reward_model),
@@ -121,12 +123,13 @@ def _measure_adapter(
 ) -> Probe:
     """Returns the log-probabilities of base and adapter before they are merged.
 
-    The probe names the adapter's run only if they match its trainer's.
+    The probe names the adapter's run unless they differ from its trainer's.
 
     Args:
         peaks: See `record_peaks`.
     """
     saved = read_probe(folder)
+    origin = replace(saved, is_quick=False) if saved and saved.is_quick else Probe([], [], [])
     if saved and saved.explain_unusable():
         saved = None
     prompts = saved.prompts if saved else make_probe_prompts(tokenizer)
@@ -139,4 +142,4 @@ def _measure_adapter(
             f"{message} Was it trained on another model?", folder, compute_rms_distance(trained, saved.trained)
         )
     with peft_model.disable_adapter():
-        return Probe(prompts, trained, compute_probe_log_probs(peft_model, prompts))
+        return replace(origin, prompts=prompts, trained=trained, base=compute_probe_log_probs(peft_model, prompts))
