@@ -58,6 +58,7 @@ from raylm.inference.output import check_output, locate_output, read_output_data
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import find_exported_model, resolve_model_folder
+from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support, locate_adapter
 from raylm.models.rope import check_lengths
 from raylm.models.template_defaults import read_default_system, read_default_variables
@@ -145,7 +146,9 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     check_hub_weights(folder, config.engine)
     _check_template(config, folder)
     if config.adapter is not None:
-        config = config.model_copy(update={"adapter": to_location(locate_adapter(config.adapter))})
+        adapter = locate_adapter(config.adapter)
+        check_adapter_base(adapter, sample_base(folder, config.engine.get("revision")), config.adapter)
+        config = config.model_copy(update={"adapter": to_location(adapter)})
         check_vllm_lora_support(folder, config.engine)
         check_adapter_folder(str(config.adapter), folder)
         warn_if_adapter_is_lost(str(config.adapter), find_probe(str(config.adapter)), config.dtype)

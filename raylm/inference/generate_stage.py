@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -37,6 +38,7 @@ from raylm.engines.vllm_errors import is_about_nan_logits
 from raylm.errors import ConfigError, ModelError, RaylmError, explain_non_finite, first_line
 from raylm.inference.batches import decode_batches, encode_batches, make_stopped_batch
 from raylm.models.files.download import fetch_model
+from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 from raylm.storage.filesystem import format_path, get_basename
 
@@ -109,6 +111,8 @@ class GenerateStage:
                     **add_hf_overrides(config.engine, load_rope_overrides(folder, config.rope, config.engine)),
                 },
             )
+            if adapter:  # the driver can't check a Hub model that it hasn't downloaded
+                check_adapter_base(Path(adapter), sample_base(folder, config.engine.get("revision")), adapter)
             tokenizer = load_engine_tokenizer(folder, config.engine)
             self._generator = BatchGenerator(EngineLoop(llm.llm_engine, adapter), config, tokenizer, files)
         except RaylmError as error:

@@ -141,7 +141,7 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
             digest.update(file.name.encode() + file.read_bytes())
     if with_weights:
         for name, row in sample_weights(parse_path(location.path)).items():
-            digest.update(name.encode() + row)
+            digest.update(name.encode() + row.data)
     return digest.hexdigest()[:16]
 
 

@@ -39,23 +39,13 @@ class EngineCheck:
     def __init__(self, engine: "AsyncLLM", args: ModelArgs) -> None:
         self._engine = engine
         self._args = args
-        self._base_log_probs: dict[str, list[float]] = {}
-        """The base model's log-probabilities, cached by prompt. All of a model's adapters use the same prompts."""
 
     async def check_model(self, probe: Probe | None) -> None:
         """Raises ModelError if the engine's weights don't match the probe."""
         if probe := await self._prepare_probe(probe, self._args.model):
             remedy = f"If files in the folder were replaced or changed, restore them or delete its {PROBE_FILE}."
-            comparison = await self._compare(probe, probe.written)
-            self._report(self._args.model, probe, comparison, "the engine has different weights", remedy)
-
-    async def check_base(self, name: str, probe: Probe | None) -> None:
-        """Raises ModelError if an adapter was trained on another model. Does not load the adapter."""
-        if probe := await self._prepare_probe(probe, f"adapter {name}"):
-            remedy = "Serve the model that it was trained on, or remove the adapter."
-            comparison = await self._compare(probe, probe.base)
-            problem = f"was trained on a model other than {self._args.model}"
-            self._report(f"adapter {name}", probe, comparison, problem, remedy, is_adapter=True)
+            comparison = await self._compare(probe)
+            self._report(self._args.model, probe, comparison, remedy)
 
     async def check_adapter(self, name: str, lora_request: "LoRARequest") -> None:
         """Raises ModelError if a loaded adapter's log-probabilities don't match its files."""
@@ -64,14 +54,12 @@ class EngineCheck:
             logger.warning("%s", warning)
         if probe := await self._prepare_probe(probe, f"adapter {name}"):
             remedy = "Serve it with the model that it was trained on, and copy all of its files from one export."
-            comparison = await self._compare(probe, probe.written, lora_request)
+            comparison = await self._compare(probe, lora_request)
             is_near = comparison.difference is not None and comparison.difference <= SAME_ROUNDINGS * probe.rounding
             if comparison.verdict == "no" and is_near and self._get_dtype() != "fp32":
                 text = f"{comparison.text}. 16-bit precision can round away a small adapter update: set dtype=float32"
                 comparison = Comparison("cannot tell", comparison.difference, text)
-            self._report(
-                f"adapter {name}", probe, comparison, "the engine has different weights", remedy, is_adapter=True
-            )
+            self._report(f"adapter {name}", probe, comparison, remedy, is_adapter=True)
 
     async def _prepare_probe(self, probe: Probe | None, where: str) -> Probe | None:
         """Returns the part of the probe that fits into the context, or None after logging why there is no check."""
@@ -88,24 +76,16 @@ class EngineCheck:
             return None
         return probe.shorten(self._engine.model_config.max_model_len - 1)
 
-    async def _compare(
-        self, probe: Probe, expected: list[float], lora_request: "LoRARequest | None" = None
-    ) -> Comparison:
+    async def _compare(self, probe: Probe, lora_request: "LoRARequest | None" = None) -> Comparison:
         if max(map(max, probe.prompts)) >= self._engine.model_config.get_vocab_size():
             return Comparison("no", None, "its vocabulary is smaller")
-        key = str(probe.prompts)
         try:
-            if lora_request is not None:
-                log_probs = await self._compute_log_probs(probe, lora_request)
-            else:
-                if key not in self._base_log_probs:
-                    self._base_log_probs[key] = await self._compute_log_probs(probe, None)
-                log_probs = self._base_log_probs[key]
+            log_probs = await self._compute_log_probs(probe, lora_request)
         except Exception as error:
             if not is_invalid_request(error):
                 raise
             return Comparison("cannot tell", None, f"vLLM returns no log-probabilities: {first_line(error)}")
-        return compare_with_files(probe, log_probs, expected, is_fp32=self._get_dtype() == "fp32")
+        return compare_with_files(probe, log_probs, probe.written, is_fp32=self._get_dtype() == "fp32")
 
     async def _compute_log_probs(self, probe: Probe, lora_request: "LoRARequest | None") -> list[float]:
         from vllm import SamplingParams
@@ -120,7 +100,7 @@ class EngineCheck:
         return [value for values in await asyncio.gather(*map(compute_for_prompt, probe.prompts)) for value in values]
 
     def _report(
-        self, where: str, probe: Probe, comparison: Comparison, problem: str, remedy: str, *, is_adapter: bool = False
+        self, where: str, probe: Probe, comparison: Comparison, remedy: str, *, is_adapter: bool = False
     ) -> None:
         if comparison.verdict == "yes":
             logger.info("%s: %s.", where, comparison.text)
@@ -129,7 +109,7 @@ class EngineCheck:
         if comparison.difference is not None:
             cause = self._find_expected_cause(probe, is_adapter=is_adapter)
         if comparison.verdict == "no" and cause is None:
-            raise ModelError(where, f"{problem}: {comparison.text}.", f"{remedy} {_SKIP_HINT}")
+            raise ModelError(where, f"the engine has different weights: {comparison.text}.", f"{remedy} {_SKIP_HINT}")
         details = f" Likely cause: {cause}." if cause else ""
         logger.warning("%s: cannot tell whether the engine has these weights: %s.%s", where, comparison.text, details)
 

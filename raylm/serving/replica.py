@@ -47,7 +47,7 @@ from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.ingress import add_admission
 from raylm.serving.lora.generation import add_adapter_end_tokens
-from raylm.serving.lora.routes import check_base_models, serve_adapters
+from raylm.serving.lora.routes import serve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
 from raylm.serving.middleware.asgi import App
@@ -139,7 +139,6 @@ class Replica:
         """Returns vLLM's FastAPI app with our middleware. The engine stops at the end of the app's lifespan."""
         app = await build_openai_app(self._engine, self._server_args)
         remove_unsafe_routes(app)
-        await check_base_models(self._engine_check, self._args, self._adapters)
         models = get_serving_models(app)
         load_adapter = await serve_adapters(
             models, self._engine, self._args, self._exit_stack, self._engine_check, self._adapters

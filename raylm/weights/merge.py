@@ -1,6 +1,5 @@
 """`raylm adapter merge`: merges an adapter into its base model."""
 
-import logging
 import os
 from dataclasses import dataclass, replace
 from functools import partial
@@ -13,7 +12,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import build_prompt_renderer, find_end_tokens
 from raylm.errors import ModelError
-from raylm.models.export.comparison import compare_with_files, compute_rms_distance
+from raylm.models.export.comparison import compare_with_files
 from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks
 from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts, read_probe
 from raylm.models.export.read_back import TrainedModel, export_and_read_back, load_memory_mapped, warn_if_unreadable
@@ -21,8 +20,9 @@ from raylm.models.export.save import check_output_folder, check_savable, resolve
 from raylm.models.export.shards import iterate_unique_tensors
 from raylm.models.files.download import fetch_adapter
 from raylm.models.files.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import load_model_config
-from raylm.models.lora.files import check_not_merged
+from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.load import compute_sample_logits, load_base_with_adapter, merge_and_verify, read_peft_config
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
@@ -31,8 +31,6 @@ from raylm.utils.display import ReadableResult
 if TYPE_CHECKING:
     from peft import PeftModel
     from transformers import PreTrainedTokenizerBase
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +72,6 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     base = find_exported_model(base) if base else peft_config.base_model_name_or_path
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")
-    check_not_merged(os.fspath(location), base)
     revision = peft_config.revision if base == peft_config.base_model_name_or_path else None
     base_config = ModelConfig(path=base, revision=revision, attention="eager")  # the prompts of the probe are padded
     if getattr(load_model_config(base_config), "quantization_config", None) is not None:
@@ -85,6 +82,8 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     tokenizer = load_tokenizer(str(adapter) if has_tokenizer else resolve_model_folder(base), revision=revision)
     check_savable(str(adapter), tokenizer.save_pretrained)
     ends = find_end_tokens(tokenizer, str(adapter))
+    find_original_files(base_config, download=True)
+    check_adapter_base(adapter, sample_base(base, revision), os.fspath(location))
     peft_model = load_base_with_adapter(base_config, adapter, tokenizer if has_tokenizer else None)
     is_reward_model = not unwrap_model(peft_model).can_generate()
     probe = Probe([], [], [])
@@ -128,12 +127,7 @@ def _measure_adapter(
         saved = None
     prompts = saved.prompts if saved else make_probe_prompts(tokenizer)
     trained = compute_probe_log_probs(peft_model, prompts, record_peaks(peft_model, peaks))
-    if saved:
-        if compare_with_files(saved, trained, saved.trained, is_fp32=True).verdict == "yes":
-            return replace(saved, written=[], kept_ratio=None)
-        message = "%s: with this base model, its log-probabilities differ from training by %.2g nats per token."
-        logger.warning(
-            f"{message} Was it trained on another model?", folder, compute_rms_distance(trained, saved.trained)
-        )
+    if saved and compare_with_files(saved, trained, saved.trained, is_fp32=True).verdict == "yes":
+        return replace(saved, written=[], kept_ratio=None)
     with peft_model.disable_adapter():
         return Probe(prompts, trained, compute_probe_log_probs(peft_model, prompts))

@@ -16,9 +16,8 @@ import pytest
 
 from raylm.config.serving import ModelArgs
 from raylm.config.shared import RopeConfig
-from raylm.errors import ModelError, ServingError
-from raylm.models.export.probe import digest_probe, read_probe
-from raylm.serving.lora.routes import check_base_models
+from raylm.errors import ModelError
+from raylm.models.export.probe import read_probe
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.replica import Replica
 
@@ -35,10 +34,6 @@ async def main(run):
         of_base = replace(probe, written=probe.base)
         with pytest.raises(ModelError, match="different weights.*verify=false"):
             await check.check_model(of_base)
-        with_adapters = args.model_copy(update={"adapters": str(run)})
-        with pytest.raises(ServingError, match="adapter adapter: was trained on a model other than"):
-            await check_base_models(check, with_adapters, {"adapter": digest_probe(read_probe(run / "adapter"))})
-        await check_base_models(check, with_adapters, {"adapter": digest_probe(replace(probe, base=probe.trained))})
         rope = RopeConfig(type="ntk", factor=2)
         for settings in ({"verify": False}, {"rope": rope}, {"engine": {"kv_cache_dtype": "fp8"}}):
             await EngineCheck(replica._engine, args.model_copy(update=settings)).check_model(of_base)

@@ -4,6 +4,7 @@
 """
 
 import copy
+import json
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -18,6 +19,7 @@ from raylm.models.export.shards import iterate_unique_tensors, write_model
 from raylm.models.files.folder import get_loaded_commit, write_model_folder
 from raylm.models.files.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
 from raylm.models.load import read_stored_dtype
+from raylm.models.lora.base_model import BASE_FILE, sample_base
 from raylm.models.vision import accepts_images, copy_processor
 from raylm.utils.dtypes import DTYPES
 
@@ -72,10 +74,12 @@ def export_adapter(
     """
     model = peft_model.get_base_model()
     peft_model.active_peft_config.revision = get_loaded_commit(model.config)
+    base = sample_base(model.name_or_path, get_loaded_commit(model.config))
     with write_model_folder(target) as scratch:
         # New tokens are part of the adapter. By default, PEFT would look up the base model on the Hub.
         peft_model.save_pretrained(scratch, safe_serialization=True, save_embedding_layers=False)
         (scratch / "README.md").unlink()  # an empty model card
+        (scratch / BASE_FILE).write_text(json.dumps(base.weights))  # PEFT warns about extra keys in its own config
         save_tokenizer(tokenizer, model, scratch)
         if model.can_generate():
             _make_generation_config(model, tokenizer, end_tokens).save_pretrained(scratch)

@@ -55,6 +55,7 @@ _SIGNATURE = "\n<!-- written by raylm: "
 SMALL_FILES = (
     "*config.json",
     "verify.json",
+    "base_weights.json",
     "added_tokens.json",
     "*chat_template*",
     "merges.txt",

@@ -131,7 +131,6 @@ def check_adapter_folder(folder: str, model: str) -> int:
     Raises:
         ModelError: vLLM can't serve it.
     """
-    check_not_merged(folder, model)
     config, shapes = read_adapter(locate_adapter(folder), folder)
     return check_servable(config, shapes, folder, linear=read_linear_shapes(model))
 
@@ -259,15 +258,6 @@ def check_servable(
             f"Restart it with max_lora_rank={rank}, or merge the adapter.",
         )
     return rank
-
-
-def check_not_merged(folder: str, model: str) -> None:
-    """Raises ModelError if the model is the export of the run that trained the adapter. It would apply twice."""
-    export = parse_path(model)
-    adapter = parse_path(folder)
-    if (export.name, adapter.name) == ("export", "adapter") and export.parent == adapter.parent:
-        problem = f"is already merged into {model}."
-        raise ModelError(folder, problem, "Use the exported model alone, or the adapter with the run's base model.")
 
 
 def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: str) -> None:

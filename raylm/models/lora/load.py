@@ -17,10 +17,12 @@ from raylm.errors import ModelError, first_line
 from raylm.models.experts.lora import list_other_parameter_adapters, use_low_rank_products
 from raylm.models.experts.routers import ExpertChoices, prepare_routers
 from raylm.models.files.download import fetch_adapter
+from raylm.models.files.folder import get_loaded_commit
 from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import load_model
 from raylm.models.lora.apply import list_embedding_layers, untie_adapted
-from raylm.models.lora.files import CONFIG_FILE, TRAIN_ON_MERGED, check_not_merged, read_adapter, warn_about_layers
+from raylm.models.lora.base_model import check_adapter_base, sample_base
+from raylm.models.lora.files import CONFIG_FILE, TRAIN_ON_MERGED, read_adapter, warn_about_layers
 from raylm.models.vocabulary import NEW_TOKENS_KEY, get_new_token_ids
 
 if TYPE_CHECKING:
@@ -95,8 +97,8 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
         ModelError: The adapter belongs to another model.
     """
     assert config.adapter is not None
-    check_not_merged(config.adapter, model.name_or_path)
     folder = fetch_adapter(config.adapter)
+    check_adapter_base(folder, sample_base(model.name_or_path, get_loaded_commit(model.config)), config.adapter)
     peft_config = read_peft_config(folder)
     is_reward_model = model.get_output_embeddings() is None
     is_reward_adapter = peft_config.task_type == "SEQ_CLS"

@@ -37,7 +37,8 @@ from raylm.models.load import (
     load_for_generation,
     load_model_config,
 )
-from raylm.models.lora.files import check_not_merged, read_adapter
+from raylm.models.lora.base_model import check_adapter_base, sample_base
+from raylm.models.lora.files import read_adapter
 from raylm.models.lora.load import attach_adapter
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_layers
 from raylm.models.tokenizer import load_processor, load_tokenizer
@@ -101,7 +102,6 @@ class LocalModel:
             raise ModelError(config.model, "is an embedding model, so it can't chat.", "Use it with raylm serve.")
         self._adapter = None
         if config.adapter:
-            check_not_merged(config.adapter, source.path)
             self._adapter = fetch_adapter(config.adapter)
             read_adapter(self._adapter, config.adapter)
         self._uses_adapter_tokenizer = bool(self._adapter and (self._adapter / "tokenizer_config.json").is_file())
@@ -149,6 +149,8 @@ class LocalModel:
         if not find_original_files(self.source, download=False) and not is_converted(self.source):
             logger.info("downloading the weights of %s", self.source.path)
             find_original_files(self.source, download=True)  # with a progress bar, which loading hides
+        if self._adapter:
+            check_adapter_base(self._adapter, sample_base(self.source.path, self.source.revision), str(self._adapter))
         dtype = DTYPES[self._choose_precision()]
         if self.device.type == "cpu":
             self._check_host_memory(dtype)

@@ -12,9 +12,9 @@ from raylm.engines.precision import warn_if_adapter_is_lost
 from raylm.errors import ConfigError, ModelError, ServingError, StorageError
 from raylm.models.export.probe import digest_probe
 from raylm.models.files.folder import resolve_model_folder
+from raylm.models.lora.base_model import sample_base
 from raylm.models.lora.files import (
     Shape,
-    check_not_merged,
     check_vllm_lora_support,
     read_linear_shapes,
     round_up_lora_rank,
@@ -63,7 +63,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     """Checks the adapters and sets `max_lora_rank`, so that all replicas reserve memory for the same rank.
 
     An unservable `adapter` is an error. In `adapters`, it's skipped with a warning, unless no adapter matches the
-    model's shapes.
+    model's shapes. An adapter that fits but was trained on another model is always an error.
 
     Runs in `adapters` can raise the rank, but never cause an error or warning here, because a folder of runs usually
     spans several base models. Each run is checked when it's requested.
@@ -81,7 +81,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
             raise ConfigError(f"engine.{key}", "can't be combined with adapter or adapters.", remedy)
     folder = resolve_model_folder(args.model)
     check_vllm_lora_support(folder, args.engine)
-    check_not_merged(args.adapter or "", folder)
+    base = sample_base(folder, args.engine.get("revision"))
     linear_shapes = read_linear_shapes(folder)
     max_rank = round_up_lora_rank(args.max_lora_rank) if args.max_lora_rank else None
 
@@ -104,6 +104,8 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
             names = [name for name in all_names if name not in runs]
             run_ranks = list(filter(None, pool.map(find_run_rank, runs)))
             results = list(pool.map(get_rank_or_error, names))
+            servable = [name for name, result in zip(names, results, strict=True) if isinstance(result, int)]
+            list(pool.map(lambda name: store.check_base(name, base), servable))
             probes = list(pool.map(store.read_probe, names))
     except OSError as error:
         remedy = "Use a PEFT adapter folder, or a folder that contains several."
@@ -124,11 +126,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     ranks = [outcome for outcome in (*results, *run_ranks) if isinstance(outcome, int)]
     if runs or not ranks:  # later runs can have higher ranks
         ranks.append(DEFAULT_RANK)
-    accepted = {
-        name: digest_probe(probe)
-        for name, result, probe in zip(names, results, probes, strict=True)
-        if isinstance(result, int)
-    }
+    accepted = {name: digest_probe(probe) for name, probe in zip(names, probes, strict=True) if name in servable}
     return ResolvedAdapters({"max_lora_rank": max_rank or round_up_lora_rank(max(ranks))}, accepted)
 
 

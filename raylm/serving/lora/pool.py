@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from raylm.engines.vllm_engine import make_lora_request
 from raylm.engines.vllm_errors import is_engine_dead
 from raylm.errors import ModelError, ServingError, StorageError
+from raylm.models.lora.base_model import BaseSample
 from raylm.models.lora.files import WEIGHTS_FILE, Shape
 from raylm.serving.lora.store import AdapterStore
 from raylm.storage.filesystem import describe_io_error
@@ -43,6 +44,7 @@ class AdapterPool:
 
     Args:
         folder: Private folder for the copies.
+        base: The model that the engine loaded. Its files may be replaced later.
         linear: See `check_servable`.
         max_rank: See `check_servable`.
         verify: Called with the name and the LoRARequest of a loaded adapter; raises ModelError to refuse it.
@@ -54,11 +56,13 @@ class AdapterPool:
         engine: "AsyncLLM",
         folder: Path,
         *,
+        base: BaseSample,
         linear: dict[str, Shape] | None,
         max_rank: int,
         verify: Callable[[str, "LoRARequest"], Awaitable[None]] | None = None,
     ) -> None:
         self._verify = verify
+        self._base = base
         self._store = store
         self._engine = engine
         self._folder = folder
@@ -130,6 +134,7 @@ class AdapterPool:
         try:
             try:
                 rank = await asyncio.to_thread(self._check, name)
+                await asyncio.to_thread(self._store.check_base, name, self._base)
                 await asyncio.to_thread(self._store.copy, name, folder)
             finally:
                 if await asyncio.to_thread(self._store.read_version, name) != version:

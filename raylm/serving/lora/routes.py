@@ -9,7 +9,7 @@ import asyncio
 import logging
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,15 +19,17 @@ from pydantic import JsonValue
 from raylm.config.serving import ModelArgs
 from raylm.engines.openai_app import ServedModels
 from raylm.engines.vllm_errors import make_validation_error
-from raylm.errors import ModelError, RaylmError, ServingError
+from raylm.errors import ModelError, RaylmError, ServingError, StorageError
 from raylm.models.export.probe import Probe, digest_probe
 from raylm.models.files.folder import resolve_model_folder
+from raylm.models.lora.base_model import BaseSample, sample_base
 from raylm.models.lora.files import read_linear_shapes
 from raylm.models.template_defaults import read_default_variables
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.checks import DEFAULT_RANK, open_adapter_store
 from raylm.serving.lora.generation import AdapterSampling
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
+from raylm.serving.lora.store import AdapterStore
 from raylm.serving.thinking import add_adapter_variables
 
 if TYPE_CHECKING:
@@ -36,22 +38,14 @@ if TYPE_CHECKING:
 logger = logging.getLogger("ray.serve")  # the replica's log
 
 
-async def check_base_models(engine_check: EngineCheck, args: ModelArgs, planned: Mapping[str, str]) -> None:
-    """Raises ServingError if a planned adapter was trained on another model, so that an upgrade to it fails.
-
-    Args:
-        planned: `PlannedModel.adapters`. Versions that were exported since then are checked only when they are loaded.
-    """
-    store = open_adapter_store(args)
-    if store is None:
-        return
-    probes = await asyncio.gather(*(asyncio.to_thread(store.read_probe, name) for name in planned))
+def _check_planned_adapter(store: AdapterStore, name: str, base: BaseSample, planned: Mapping[str, str]) -> None:
+    """Fails an upgrade to the wrong base model. The plan can't tell for a Hub model that wasn't downloaded yet."""
     try:
-        for name, probe in zip(planned, probes, strict=True):
-            if not _is_replaced(name, probe, planned):
-                await engine_check.check_base(name, probe)
+        with suppress(OSError, StorageError):  # the base model is served even if the storage does not respond
+            store.check_base(name, base)
     except ModelError as error:
-        raise ServingError(args.model, f"the engine did not start: {error}") from None
+        if not _is_replaced(name, store.read_probe(name), planned):
+            raise ServingError(base.model, f"the engine did not start: {error}") from None
 
 
 def _is_replaced(name: str, probe: Probe | None, planned: Mapping[str, str]) -> bool:
@@ -72,18 +66,22 @@ async def serve_adapters(
     A single `adapter` is loaded immediately.
 
     Args:
-        planned: See `check_base_models`.
+        planned: `PlannedModel.adapters`. Versions that were exported since then are checked only when they are loaded.
 
     Raises:
-        ServingError: The single `adapter` can't be loaded, unless another export has replaced it.
+        ServingError: A planned adapter belongs on another model, or is the single `adapter` and can't be loaded.
     """
     store = open_adapter_store(args)
     if store is None:
         return None
+    base = await asyncio.to_thread(sample_base, args.model, args.engine.get("revision"))
+    await asyncio.gather(*(asyncio.to_thread(_check_planned_adapter, store, name, base, planned) for name in planned))
     folder = exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-adapters-", ignore_cleanup_errors=True))
     linear = await asyncio.to_thread(read_linear_shapes, resolve_model_folder(args.model))
     max_rank = args.max_lora_rank or DEFAULT_RANK
-    pool = AdapterPool(store, engine, Path(folder), linear=linear, max_rank=max_rank, verify=engine_check.check_adapter)
+    pool = AdapterPool(
+        store, engine, Path(folder), base=base, linear=linear, max_rank=max_rank, verify=engine_check.check_adapter
+    )
     if args.adapter is not None:
         [name] = store.list_names()
         try:

@@ -13,6 +13,7 @@ from pathlib import Path
 from raylm.errors import ModelError, ServingError, StorageError
 from raylm.models.export.probe import PROBE_FILE, Probe, parse_probe
 from raylm.models.files.generation_config import GENERATION_FILE
+from raylm.models.lora.base_model import BASE_FILE, BaseSample, check_adapter_base
 from raylm.models.lora.files import (
     CONFIG_FILE,
     WEIGHTS_FILE,
@@ -114,6 +115,10 @@ class AdapterStore:
             remedy = "Save it with PEFT's save_pretrained, in safetensors format."
             raise ModelError(where, f"is missing {CONFIG_FILE} or {WEIGHTS_FILE}.", remedy) from None
         return check_servable(config, shapes, where, linear=linear, max_rank=max_rank)
+
+    def check_base(self, name: str, base: BaseSample) -> None:
+        """Raises ModelError if an adapter is known to belong on another model."""
+        check_adapter_base(self._get_path(name, BASE_FILE).parent, base, f"adapter {name}")
 
     def read_probe(self, name: str) -> Probe | None:
         """Returns an adapter's verify.json, or None if it's missing or unreadable."""

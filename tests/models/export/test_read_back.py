@@ -197,9 +197,9 @@ def test_a_merge_keeps_the_change_and_knows_its_run(
     assert main(["adapter", "merge", str(gentle / "adapter"), f"--output={tmp_path / 'bf16'}", "--dtype=bf16"]) == 0
     assert f"keeps           {100 * read(tmp_path / 'bf16')['kept_ratio']:.0f}%" in capsys.readouterr().out
     assert "Set --dtype=auto" in caplog.text
-    raylm.merge_adapter(gentle / "adapter", tmp_path / "twice", base=str(tmp_path / "auto"))
-    assert "Was it trained on another model?" in caplog.text
-    assert not read(tmp_path / "twice")["started"]
+    with pytest.raises(ModelError) as refused:
+        raylm.merge_adapter(gentle / "adapter", tmp_path / "twice", base=str(tmp_path / "auto"))
+    assert refused.value.where == str(gentle / "adapter")
 
 
 def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

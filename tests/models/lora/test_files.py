@@ -19,7 +19,6 @@ from raylm.inference.generate import run_generation
 from raylm.models.lora.files import check_adapter_folder
 from raylm.models.lora.load import load_base_with_adapter
 from raylm.serving.lora.checks import resolve_adapters
-from raylm.weights.merge import run_merge
 from tests.serving.lora.support import build_adapter, edit_config, only_pickle
 from tests.support.families import SMALL
 from tests.support.tiny_model import build_tiny_model
@@ -141,19 +140,6 @@ def test_ranks_and_patterns_of_peft_are_understood(served_model_dir: Path, tmp_p
     options: dict[str, Any] = {"rank_pattern": {"q_proj": 9}, "alpha_pattern": {"layers.0.mlp.up_proj": 3}}
     folder = build_adapter(tmp_path / "p", served_model_dir, seed=1, use_rslora=True, **options)
     assert check_adapter_folder(str(folder), str(served_model_dir)) == 9
-
-
-def test_an_adapter_is_not_applied_to_a_model_that_contains_it(tmp_path: Path) -> None:
-    """A run exports both."""
-    model = build_tiny_model(tmp_path / "export")
-    adapter = build_adapter(tmp_path / "adapter", model, seed=1)
-    for use in (
-        lambda: check_adapter_folder(str(adapter), str(model)),
-        lambda: run_merge(adapter, tmp_path / "merged", str(model)),
-        lambda: resolve_adapters(ServeArgs(model=str(model), adapter=str(adapter))),
-    ):
-        with pytest.raises(ModelError, match="is already merged into"):
-            use()
 
 
 def test_an_adapter_of_a_smaller_model_is_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

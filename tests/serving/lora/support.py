@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from raylm.models.lora.base_model import sample_base
 from raylm.models.lora.files import read_linear_shapes
 from raylm.serving.lora.pool import AdapterPool
 from raylm.serving.lora.store import AdapterStore
@@ -102,7 +103,8 @@ def pool_of(
     adapters = AdapterStore(str(root))
     adapters.cache_ttl_s = fresh_s
     shapes = read_linear_shapes(str(model))
-    return AdapterPool(adapters, engine, tmp_path / "copies", linear=shapes, max_rank=max_rank), engine
+    base = sample_base(str(model))
+    return AdapterPool(adapters, engine, tmp_path / "copies", base=base, linear=shapes, max_rank=max_rank), engine
 
 
 def edit_config(**changes: Any) -> Callable[[Path], None]:

@@ -1,0 +1,62 @@
+"""Records a few values from each weight of an adapter's base model, and refuses models that are known to differ.
+
+Values match if rounding to 16 bits explains their difference, so a copy may have any dtype. Even a gentle fine-tune
+fails this test, because weights near zero have almost no rounding error.
+"""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from raylm.errors import ModelError
+from raylm.models.files.folder import fetch_model_files, read_json, resolve_model_folder
+from raylm.models.files.weight_sample import sample_weights
+from raylm.storage.files import get_user_cache
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.remote_path import AnyPath, parse_path
+
+BASE_FILE = "base_weights.json"
+_NUM_VALUES = 32
+_RELATIVE_ERROR = 2**-8 + 2**-10  # rounding to bf16 and to fp16
+_ABSOLUTE_ERROR = 2**-24  # fp16's smallest number
+
+
+@dataclass(frozen=True, slots=True)
+class BaseSample:
+    """Identifies a model by its content. `run_started` identifies the run that exported it, if any."""
+
+    model: str
+    weights: dict[str, list[float]]
+    run_started: float | None
+
+
+def sample_base(model: str, revision: str | None = None) -> BaseSample:
+    """Returns a model's sample. It has no weights if they're quantized, or on the Hub and not downloaded yet."""
+    from raylm.models.files.dequantize import get_quantization  # imports PyTorch
+
+    location = resolve_model_folder(model, revision, needs_weights=False)
+    folder = parse_path(location if get_scheme(location) else fetch_model_files(["config.json"], location, revision))
+    is_dequantized = Path(location).parent == get_user_cache().resolve()
+    # Quantizers also rescale the weights that they leave in floating point, so none can be compared.
+    rows = {} if is_dequantized or get_quantization(read_json(folder / "config.json")) else sample_weights(folder)
+    return BaseSample(model, {name: row.decode(_NUM_VALUES) for name, row in rows.items()}, _read_run_start(folder))
+
+
+def check_adapter_base(adapter: AnyPath, base: BaseSample, where: str) -> None:
+    """Raises ModelError if the adapter in a folder is known to belong on another model."""
+    if base.run_started and base.run_started == _read_run_start(adapter):
+        remedy = "Use that model alone, or the adapter with the run's base model."
+        raise ModelError(where, f"is already merged into {base.model}.", remedy)
+    for name, recorded in read_json(adapter / BASE_FILE).items():
+        pairs = zip(recorded, base.weights.get(name, ()), strict=False)
+        if any(abs(old - new) > _RELATIVE_ERROR * abs(old) + _ABSOLUTE_ERROR for old, new in pairs):
+            original = read_json(adapter / "adapter_config.json").get("base_model_name_or_path")
+            problem = f"was trained on a model other than {base.model}: {name} differs."
+            remedy = f"Use {original} as it was during training. To apply it anyway, delete the adapter's {BASE_FILE}."
+            raise ModelError(where, problem, remedy)
+
+
+def _read_run_start(folder: AnyPath) -> float | None:
+    with suppress(ModelError, AttributeError):  # the file is damaged, or another program's
+        return read_json(folder / "verify.json").get("started")
+    return None
