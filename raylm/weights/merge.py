@@ -19,13 +19,14 @@ from raylm.models.export.read_back import TrainedModel, export_and_read_back, lo
 from raylm.models.export.save import check_output_folder, check_savable, resolve_export_dtype
 from raylm.models.export.shards import iterate_unique_tensors
 from raylm.models.files.download import fetch_adapter
-from raylm.models.files.folder import find_exported_model, resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import load_model_config
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.load import compute_sample_logits, load_base_with_adapter, merge_and_verify, read_peft_config
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
+from raylm.runs.resolve import resolve_model
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     """Merges an adapter and saves the model, using the adapter's tokenizer if it has one.
 
     Args:
-        location: The adapter's folder or URI.
+        location: The adapter's folder or URI, or its run.
         base: The base model. Default: the model that the adapter names. That model is loaded at the adapter's
             `revision`.
         dtype: As `export.dtype`.
@@ -67,9 +68,11 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     """
     check_output_folder(output)
     load_config(ExportConfig, {"dtype": dtype})
-    adapter = fetch_adapter(os.fspath(location))
+    source = resolve_model(os.fspath(location), for_publishing=True)
+    location = source.adapter or source.name
+    adapter = fetch_adapter(location)
     peft_config = read_peft_config(adapter)
-    base = find_exported_model(base) if base else peft_config.base_model_name_or_path
+    base = resolve_model(base).require_weights() if base else source.base or peft_config.base_model_name_or_path
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")
     revision = peft_config.revision if base == peft_config.base_model_name_or_path else None
@@ -83,7 +86,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     check_savable(str(adapter), tokenizer.save_pretrained)
     ends = find_end_tokens(tokenizer, str(adapter))
     find_original_files(base_config, download=True)
-    check_adapter_base(adapter, sample_base(base, revision), os.fspath(location))
+    check_adapter_base(adapter, sample_base(base, revision), location)
     peft_model = load_base_with_adapter(base_config, adapter, tokenizer if has_tokenizer else None)
     is_reward_model = not unwrap_model(peft_model).can_generate()
     probe = Probe([], [], [])
