@@ -91,6 +91,7 @@ def test_what_cannot_be_merged_says_so(tmp_path: Path, tiny_model_dir: Path) -> 
     with pytest.raises(ModelError, match="is not an adapter folder"):
         raylm.merge_adapter(tiny_model_dir, tmp_path / "out")
     other = build_tiny_model(tmp_path / "other", hidden_size=64)
+    (tmp_path / "adapter" / "base_weights.json").unlink()  # only shapes can tell for another tool's adapter
     with pytest.raises(ModelError, match=r"adapter: does not fit .*other: "):
         raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out", base=str(other))
 
