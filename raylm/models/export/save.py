@@ -4,6 +4,7 @@
 """
 
 import copy
+import json
 import logging
 import shutil
 import tempfile
@@ -23,6 +24,7 @@ from raylm.models.files.folder import fetch_model_files, get_loaded_commit, hide
 from raylm.models.files.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
 from raylm.models.files.licenses import LICENSE_FILES, copy_licenses
 from raylm.models.load import read_stored_dtype
+from raylm.models.lora.base_model import BASE_FILE, sample_base
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import accepts_images, copy_processor
 from raylm.utils.dtypes import DTYPES
@@ -85,12 +87,14 @@ def export_adapter(
     """
     model = peft_model.get_base_model()
     peft_model.active_peft_config.revision = get_loaded_commit(model.config)
+    base = sample_base(model.name_or_path, get_loaded_commit(model.config))
     with write_model_folder(target) as scratch:
         # New tokens are part of the adapter. By default, PEFT would look up the base model on the Hub.
         peft_model.save_pretrained(scratch, safe_serialization=True, save_embedding_layers=False)
         (scratch / "README.md").unlink()  # an empty model card
         tokenizer.save_pretrained(scratch)
         copy_base_files(model, scratch, tokenizer)
+        (scratch / BASE_FILE).write_text(json.dumps(base.weights))  # PEFT warns about extra keys in its own config
         if model.can_generate():
             _make_generation_config(model, tokenizer, end_tokens).save_pretrained(scratch)
 
