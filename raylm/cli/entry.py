@@ -70,16 +70,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"error: {report}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
-        print("interrupted", file=sys.stderr)
-        return 130
+        return _report_signal(signal.SIGINT, "interrupted", as_json=as_json)
     except SystemExit as end:
         if isinstance(end.__cause__, UsageError):
             _report(end.__cause__, as_json=as_json)
         if end.code != signal.SIGTERM:
             raise
-        print("terminated", file=sys.stderr)
-        return 128 + signal.SIGTERM
+        return _report_signal(signal.SIGTERM, "terminated", as_json=as_json)
     return code
+
+
+def _report_signal(number: int, problem: str, *, as_json: bool) -> int:
+    print(problem, file=sys.stderr)
+    if as_json:
+        with suppress(OSError):  # the signal may have ended the reader too
+            print(json.dumps({"error": asdict(ErrorReport("Interrupted", "", problem))}), flush=True)
+    return 128 + number
 
 
 def _report(error: Exception, *, as_json: bool) -> ErrorReport:
@@ -139,6 +145,8 @@ class _Parser(argparse.ArgumentParser):
         raise SystemExit(2) from UsageError(self.prog, problem, f"See `{self.prog} --help`.")
 
     def _check_value(self, action: argparse.Action, value: str) -> None:
+        if value == "":
+            raise argparse.ArgumentError(action, "is empty. Check for an unset shell variable.")
         if action.choices is not None and value not in action.choices:
             remedy = suggest_name(str(value), action.choices)
             raise argparse.ArgumentError(action, f"unknown value {value!r}. {remedy}")

@@ -21,10 +21,10 @@ from raylm.engines.vllm_engine import (
 )
 from raylm.errors import ModelError
 from raylm.models.files.folder import has_score_head, is_embedding_model, read_config_json, resolve_model_folder
+from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import (
     check_adapter_folder,
     check_cpu_lora_support,
-    check_not_merged,
     check_vllm_lora_support,
     locate_adapter,
     read_adapter,
@@ -47,7 +47,7 @@ def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> 
     warn_if_change_is_lost(folder, config.dtype, use_gpu=bool(config.use_gpu))
     if config.adapter:
         read_adapter(locate_adapter(config.adapter), config.adapter)
-        check_not_merged(config.adapter, folder)
+        check_adapter_base(locate_adapter(config.adapter), sample_base(folder, config.revision), config.adapter)
         warn_if_adapter_is_lost(config.adapter, find_probe(config.adapter), config.dtype)
     if config.load_in_4bit:
         _check_4bit(config, is_here=is_here)

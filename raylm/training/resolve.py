@@ -63,10 +63,10 @@ class ResolvedRun:
     """Setting that names user code -> the code's digest."""
     commits: Mapping[str, str]
     """See `Attempt.commits`."""
+    requested: TrainConfig
+    """The settings before any `auto` was replaced, except for `output`."""
     parents: Mapping[str, ResolvedModel]
     """What training starts from, by setting: `model.path`, and `lora.adapter` if it's set."""
-    has_auto_rate: bool = False
-    """Whether `resolve` chose the learning rate."""
     agent_ignores_columns: bool = False
     """Whether `rollout.environment` gets no columns of the rows. `check_before_start` imports it and sets this."""
 
@@ -85,6 +85,7 @@ def resolve(
     """
     config = make_paths_absolute(config)
     check_settings(config)
+    requested = config
     run = RunDir(Path(config.run.output), uri=resolve_storage_uri(config))
     if origin := find_origin(config, run):
         config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
@@ -104,7 +105,6 @@ def resolve(
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
     from raylm.data.tokenization.source import TokenizerSource
 
-    has_auto_rate = config.optimizer.learning_rate == "auto"
     config = resolve_learning_rate(resolve_lengths(pins.pin_models(config)))
     model = config.model
     folder = resolve_model_folder(model.path, needs_weights=needs_weights)
@@ -114,7 +114,7 @@ def resolve(
     for parent in parents.values():
         warn_if_parent_changed(parent.name)
     code = digest_code(config)
-    return ResolvedRun(config, tokenizer, train_files, eval_files, code, pins.commits, parents, has_auto_rate)
+    return ResolvedRun(config, tokenizer, train_files, eval_files, code, pins.commits, requested, parents)
 
 
 def resolve_lengths(config: TrainConfig) -> TrainConfig:
