@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_settings
+from raylm.cli.arguments import Commands, StoreOnce, add_command, add_settings
 from raylm.cluster.connection import WORKER_ENVIRONMENT, set_default_variables
 from raylm.errors import ConfigError, NotExportedError, suggest_name
 from raylm.storage.filesystem import get_scheme
@@ -36,22 +36,28 @@ def add(commands: Commands) -> None:
         help="checkpoint to export; best goes by checkpoint.metric (default: the run's export.which)",
     )
     export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="data type (default: the run's export.dtype)")
+    export.add_argument("--checks", metavar="auto|full|quick", help="checks to run (default: the run's export.checks)")
     export.add_argument(
-        "--gguf", nargs="+", metavar=("FILE", "type=TYPE"), help="write a GGUF file: auto, f32, f16, bf16, q8_0 or q4_0"
+        "--gguf",
+        action=StoreOnce,
+        nargs="+",
+        metavar=("FILE", "type=TYPE"),
+        help="write a GGUF file: auto, f32, f16, bf16, q8_0 or q4_0",
     )
     export.add_argument(
         "--quantize",
+        action=StoreOnce,
         nargs="+",
         metavar=("FOLDER", "type=TYPE"),
         help="quantize the model for vLLM: fp8, int8 or int4",
     )
-    export.add_argument("--push", metavar="ORG/NAME", help="upload the model to the Hugging Face Hub")
+    export.add_argument("--push", action=StoreOnce, metavar="ORG/NAME", help="upload the model to the Hugging Face Hub")
     explain = add_command(
         commands, "explain", _explain, "show the rows a run trained on, with their losses", "runs/mine"
     )
     explain.add_argument("run_dir", metavar="RUN", help="run directory (shows its hardest rows by default)")
     explain.add_argument("--step", type=int, help="show this step's rows, highest loss first")
-    explain.add_argument("--row", metavar="FILE:LINE", help="show the steps that trained on this row")
+    explain.add_argument("--row", action=StoreOnce, metavar="FILE:LINE", help="show the steps that trained on this row")
     explain.add_argument("--rows", type=int, default=10, help="maximum number of rows (default: 10)")
     replay = add_command(
         commands, "replay", _replay, "rerun a training step and compare the metrics", "runs/mine --step 40"
@@ -94,22 +100,21 @@ def _export(options: Namespace) -> None:
 
         with suppress(NotExportedError):
             step = resolve_model(model, for_publishing=True).step
-            exports = options.dtype is not None
+            exports = options.dtype is not None or options.checks is not None
     if exports:
-        result = dataclasses.asdict(
-            raylm.export(model, step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
-        )
+        keywords = {"dtype": options.dtype, "checks": options.checks, "trust_remote_code": options.trust_remote_code}
+        result = dataclasses.asdict(raylm.export(model, step, **keywords))
         model = result["export_dir"]  # this very step, even if training goes on
     if options.gguf:
         file, *settings = options.gguf
         result["gguf"] = dataclasses.asdict(raylm.export_gguf(model, file, **_parse_gguf_settings(file, settings)))
     if options.quantize:
         folder, *settings = options.quantize
-        if "=" in folder or not all(setting.startswith(("type=", "data=")) for setting in settings):
+        arguments = dict(setting.split("=", 1) for setting in settings if setting.startswith(("type=", "data=")))
+        if "=" in folder or len(arguments) < len(settings) or not all(arguments.values()):
             where = f"--quantize {' '.join(options.quantize)}"
             remedy = "Write --quantize FOLDER type=int4 data=FILE."
-            raise ConfigError(where, "is missing a folder or has an unknown setting.", remedy)
-        arguments = dict(setting.split("=", 1) for setting in settings)
+            raise ConfigError(where, "is missing a folder or has an unknown, repeated or empty setting.", remedy)
         result["quantized"] = dataclasses.asdict(raylm.quantize(model, folder, **arguments))
     if options.push:
         result["repository"] = raylm.push_to_hub(model, options.push)

@@ -54,6 +54,10 @@ class Mark(Flag):
     """A YAML file, or the name of something built in."""
     ENGINE = auto()
     """vLLM's arguments, some of which are paths."""
+    TEXT = auto()
+    """A list of free text, in which a command line's commas and `[END]` are literal."""
+    NEWLINES = auto()
+    """On a command line, an unquoted backslash and n is a line break."""
 
 
 class PlainScalar(str):

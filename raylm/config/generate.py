@@ -1,11 +1,11 @@
 """Configuration for `raylm generate`: offline batch inference."""
 
-from typing import Annotated, Any, Literal, Self
+from typing import Any, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import Field, model_validator
 
 from raylm.config.base import Location
-from raylm.config.data import Sources, wrap_in_list
+from raylm.config.data import Sources, Texts
 from raylm.config.inference import BatchSamplingConfig, InferenceConfig
 
 STRUCTURES = ("json", "regex", "choice", "grammar")
@@ -24,7 +24,7 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
         "overrides": "Pass them as keywords: **overrides.",
     }
 
-    prompts: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
+    prompts: Texts = ()
     """Prompts to complete, each sent as a single user message."""
     data: Sources = ()
     """Datasets with prompts, specified like `data.train`: a path, or a list of paths and mappings with `path`,

@@ -2,10 +2,10 @@
 
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.config.data import wrap_in_list
+from raylm.config.data import StopStrings
 from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.shared import ModelConfig, RopeConfig
@@ -38,7 +38,7 @@ class SamplingConfig(BaseConfig):
     """Subtracted from a token's logit for each time it has appeared in the completion."""
     seed: _Seed | None = None
     """Sampling seed, which makes replies repeatable. Default: a random one."""
-    stop: Annotated[tuple[Annotated[str, Field(min_length=1)], ...], BeforeValidator(wrap_in_list)] = ()
+    stop: StopStrings = ()
     """Strings that end a completion. They aren't included in it."""
 
     @property

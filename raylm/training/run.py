@@ -84,7 +84,7 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
 
         fit = fit_run(config, data.workload, find_machines(config, resources), resumes=bool(resume_point.step))
         if fit and not replay:
-            check_disks(fit, run, data.order.num_steps)
+            check_disks(replace(fit, config=data.resolve_auto(fit.config)), run, data.order.num_steps)
         job = begin_attempt(resolved, run, resume_point, data, resources, fit.config if fit else None)
         if not resume_point.checkpoint and not replay:
             note_small_dataset(config, round(sum(data.table.count_examples()) * data.scale))
@@ -97,7 +97,7 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
             with (
                 advise_when_out_of_memory(data, fit, run),
                 feed_workers(job, data) as worker_data,
-                stop_on_signals(run.path),
+                stop_on_signals(run.path) as interruption,
             ):
                 if in_process:
                     from raylm.utils.device import release_freed_memory  # imports PyTorch
@@ -114,4 +114,4 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
             # Export, now that the GPUs are free, and report.
             exported = export_trained_model(job, result)
             EventsWriter(run.path).write(Phase.SENDING_METRICS)
-        return report_run(run, result, exported)
+        return replace(report_run(run, result, exported), signal=interruption.signal)

@@ -57,6 +57,7 @@ class SweepResult(ReadableResult):
         best_config: Path of best.yaml, a training configuration with its hyperparameters.
         export_dir: Folder of its exported model.
         export_failed: Whether `export_best` asked for that model, but it couldn't be written.
+        signal: The signal that interrupted it: 2 for Ctrl-C, 15 for SIGTERM, or None.
 
     Example:
         result = raylm.sweep("sweep.yaml")
@@ -78,6 +79,7 @@ class SweepResult(ReadableResult):
     best_config: str | None = None
     export_dir: str | None = None
     export_failed: bool = False
+    signal: int | None = None
 
     @property
     def result_grid(self) -> "ResultGrid":
@@ -150,8 +152,10 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
     run_dir = configs.trial_dir(trial.number)
     config = make_inputs_absolute(configs.merge(trial.settings))
-    if attempts := read_attempts(run_dir):  # on its own, the trial might not choose the sweep's batch size
-        config = replace_auto(config, global_batch_size=attempts[-1].settings["training"]["global_batch_size"])
+    if attempts := read_attempts(run_dir):  # on its own, the trial might not choose the sweep's batch size and epochs
+        chosen = attempts[-1].settings["training"]
+        num_epochs = chosen["num_epochs"] if "training.global_batch_size" in configs.config.space else None
+        config = replace_auto(config, global_batch_size=chosen["global_batch_size"], num_epochs=num_epochs)
     write_atomically(path, heading + dump_yaml(config))
     link = RunDir(configs.sweep_dir / BEST_LINK)
     link.path.symlink_to(run_dir.relative_to(configs.sweep_dir))

@@ -8,6 +8,7 @@ import secrets
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.config.inference import InferenceConfig
@@ -20,6 +21,7 @@ from raylm.engines.vllm_errors import is_about_nan_logits
 from raylm.errors import DataError, ModelError, RaylmError, explain_non_finite, first_line
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import resolve_model_folder
+from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 
 if TYPE_CHECKING:
@@ -122,6 +124,8 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
         use_gpu=use_gpu,
         options=make_model_options(config.source, options | config.engine),
     )
+    if adapter:  # the plan can't check a Hub model that hasn't been downloaded
+        check_adapter_base(Path(adapter), sample_base(folder, config.revision), adapter)
     return EngineLoop(llm.llm_engine, adapter)
 
 

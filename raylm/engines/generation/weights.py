@@ -17,6 +17,7 @@ from raylm.models.experts.quantized import replace_with_nf4_experts
 from raylm.models.files.download import fetch_adapter
 from raylm.models.files.weight_files import find_original_files, is_converted
 from raylm.models.load import load_for_generation, read_stored_dtype
+from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.load import attach_adapter
 from raylm.models.nf4 import adopt_published_quantization, quantize_weights, replace_with_nf4_linears
 from raylm.models.quantized_layers import decompress_layers
@@ -84,6 +85,8 @@ def adapt_and_quantize(
     network = model
     if config.adapter:
         folder = fetch_adapter(config.adapter)
+        # The plan can't check a Hub model that hasn't been downloaded.
+        check_adapter_base(folder, sample_base(config.model, config.revision), config.adapter)
         network = attach_adapter(model, folder, tokenizer if (folder / "tokenizer_config.json").is_file() else None)
     if config.load_in_4bit is True:
         for weight in network.parameters():  # only frozen weights are quantized
