@@ -159,7 +159,8 @@ def _check(config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job]) ->
     """Returns the candidate with its server's scorer, which has passed a trial."""
     planned = candidate.plan.config
     scored = [job for job in jobs if not job.is_generative]
-    if planned.is_server:
+    is_compared = config.against not in (None, "auto")
+    if planned.is_server and (is_compared or scored):  # otherwise, no work comes before its first request
         with closing(ServerBackend(planned, key_setting=candidate.key_setting)) as server:
             list(server.generate([build_requests(config, job)[job.ids[0]] for job in jobs if job.is_generative]))
     elif scored:

@@ -12,7 +12,7 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
-from tests.engines.generation.scripted_server import Reply, Script, answer, error, serve_script
+from tests.engines.generation.scripted_server import Reply, Script, answer, error, listing, serve_script
 from tests.evaluation.test_comparability import CHATS, write_run
 
 
@@ -76,8 +76,9 @@ def test_an_error_names_its_cause_before_anything_is_written(
     script: Script, tmp_path: Path, reply: Reply, cause: str
 ) -> None:
     script.reply = lambda text: reply
+    script.models = listing("m", "old")
     with pytest.raises(ServingError, match=cause) as raised:
-        raylm.evaluate(sums(script, tmp_path))
+        raylm.evaluate(sums(script, tmp_path), against=f"{script.url}#old")
     assert ("VLLM_API_KEY" in str(raised.value)) == (reply[0] == 401)
     assert not (tmp_path / "evals").exists()
 
