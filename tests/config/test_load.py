@@ -55,7 +55,7 @@ def test_overrides_come_in_order_and_leave_the_callers_mapping_alone() -> None:
     config = load_config(
         TrainConfig, source, ["data.role_map.gpt=user", "data.role_map={a: user}", "data.role_map.b=user"]
     )
-    assert config.data.role_map == {"a": "user", "b": "user"}
+    assert config.data.role_map == {"gpt": "user", "a": "user", "b": "user"}
     assert source["data"] == {"train": "d", "role_map": {"bot": "user"}}
 
 

@@ -21,6 +21,8 @@ from raylm.training.resume.code_fingerprints import digest_code
 
 REQUIRED = {"model.path": "m", "data.train": "d"}
 MARKED = {
+    Mark.TEXT: "",
+    Mark.NEWLINES: "",
     Mark.CODE: "training.callbacks objective.function rollout.rewards.*.path rollout.environment rollout.agent",
     Mark.OWN_CHECK: "rollout.rewards.*.path rollout.environment rollout.agent",
     Mark.ALLOWS_CODE: (
