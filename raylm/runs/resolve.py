@@ -17,6 +17,7 @@ from raylm.errors import ModelError, NotExportedError, RunDirError, StorageError
 from raylm.models.export.probe import Probe, read_probe
 from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
 from raylm.models.files.folder import is_adapter, read_json
+from raylm.models.lora.files import read_adapter_config
 from raylm.models.resolved import Ancestor, ResolvedModel
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import META_FILE, find_newest_step
@@ -108,7 +109,8 @@ def _find_model_folder(path: AnyPath) -> AnyPath | None:
 def _read_model(name: str, folder: AnyPath, location: str) -> ResolvedModel:
     model = ResolvedModel(name, location)
     if is_adapter(location):
-        peft_config = read_json(folder / "adapter_config.json")
+        with (folder / "adapter_config.json").open("rb") as stream:
+            peft_config = read_adapter_config(stream, format_path(name))
         base = peft_config.get("base_model_name_or_path")
         model = ResolvedModel(name, None, location, base, peft_config.get("revision"))
     probe = read_probe(folder)
