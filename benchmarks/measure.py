@@ -55,12 +55,14 @@ RUNS = {
     "serve_overhead": "--rounds 3 --baseline 58ad08cf",
     "serve_startup": "--rounds 3",
     "defaults": "--data DATA",  # only collects the cases that have been run
+    "default_rates": "--data DATA",
     "grpo_losses": "",
     "distillation_vs_trl": "--rounds 1",
     "sequence_parallel": "",
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
     "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3",
     "large_models": "",
+    "export_time": "--rounds 3",
     "gpu_fit": "",
     "gpu_estimate": "",
     "pass_planning": "",
