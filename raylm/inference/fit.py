@@ -5,7 +5,7 @@ and a QLoRA run's 4-bit base with its adapter. Models that are compared always g
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import Any
@@ -65,7 +65,8 @@ def fit_models(
     trained = [_as_trained(model, config) for model, config in zip(models, configs, strict=True)]
     in_4bit = last.load_in_4bit is True
     preferred = _set_precision(trained if in_4bit else configs, has_bf16, in_4bit=in_4bit, keep_update=not in_4bit)
-    if not room or (allows_vllm and any(map(_needs_vllm, configs))):  # see `fit_to_vllm`
+    qlora_bases = {model.base for model in models if model.is_qlora and model.adapter}
+    if not room or (allows_vllm and any(_needs_vllm(config, qlora_bases) for config in configs)):  # see `fit_to_vllm`
         return preferred
     forms = [_measure(preferred)]
     if forms[0].weight_bytes <= _WEIGHT_SHARE * room:
@@ -127,9 +128,12 @@ def _read_config(config: InferenceConfig) -> dict[str, Any]:
     return read_config_json(resolve_model_folder(config.model), config.revision)
 
 
-def _needs_vllm(config: InferenceConfig) -> bool:
-    reason = explain_need_for_vllm(_read_config(config), use_gpu=bool(config.use_gpu))
-    return bool(reason or config.engine or config.backend == "vllm")
+def _needs_vllm(config: InferenceConfig, qlora_bases: Collection[str | None]) -> bool:
+    if config.engine or config.backend == "vllm":
+        return True
+    if config.model in qlora_bases:  # such as gpt-oss, which is published quantized while its export isn't
+        return False
+    return bool(explain_need_for_vllm(_read_config(config), use_gpu=bool(config.use_gpu)))
 
 
 def _detect_bf16(hardware: Hardware, *, use_gpu: bool, is_here: bool) -> bool | None:

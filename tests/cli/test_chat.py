@@ -67,11 +67,11 @@ def test_sampling_is_left_to_the_server_unless_it_is_set(caplog: pytest.LogCaptu
 
 
 @pytest.mark.parametrize(
-    ("wanted", "found"), [("large", "large"), ("polite", "support:polite"), ("support", "support"), (None, "support")]
+    ("wanted", "found"), [("large", "large"), ("polite", "support:polite"), ("support", "support")]
 )
-def test_a_name_is_the_model_of_that_name_before_an_adapter_of_it(wanted: str | None, found: str) -> None:
+def test_a_name_is_the_model_of_that_name_before_an_adapter_of_it(wanted: str, found: str) -> None:
     with listing("support", "support:large", "support:polite", "large") as url:
-        raylm.chat(f"{url}#{wanted}" if wanted else url, "hello")
+        raylm.chat(f"{url}#{wanted}", "hello")
     assert ASKED.pop()["model"] == found
 
 

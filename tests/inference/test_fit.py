@@ -23,7 +23,9 @@ FILE_GIB = {"Llama 8B": 15, "gpt-oss-20b": 39, "Qwen3 32B": 61, "Llama 70B": 132
 
 def describe_run(folder: Path, name: str, method: str, lost_in: tuple[str, ...] = ()) -> list[ResolvedModel]:
     """Returns a base, and a run whose export loses its update in the precisions `lost_in`."""
-    base, export = (write_model(folder / part, MODELS[name], FILE_GIB[name]) for part in ("base", "export"))
+    base = write_model(folder / "base", MODELS[name], FILE_GIB[name])
+    unquantized = {key: value for key, value in MODELS[name].items() if key != "quantization_config"}
+    export = write_model(folder / "export", unquantized, FILE_GIB[name])
     (folder / "adapter").mkdir()
     Probe([], [], [], kept_ratio=1.0, dtype_ratios=dict.fromkeys(lost_in, 0.5)).write(folder / "export")
     run = ResolvedModel("run", export, str(folder / "adapter"), base, is_qlora=method == "qlora")
