@@ -37,6 +37,8 @@ _MAX_BATCH_TOKENS = {"cpu": 2**14, "cuda": 2**16}
 """Caps the KV cache, including padding. A GPU can try more, because it recovers from running out of memory."""
 _UNLIMITED_CONTEXT = 2**20
 """Context length of a model that has no limit, such as Mamba."""
+_UNBATCHED_TYPES = ("recurrent_gemma", "rwkv", "xlstm")
+"""Their recurrent layers ignore the attention mask, so padding would change the reply."""
 _PER_ROW_SETTINGS = {"seed", "max_tokens", "stop"}
 
 
@@ -144,6 +146,8 @@ class TransformersBackend:
                 yield row.index, self._codec.decode(row.request, row.prompt.ids, token_ids)
 
     def _can_batch(self, batch: Sequence[_PendingRequest]) -> bool:
+        if self._hf_config.model_type in _UNBATCHED_TYPES:
+            return False
         num_columns = _count_columns(batch)  # a row's position keeps growing after it has ended
         if num_columns > self._context or depends_on_batch(self._hf_config, num_columns):
             return False

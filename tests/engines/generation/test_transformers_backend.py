@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config
+from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, RwkvConfig
 
 from raylm.config.inference import InferenceConfig, SamplingConfig
 from raylm.engines.generation.protocol import Request
@@ -92,6 +92,16 @@ def test_a_batch_that_runs_out_of_memory_is_split(engine: TransformersBackend) -
     max_rows = 0
     with pytest.raises(ModelError):
         generate(engine, make_requests(seed=1))
+
+
+def test_a_model_that_ignores_the_mask_gets_no_padding(tmp_path: Path) -> None:
+    tokenizer = build_tokenizer()
+    tokenizer.save_pretrained(tmp_path)
+    config = RwkvConfig(vocab_size=len(tokenizer), hidden_size=64, num_hidden_layers=2)
+    AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path)
+    engine = TransformersBackend(InferenceConfig(model=str(tmp_path), dtype="float32"))
+    requests = make_requests(temperature=0)
+    assert generate(engine, requests) == [generate(engine, [request])[0] for request in requests]
 
 
 def test_a_long_prompt_does_not_run_past_its_position_table(tmp_path: Path) -> None:
