@@ -67,13 +67,20 @@ def _link_folder(source: Path, target: Path) -> bool:
                 if file.is_file() and file.suffix != ".gguf":
                     link = links / file.relative_to(source)
                     link.parent.mkdir(parents=True, exist_ok=True)
-                    link.hardlink_to(file.resolve())
+                    _link_file(file, link)
             (links / _ORIGINAL_FILE).write_text(str(source), encoding="utf-8")
             delete_path(target)
             links.rename(target)
     except OSError:  # another disk, another owner, or a file system without hard links
         return False
     return True
+
+
+def _link_file(file: Path, link: Path) -> None:
+    if file.is_symlink():  # it stays one, so that exports can tell it from the model's own files
+        link.symlink_to(file.resolve())
+    else:
+        link.hardlink_to(file)
 
 
 def _use_link(links: Path, location: str) -> str:

@@ -6,15 +6,16 @@ models first, and the layers below know nothing about runs. Only small files are
 
 import logging
 import shlex
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from raylm.config.base import ConfigT, Mark
 from raylm.config.names import map_marked
 from raylm.config.shared import RopeConfig
-from raylm.errors import ModelError, NotExportedError, RunDirError, StorageError
+from raylm.errors import ModelError, NotExportedError, RaylmError, RunDirError, StorageError
 from raylm.models.export.probe import Probe, read_probe
 from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
 from raylm.models.files.folder import is_adapter, read_json
@@ -26,9 +27,8 @@ from raylm.runs.fingerprint import fingerprint_adapter, fingerprint_model
 from raylm.runs.metrics import read_start_time
 from raylm.runs.parents import PARENT_FOLDERS
 from raylm.runs.run_dir import MARKER
-from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_basename, get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
-from raylm.storage.urls import is_server_url
 from raylm.user_code.imports import is_object_name
 from raylm.utils.display import shorten_paths, warn_once
 
@@ -73,7 +73,7 @@ def resolve_starting_model(model: ResolvedModel) -> ResolvedModel:
         ModelError: One of them is unknown, deleted or replaced.
     """
     gone = ModelError(format_path(model.name), "the model that it started from is gone or has changed.")
-    if model.base is None or is_server_url(model.base):  # a run's files must not choose where rows are sent
+    if model.base is None:
         raise gone
     adapter = None
     run = parse_path(model.run) if model.run else None
@@ -118,7 +118,8 @@ def _find_model_folder(path: AnyPath) -> AnyPath | None:
         return path if path.is_file() else None
     for folder in (path, *(path / name for name in _MODEL_FOLDERS)):
         if any((folder / file).is_file() for file in MODEL_CONFIGS):
-            return parse_path(to_location(folder))  # follows a sweep's link to its best trial
+            # A sweep's link leads to its best run, but a link to a larger disk would lead out of the run.
+            return folder.parent.resolve() / folder.name if isinstance(folder, Path) else folder
     for run, step in ((path, None), (path / "best", "best")):
         if (run / "checkpoints").is_dir():
             remedy = f"Export it first: {_format_export_command(run, step)}"
@@ -132,6 +133,8 @@ def _read_model(name: str, folder: AnyPath, location: str) -> ResolvedModel:
         with (folder / "adapter_config.json").open("rb") as stream:
             peft_config = read_adapter_config(stream, format_path(name))
         base = peft_config.get("base_model_name_or_path")
+        if not (isinstance(base, str) and _may_follow(base, folder)):
+            base = None
         model = ResolvedModel(name, None, location, base, peft_config.get("revision"))
     probe = read_probe(folder)
     run = folder.parent
@@ -169,10 +172,13 @@ def _find_parent(run: AnyPath, attempt: Attempt, setting: str, fingerprint: Call
     """Returns the model or adapter that a run started from, or the run's links to it if the original has changed."""
     section, name = setting.split(".")
     original: str = attempt.settings[section][name]
-    if not Path(original).is_absolute():
+    if not _may_follow(original, run):
+        return None
+    is_stored_run = bool(get_scheme(original) and attempt.ancestors)
+    if not (Path(original).is_absolute() or is_stored_run):  # published models aren't replaced, and are slow to check
         return original
     for location in (original, to_location(run / PARENT_FOLDERS[setting])):
-        with suppress(ModelError, OSError):
+        with suppress(ModelError, StorageError, OSError):
             if fingerprint(location) == attempt.fingerprint.get(setting):
                 return location
     return None
@@ -187,14 +193,28 @@ def _list_ancestors(own_run: Ancestor) -> tuple[Ancestor, ...]:
     return (own_run, *(_locate(ancestor, [run.parent]) for ancestor in earlier))
 
 
-def _locate(ancestor: Ancestor, folders: Iterable[AnyPath]) -> Ancestor:
+def _locate(ancestor: Ancestor, folders: Sequence[AnyPath]) -> Ancestor:
     """Looks for a run where it used to be, and then in `folders`, since runs are often moved together."""
-    with suppress(StorageError):
-        recorded = parse_path(ancestor.location)
-        for run in (recorded, *(folder / recorded.name for folder in folders)):
-            if _identify_run(run) == ancestor.started:
-                return Ancestor(to_location(run), ancestor.started)
+    name = get_basename(ancestor.location)
+    runs = [folder / name for folder in folders]
+    if _may_follow(ancestor.location, folders[0]):
+        with suppress(RaylmError):
+            runs.insert(0, parse_path(ancestor.location))
+    for run in runs:
+        if _identify_run(run) == ancestor.started:
+            return Ancestor(to_location(run), ancestor.started)
     return replace(ancestor, is_gone=True)
+
+
+def _may_follow(location: str, source: AnyPath) -> bool:
+    """Returns whether a location that was read from `source` is safe to open. Someone else's files must not name a
+    server or a storage endpoint, which would get the user's rows or credentials."""
+    if not get_scheme(location):
+        return True
+    return get_scheme(location) in ARROW_SCHEMES and urlsplit(location).query in (
+        "",
+        urlsplit(to_location(source)).query,
+    )
 
 
 def _identify_run(folder: AnyPath) -> float | None:

@@ -32,7 +32,7 @@ from raylm.training.resolve import resolve
 from raylm.training.result import TrainResult, report_finished_run, report_run
 from raylm.training.resume.copies import copy_into_run
 from raylm.training.resume.point import name_output_in_advice
-from raylm.training.resume.start import begin_attempt, check_resume, is_finished
+from raylm.training.resume.start import begin_attempt, check_resume, is_finished, link_parents
 
 logger = logging.getLogger(__name__)
 
@@ -88,7 +88,7 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
         job = begin_attempt(resolved, run, resume_point, data, resources, fit.config if fit else None)
         if not resume_point.checkpoint and not replay:
             note_small_dataset(config, round(sum(data.table.count_examples()) * data.scale))
-        job = replace(job, start_time=start_time, replay=replay)
+        job = replace(link_parents(resolved, job), start_time=start_time, replay=replay)
         stack.enter_context(keep_history_stored(run))
 
         with send_metrics(job.config, run.path):

@@ -1,5 +1,6 @@
 """Prepares a sweep's data once for all trials, and makes sure that they're all scored on the same rows and tokens."""
 
+import logging
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,6 +18,8 @@ from raylm.training.resume.fingerprint import fingerprint_inputs
 from raylm.training.resume.score_name import digest_scored_rows
 from raylm.tuning.space import Settings, format_settings
 from raylm.tuning.trial_configs import Samples
+
+logger = logging.getLogger(__name__)
 
 _MAX_DATASETS = 16
 """Datasets that stay in memory. Trials read any others from the cache."""
@@ -45,6 +48,9 @@ class SweepData:
         """If the batch size is searched, the `auto` epochs for all trials. Larger batches would otherwise get more."""
         varies_batch_size = len({resolved.config.training.global_batch_size for _, resolved in samples}) > 1
         self._scored_rows = ""
+        self._parents = {model.name: model for _, run in samples for model in run.parents.values() if model.run}
+        for parent in self._parents.values():  # with links in every trial, a copy of the sweep would be huge
+            logger.info("this sweep needs %s, so don't replace or delete it yet", parent)
         self._fingerprints: list[tuple[TrainConfig, dict[str, str]]] = []
         for settings, resolved in samples:
             key = compute_data_key(resolved.config)
@@ -76,6 +82,7 @@ class SweepData:
 
     def load(self, settings: Settings, resolved: ResolvedRun, folder: Path, scratch: Path) -> PreparedData:
         """Returns a trial's data, like `prepare_data`. Raises ConfigError if its score wouldn't be comparable."""
+        self._check_parents(resolved)
         key = compute_data_key(resolved.config)
         config = replace_auto(resolved.config, global_batch_size=self._batch_size, num_epochs=self._num_epochs)
         resolved = replace(resolved, config=config)
@@ -85,6 +92,13 @@ class SweepData:
             data = prepare_data(resolved, folder, scratch)
         self._check_rows(settings, resolved.config, data)
         return data
+
+    def _check_parents(self, resolved: ResolvedRun) -> None:
+        for setting, now in resolved.parents.items():
+            before = self._parents.get(now.name, now)
+            if (before.step, before.ancestors[:1]) != (now.step, now.ancestors[:1]):
+                problem = f"{before} was replaced during the sweep, so later trials can't be ranked with earlier ones."
+                raise ConfigError(setting, problem, "Export that step again, or start a new sweep.")
 
     def _check_rows(self, settings: Settings, config: TrainConfig, data: PreparedData) -> None:
         metric = config.checkpoint.metric

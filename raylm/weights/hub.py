@@ -5,7 +5,7 @@ import logging
 from raylm.errors import ModelError, first_line
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.files.folder import list_code_files, list_model_files
-from raylm.models.files.licenses import list_licenses
+from raylm.models.files.licenses import is_own_file, list_licenses
 from raylm.runs.resolve import resolve_model
 from raylm.weights.source import resolve_source_folder
 
@@ -30,7 +30,7 @@ def upload_model(model: str, repository: str) -> str:
         if api.repo_exists(repository):
             logger.info("%s already exists: replacing its weights in a new commit", repository)
         url = api.create_repo(repository, private=True, exist_ok=True)
-        paths = [*list_model_files(folder), *list_code_files(folder), *list_licenses(folder)]
+        paths = [*list_model_files(folder), *list_code_files(folder), *filter(is_own_file, list_licenses(folder))]
         api.upload_folder(
             folder_path=folder,
             repo_id=url.repo_id,

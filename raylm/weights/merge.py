@@ -122,13 +122,11 @@ def _measure_adapter(
 ) -> Probe:
     """Returns the log-probabilities of base and adapter before they are merged.
 
-    The probe names the adapter's run unless they differ from its trainer's.
-
     Args:
         peaks: See `record_peaks`.
     """
     saved = read_probe(folder)
-    origin = replace(saved, is_quick=False) if saved and saved.is_quick else Probe([], [], [])
+    origin = saved.keep_origin() if saved else Probe([], [], [])
     if saved and saved.explain_unusable():
         saved = None
     prompts = saved.prompts if saved else make_probe_prompts(tokenizer)

@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 import raylm
+from raylm.config.ui import UiConfig
 from raylm.models.export.probe import read_probe
 from raylm.runs.resolve import resolve_model
+from raylm.ui.commands.spec import build_spec
 from tests.support import in_process
 from tests.support.stages import configure_dpo, configure_sft
 
@@ -35,6 +37,7 @@ def test_a_run_resumes_on_its_old_parent_after_that_was_overwritten(
     assert base_log_probs == pytest.approx(old_log_probs, abs=1e-4)
     assert base_log_probs != pytest.approx(read_probe(sft / "export").written, abs=1e-4)
     assert resolve_model(str(dpo)).base == f"{dpo}/parent-export"
+    assert build_spec(UiConfig(folder=str(tmp_path)), "evaluate", "dpo").base == f"{dpo}/parent-export"
     assert "parent-export" not in (dpo / "config.yaml").read_text() + (dpo / "export/README.md").read_text()
 
     result = raylm.evaluate(dpo, data=tmp_path / "chats.jsonl", output=tmp_path / "scores", sample_completions=0)

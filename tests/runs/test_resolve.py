@@ -1,7 +1,10 @@
 """A name stands for one model, which knows its step and the runs it descends from."""
 
+import json
+import select
 import shlex
 import shutil
+import socket
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,12 +14,15 @@ import raylm
 from raylm.cli.entry import main
 from raylm.config.load import load_config
 from raylm.config.search_space import DimensionConfig
-from raylm.config.serving import ServeConfig
+from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError, NotExportedError
+from raylm.models.export.probe import Probe
 from raylm.models.resolved import ResolvedModel
 from raylm.runs.resolve import resolve_model, resolve_models
+from raylm.serving.lora.checks import resolve_adapters
 from raylm.tuning.space import find_active_dimension
+from raylm.utils.display import warn_once
 from tests.support import in_process
 from tests.support.stages import StopAtStepThree, configure_dpo, configure_sft
 
@@ -151,3 +157,35 @@ def test_a_sweep_on_a_run_suggests_rates_for_its_width(runs: Path) -> None:
         return find_active_dimension([DimensionConfig(suggested=True)], values)
 
     assert suggest(runs / "sft") == suggest(runs / "sft/export") != suggest(runs / "missing")
+
+
+def test_a_strangers_files_cannot_name_an_endpoint(runs: Path, tmp_path: Path) -> None:
+    adapter = shutil.copytree(runs / "sft/adapter", tmp_path / "shared")
+    with socket.create_server(("127.0.0.1", 0)) as trap:
+        url = f"s3://bucket/run?region=a&scheme=http&endpoint_override=127.0.0.1:{trap.getsockname()[1]}"
+        Probe([], [], [], run=url, started=1).write(adapter)
+        for base, expected in ((url, None), ("http://host#name", None), ("s3://bucket/base", "s3://bucket/base")):
+            (adapter / "adapter_config.json").write_text(json.dumps({"base_model_name_or_path": base}))
+            model = resolve_model(str(adapter))
+            assert (model.base, model.ancestors[0].is_gone) == (expected, True)
+        assert select.select([trap], [], [], 0)[0] == []
+
+
+def test_an_export_on_a_larger_disk_still_belongs_to_its_run(dpo_copy: Path, tmp_path: Path) -> None:
+    (dpo_copy / "export").symlink_to((dpo_copy / "export").rename(tmp_path / "elsewhere"))
+    assert resolve_model(str(dpo_copy)).newer_step == 3
+
+
+def test_new_tokens_keep_the_ancestors_but_not_a_linked_license(dpo_copy: Path, runs: Path, tmp_path: Path) -> None:
+    (tmp_path / "private").write_text("a key")
+    (dpo_copy / "export/LICENSE").symlink_to(tmp_path / "private")
+    (dpo_copy / "export/NOTICE").write_text("a notice")
+    extended = Path(raylm.extend_vocabulary(dpo_copy, tokens="<sum>", output=tmp_path / "extended").output)
+    assert [run.location for run in resolve_model(str(extended)).ancestors] == [str(dpo_copy), f"{runs}/sft"]
+    assert [(extended / name).exists() for name in ("LICENSE", "NOTICE")] == [False, True]
+
+
+def test_a_server_for_a_folder_of_runs_warns_too(runs: Path, caplog: pytest.LogCaptureFixture) -> None:
+    warn_once.cache_clear()
+    resolve_adapters(ModelArgs(model=f"{runs}/sft/export", adapters=str(runs)))
+    assert [record.name for record in caplog.records] == ["raylm.runs.resolve"]

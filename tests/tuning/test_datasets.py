@@ -5,10 +5,13 @@ from typing import Any
 
 import pytest
 
+import raylm
 from raylm.errors import ConfigError
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.run import outline_sweep
+from tests.support import in_process
 from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.stages import configure_sft
 from tests.tuning.support import load_sweep
 
 HELD_OUT = {"data.eval": [], "data.eval_ratio": 0.3}
@@ -114,3 +117,23 @@ def test_a_shuffled_trial_does_not_reuse_the_windows_of_an_unshuffled_one(
     for settings, run in samples:
         dataset = data.load(settings, run, tmp_path / "trial", tmp_path).dataset
         assert dataset.settings.config.shuffle == settings["data.shuffle"]
+
+
+def test_a_trial_fails_if_the_run_that_it_starts_from_was_exported_again(
+    sweep: dict[str, Any], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    sft = in_process.train(configure_sft(tiny_model_dir, tmp_path / "sft"), ["checkpoint.interval_steps=1"])
+    sweep["base"]["model.path"] = sft.run_dir
+    configs = load_sweep(sweep)
+    samples = configs.check()
+    data = SweepData(samples, tmp_path)
+    settings = samples[0][0]
+
+    def start_trial() -> None:
+        data.load(settings, configs.check_trial(configs.build(0, settings), settings), tmp_path / "trial", tmp_path)
+
+    start_trial()
+    raylm.export(sft, 1)
+    with pytest.raises(ConfigError) as raised:
+        start_trial()
+    assert raised.value.where == "model.path"

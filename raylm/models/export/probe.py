@@ -111,6 +111,10 @@ class Probe:
         """Writes the file into the folder of a model or adapter."""
         write_atomically(folder / PROBE_FILE, json.dumps(asdict(self)))
 
+    def keep_origin(self) -> "Probe":
+        """Returns a probe that only names the run and the step, for a changed copy of the model."""
+        return Probe([], [], [], run=self.run, started=self.started, step=self.step, last_step=self.last_step)
+
     def explain_unusable(self) -> str | None:
         """Returns why no engine can be compared with this probe, or None."""
         if self.is_quick:

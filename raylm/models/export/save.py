@@ -22,7 +22,7 @@ from raylm.models.export.shards import iterate_unique_tensors, write_model
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import fetch_model_files, get_loaded_commit, hide_progress_bars, write_model_folder
 from raylm.models.files.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
-from raylm.models.files.licenses import LICENSE_FILES, copy_licenses
+from raylm.models.files.licenses import LICENSE_FILES, copy_licenses, is_own_file
 from raylm.models.load import read_stored_dtype
 from raylm.models.lora.base_model import BASE_FILE, sample_base
 from raylm.models.tokenizer import load_tokenizer
@@ -109,7 +109,7 @@ def copy_base_files(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrain
         copy_processor(base, commit, folder)
     source = Path(_download_base_files(base, commit) if commit and not Path(base).is_dir() else base)
     copy_licenses(source, folder)
-    files = [file for pattern in _VOCABULARY_FILES for file in source.glob(pattern) if file.is_file()]
+    files = [file for pattern in _VOCABULARY_FILES for file in source.glob(pattern) if is_own_file(file)]
     if tokenizer is None or not files:
         return
     with suppress(ModelError):  # merging uses the adapter's tokenizer, so the base's doesn't have to load

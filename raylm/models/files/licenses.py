@@ -23,9 +23,16 @@ def list_licenses(folder: PathT) -> list[PathT]:
 
 def copy_licenses(source: Path, target: Path) -> None:
     """Copies the licenses from one model folder to another."""
-    copies = [shutil.copyfile(file, target / file.name) for file in sorted(list_licenses(source))]
+    copies = [shutil.copyfile(file, target / file.name) for file in sorted(list_licenses(source)) if is_own_file(file)]
     if copies:
         (target / _RECORD_FILE).write_text(json.dumps({file.name: _digest(file) for file in copies}))
+
+
+def is_own_file(file: Path) -> bool:
+    """Returns whether a model's file is safe to publish. A link out of its folder could lead to a private file, except
+    in the Hub's cache, where every file links to a blob."""
+    folder = file.parent.resolve()
+    return file.is_file() and file.resolve().parent in (folder, folder.parent.parent / "blobs")
 
 
 def list_copied_licenses(folder: PathT) -> list[PathT]:

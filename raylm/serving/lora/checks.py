@@ -19,9 +19,11 @@ from raylm.models.lora.files import (
     read_linear_shapes,
     round_up_lora_rank,
 )
+from raylm.runs.resolve import resolve_model
 from raylm.serving.engine_check import describe_template_mismatch
 from raylm.serving.lora.store import AdapterStore
 from raylm.storage.filesystem import describe_io_error, format_path
+from raylm.storage.remote_path import parse_path, to_location
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +67,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     An unservable `adapter` is an error. In `adapters`, it's skipped with a warning, unless no adapter matches the
     model's shapes. An adapter that fits but was trained on another model is always an error.
 
-    Runs in `adapters` can raise the rank, but never cause an error or warning here, because a folder of runs usually
+    Runs in `adapters` can raise the rank, but never cause an error here, because a folder of runs usually
     spans several base models. Each run is checked when it's requested.
 
     Raises:
@@ -93,7 +95,9 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
 
     def find_run_rank(name: str) -> int | None:
         with suppress(ModelError, OSError, StorageError):
-            return store.check(name, linear_shapes, max_rank)
+            rank = store.check(name, linear_shapes, max_rank)
+            resolve_model(to_location(parse_path(str(args.adapters)) / name))  # warns if training went on
+            return rank
         return None
 
     where = f"adapters {format_path(str(args.adapter or args.adapters))}"

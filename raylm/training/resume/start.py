@@ -139,11 +139,16 @@ def begin_attempt(
     _clear_outdated_windows(job, len(data.dataset.windows))
     write_piece_list(run, data.dataset)
     data.write_summary(run, data.report)
+    EventsWriter(run.path).write(Phase.STARTING_WORKERS)
+    return job
+
+
+def link_parents(resolved: ResolvedRun, job: WorkerJob) -> WorkerJob:
+    """Returns a job that reads its own links to any run that it starts from (runs/parents.py)."""
     for setting, parent in resolved.parents.items():
         if parent.run:
-            link_parent(run.store, setting, parent.name)
-    EventsWriter(run.path).write(Phase.STARTING_WORKERS)
-    return replace(job, config=use_links(job.config, run.path))
+            link_parent(job.run.store, setting, parent.name)
+    return replace(job, config=use_links(job.config, job.run.path))
 
 
 def _stays_stopped(reason: str | None, last: Attempt, attempt: Attempt) -> bool:

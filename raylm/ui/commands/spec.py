@@ -14,7 +14,9 @@ from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import ErrorReport, RunDirError
 from raylm.models.export.probe import read_probe
+from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step
+from raylm.runs.resolve import resolve_model
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, check_no_link
 from raylm.ui.folder import locate
@@ -74,6 +76,8 @@ def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpe
         base = _StoredBase.model_validate(read_yaml(run.path / CONFIG_FILE))
     except ValidationError:
         raise RunDirError(run_name, f"has a {CONFIG_FILE} that names no base model.") from None
+    if name != "export" and (run.path / ATTEMPTS_FILE).is_file():  # its base may have been replaced since
+        base.path = resolve_model(str(run.path)).base or ""
     is_local = base.path.startswith("/") and "$" not in base.path and os.path.exists(base.path)
     is_on_hub = _HUB_ID.fullmatch(base.path) and _REVISION.fullmatch(base.revision or "main")
     return CommandSpec(
@@ -109,7 +113,7 @@ def describe_export_lag(run: RunDir) -> str:
 
 def _check_links(folder: Path, run: RunDir, name: CommandName) -> None:
     """Raises RunDirError if a link could make a command read or replace files outside the run."""
-    patterns = ("*", "export/**/*", "adapter/**/*", ".*/*")  # hidden folders are left by interrupted exports
+    patterns = ("*", "export/**/*", "adapter/**/*", "parent-*/**/*", ".*/*")  # interrupted exports are hidden
     paths = [path for pattern in patterns for path in run.path.glob(pattern)]
     if name == "evaluate":
         output = locate_evaluation(folder, run)
