@@ -55,7 +55,8 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
     """Constraint for the completions: {json: SCHEMA}, {regex: PATTERN}, {choice: [TEXT, …]} or {grammar: EBNF}."""
 
     batch_size: int = Field(default=64, ge=1)
-    """Rows to send to an engine and write out at a time. Each engine keeps several batches in flight."""
+    """Rows to send to an engine and write out at a time. Each engine keeps several batches in flight. For a server,
+    set `concurrency` instead."""
 
     @model_validator(mode="after")
     def check_settings(self) -> Self:

@@ -106,7 +106,7 @@ def _locate_starting_model(config: EvaluateConfig, new: EnginePlan) -> EnginePla
     try:
         start = resolve_starting_model(new.model)
         changes = {"model": start.base, "adapter": start.adapter, "revision": start.base_revision}
-        old = locate_engine(config.model_copy(update=changes))
+        old = locate_engine(config.model_copy(update={**changes, "rope": config.rope or new.model.rope}))
         return old if _is_reward_model(old.config) == _is_reward_model(new.config) else None
     except RaylmError as error:
         warn_once(logger, f"No comparison, unless you set against. {error.where}: {error.problem}")

@@ -18,7 +18,7 @@ from raylm.config.data import SourceConfig
 from raylm.config.evaluation import JudgeConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.templates.reasoning import get_final_answer, split_reasoning
-from raylm.engines.generation.client import strip_url_secrets
+from raylm.engines.generation.client import identify_served_model, strip_url_secrets
 from raylm.engines.generation.protocol import Completion, Engine, Refusal, Request, make_row_sampling
 from raylm.errors import DataError
 from raylm.evaluation.statistics import compute_mcnemar_p_value
@@ -121,7 +121,7 @@ def run_judge(config: JudgeConfig) -> JudgeResult:
     judge = config.model_copy(update={"model": model, "revision": plan.config.revision, "old": "", "new": ""})
     fingerprint = fingerprint_inference(judge, list(filter(None, (model, plan.config.adapter))), files)
     if config.is_server:
-        fingerprint["settings"]["model"] = model
+        fingerprint["settings"]["model"] = identify_served_model(config)
     with ResultLog(config.output, fingerprint, overwrite=config.overwrite) as result_log:
         if not result_log.is_finished:
             with open_engine(plan) as engine:

@@ -57,10 +57,10 @@ class Measurement:
         self._generate()
         results = {}
         for job, completions in self._completions.items():
-            results[job] = _finish(job, grade_job(self._config, self._plan.config, job, completions))
+            results[job] = self._finish(job, grade_job(self._config, self._plan.config, job, completions))
         self._score()
         for job, scores in self._scores.items():
-            results[job] = _finish(job, [scores.rows[row] for row in job.ids])
+            results[job] = self._finish(job, [scores.rows[row] for row in job.ids])
         return {job.name: results[job] for job in self._jobs}
 
     def forget_server(self) -> None:
@@ -69,11 +69,18 @@ class Measurement:
             for entry in (*self._completions.values(), *self._scores.values()):
                 entry.clear()
 
+    def _finish(self, job: Job, lines: Sequence[RowResult]) -> list[RowResult]:
+        if all("error" in line for line in lines):
+            (self._completions if job.is_generative else self._scores)[job].clear()  # the cause may be temporary
+            raise DataError(f"task {job.name}", f"no row could be scored: {lines[0]['error']} ({self._candidate.name})")
+        return [{**line, "row_digest": job.digests[line["id"]]} for line in lines]
+
     def _open_cache(self, job: Job, value_type: TypeAdapter[ValueT]) -> CacheEntry[ValueT]:
         is_chat = job.task is None or job.task.chat
         model = compute_model_key(self._plan.config, generates=job.is_generative, is_chat=is_chat)
         rows = build_requests(self._config, job) if job.is_generative else job.compute_scoring_key(self._config)
-        return CacheEntry(self._config.output, value_type, model, rows)
+        served_name = self._candidate.name if self._plan.config.is_server else None  # the URL may not have it
+        return CacheEntry(self._config.output, value_type, model, served_name, rows)
 
     def _generate(self) -> None:
         pending = [
@@ -149,9 +156,3 @@ class _Progress:
         self._rows += rows
         self._tokens += tokens
         self._logger.update(self._rows, self._tokens, 0, time.monotonic() - self._start_time)
-
-
-def _finish(job: Job, lines: Sequence[RowResult]) -> list[RowResult]:
-    if all("error" in line for line in lines):
-        raise DataError(f"task {job.name}", f"no row could be scored: {lines[0]['error']}")
-    return [{**line, "row_digest": job.digests[line["id"]]} for line in lines]

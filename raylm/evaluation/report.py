@@ -334,8 +334,8 @@ def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
 def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, str]]]:
     """Returns the models' answers side by side for each task. Wrong answers come first, then the largest changes.
 
-    An answer is a choice, a completion, or the part of it that a pattern extracts. Choices are listed only if they have
-    changed, after the generative tasks.
+    An answer is a choice, a completion, or the part of it that a pattern extracts. Questions that both models got right
+    are left out, and choices come after the generative tasks.
 
     Args:
         models: Name -> results, the new model last.
@@ -349,7 +349,7 @@ def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, s
         after = {line["id"]: line for line in new[task] if "answer" in line}
         changes = {row: _get_score(after[row]) - _get_score(before[row]) for row in after if row in before}
         if len(models) > 1 and any("correct" in line for line in after.values()):
-            changes = {row: change for row, change in changes.items() if change}
+            changes = {row: change for row, change in changes.items() if change or not after[row]["correct"]}
         shown[task] = []
         for row in sorted(changes, key=lambda row: _rank_answer(after[row], changes[row]))[:_SHOWN_ROWS]:
             cells = {
@@ -395,6 +395,8 @@ def _describe_change(line: RowResult, change: float) -> str:
     if "chrf" in line:
         return f"chrF {change:+.4g}"
     if "correct" in line:
+        if not change:
+            return "still wrong"
         return "now correct" if change > 0 else "now wrong"
     return f"loss {-change:+.4g} nats"
 

@@ -4,7 +4,8 @@ Each model's results and each report get a folder that's named after its content
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,6 +14,7 @@ from raylm.cluster.connection import connect_when_needed
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
 from raylm.engines.generation.client import strip_url_secrets
+from raylm.errors import RaylmError
 from raylm.evaluation.candidates import Candidate, inspect_model, locate_models, plan_candidates
 from raylm.evaluation.duplicates import (
     DuplicateReport,
@@ -131,7 +133,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     # Compute what isn't cached, one model at a time.
     measurements = [Measurement(config, candidate, jobs) for candidate in candidates]
     folders = []
-    with connect_when_needed(config.cluster_address, num_cpus=count_local_cpus(config)):
+    with connect_when_needed(config.cluster_address, num_cpus=count_local_cpus(config)), _advise_resume(config):
         for candidate, measurement in zip(candidates, measurements, strict=True):
             folders.append(_save_results(config, candidate, jobs, measurement.run()))
     for measurement in measurements:
@@ -172,6 +174,17 @@ def compare_folders(
     unused = find_unused(models)
     check = check_results(results, unused)
     return EvaluationResult(results, locations, str(report), collect_answers(models), unused, check, duplicates)
+
+
+@contextmanager
+def _advise_resume(config: EvaluateConfig) -> Iterator[None]:
+    """Warns after a failure that simply repeating the command would discard a server's answers."""
+    try:
+        yield
+    except (RaylmError, KeyboardInterrupt):
+        if config.has_server and not config.resume:
+            logger.warning("To keep the server's answers so far, add resume=true when you run this again.")
+        raise
 
 
 def _save_results(config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job], results: Results) -> Path:

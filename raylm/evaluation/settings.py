@@ -35,6 +35,8 @@ def add_run_defaults(config: EvaluateConfig, model: ResolvedModel | None) -> Eva
     data_config = _read_run_data(model)
     if data_config is None or not data_config.eval:
         remedy = "Pass test rows with data=FILE, or train with data.eval_ratio=0.1 to hold some out. Or set tasks."
+        if data_config and data_config.eval_ratio:  # only conversations, text and pairs are saved
+            remedy = "Pass test rows with data=FILE, or set tasks."
         raise ConfigError("raylm evaluate", "has nothing to measure.", remedy)
     warn_about_job_files(source.path for source in data_config.eval)
     run_settings = {"data": data_config.eval, **get_row_settings(data_config)}

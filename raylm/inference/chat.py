@@ -132,7 +132,7 @@ def _open_model(config: ChatConfig, key: str, stack: ExitStack) -> _OpenModel:
 
     free_chat_model()  # before the plan measures the free memory
     with hide_transformers_warnings():
-        (plan,) = plan_engines([config], GenerationLoad())
+        (plan,) = plan_engines([config], GenerationLoad(is_interactive=True))
     if not plan.in_process:
         return _OpenModel(plan, stack.enter_context(open_engine(plan)))
     log_loading(plan)

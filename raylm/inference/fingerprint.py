@@ -15,6 +15,7 @@ from raylm.config.base import BaseConfig
 from raylm.config.engine import ENGINE_CAPACITY_KEYS
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.data.sources.resolve import SourceFile
+from raylm.engines.generation.server_backend import select_body_options
 from raylm.runs.changes import list_changes
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
 from raylm.storage.filesystem import format_path
@@ -62,6 +63,8 @@ def fingerprint_inference(
         settings["engine"] = {
             key: value for key, value in settings["engine"].items() if key not in ENGINE_CAPACITY_KEYS
         }
+    if "request_options" in settings:  # headers can hold keys
+        settings["request_options"] = select_body_options(settings["request_options"])
     engine = settings.get("engine", {})
     versions = {path: fingerprint_content(Model(path, settings.get("revision"))) for path in models}
     unknown = [path for path in models if versions[path] == UNKNOWN]

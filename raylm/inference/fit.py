@@ -63,6 +63,8 @@ def fit_models(
     room = _measure_room(hardware, last, is_here=is_here)
     allows_vllm = can_split and last.backend != "transformers" and not (is_here and explain_missing_vllm())
     trained = [_as_trained(model, config) for model, config in zip(models, configs, strict=True)]
+    if configs[0].model == trained[-1].model and len(configs) > 1:  # an earlier stage, whose export was the base
+        trained[0] = configs[0]
     in_4bit = last.load_in_4bit is True
     preferred = _set_precision(trained if in_4bit else configs, has_bf16, in_4bit=in_4bit, keep_update=not in_4bit)
     qlora_bases = {model.base for model in models if model.is_qlora and model.adapter}
@@ -75,7 +77,7 @@ def fit_models(
         if any(config.adapter for config in trained):
             forms += [_measure(_set_precision(trained, has_bf16, keep_update=keep)) for keep in (True, False)]
         is_too_large = forms[-1].weight_bytes > _WEIGHT_SHARE * room
-        if is_too_large and allows_vllm and (split := _split(forms[0], hardware, room)):
+        if is_too_large and allows_vllm and (split := _split(forms, hardware, room)):
             return split
         has_qlora = any(model.is_qlora and config.adapter for model, config in zip(models, trained, strict=True))
         if has_qlora and last.load_in_4bit == "auto":
@@ -129,7 +131,8 @@ def _read_config(config: InferenceConfig) -> dict[str, Any]:
 
 
 def _needs_vllm(config: InferenceConfig, qlora_bases: Collection[str | None]) -> bool:
-    if config.engine or config.backend == "vllm":
+    """Returns whether only vLLM knows how much memory the model takes."""
+    if has_own_layout(config.engine) or config.engine.get("quantization"):
         return True
     if config.model in qlora_bases:  # such as gpt-oss, which is published quantized while its export isn't
         return False
@@ -224,13 +227,15 @@ def _fits_on_a_node(form: _Form, hardware: Hardware, room: float) -> bool:
     return form.weight_bytes <= _WEIGHT_SHARE * room * max(hardware.total_gpus, default=0)
 
 
-def _split(form: _Form, hardware: Hardware, room: float) -> list[InferenceConfig] | None:
-    """Returns the settings with enough tensor parallelism, or None if the GPUs or the models don't allow it."""
-    if not _fits_on_a_node(form, hardware, room):
-        return None
-    configs = [_add_split(config, hardware) for config in form.configs]
-    size = max(config.engine.get("tensor_parallel_size", 1) for config in configs)
-    return configs if form.weight_bytes <= _WEIGHT_SHARE * room * size else None
+def _split(forms: Sequence[_Form], hardware: Hardware, room: float) -> list[InferenceConfig] | None:
+    """Returns the first form that fits with tensor parallelism, or None if the GPUs or the models don't allow it."""
+    for form in forms:
+        if _fits_on_a_node(form, hardware, room):
+            configs = [_add_split(config, hardware) for config in form.configs]
+            size = max(config.engine.get("tensor_parallel_size", 1) for config in configs)
+            if form.weight_bytes <= _WEIGHT_SHARE * room * size:
+                return configs
+    return None
 
 
 def _advise(form: _Form, hardware: Hardware, room: float) -> str:

@@ -27,7 +27,7 @@ from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.engines.generation.client import get_concurrency, strip_url_secrets
+from raylm.engines.generation.client import get_concurrency, identify_served_model, strip_url_secrets
 from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
@@ -45,7 +45,14 @@ from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.generate_stage import PROMPTS, BatchGenerator, GeneratedBatch, GenerateStage
 from raylm.inference.launch import count_local_cpus, log_loading, make_actor_options, open_engine
 from raylm.inference.output import check_output, locate_output, read_output_dataset, read_output_rows
-from raylm.inference.plan import MAX_SMALL_REQUESTS, EnginePlan, GenerationLoad, check_settings_apply, plan_engines
+from raylm.inference.plan import (
+    MAX_SMALL_REQUESTS,
+    EnginePlan,
+    GenerationLoad,
+    check_settings_apply,
+    locate_engine,
+    plan_engines,
+)
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import resolve_model_folder
@@ -139,7 +146,9 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     load = _measure_load(config, files)
     (plan,) = plan_engines([config], load)
     config = config.model_copy(update=dict(plan.config))
-    if not config.is_server:
+    if config.is_server:  # each answer is saved as it arrives, since it may have cost money
+        config = config.model_copy(update={"batch_size": 1})
+    else:
         folder = resolve_model_folder(config.model)
         rope_overrides = load_rope_overrides(folder, config.rope, config.engine_arguments)
         check_lengths(folder, config.max_model_len, config.engine, rope_overrides, max_tokens=config.max_tokens)
@@ -208,14 +217,14 @@ def _measure_load(config: GenerateConfig, files: Sequence[SourceFile]) -> Genera
 
 
 def _fingerprint(config: GenerateConfig, job: CheckedGeneration) -> dict[str, Any]:
-    """Covers the user's settings and the files that are loaded. The job may resume on other hardware."""
-    planned = job.config
-    files = planned.model_dump(include={"model", "adapter", "revision", "load_in_4bit"})
-    models = [] if config.is_server else list(filter(None, (planned.model, planned.adapter)))
-    fingerprint = fingerprint_inference(config.model_copy(update=files), models, job.files, config.prompts)
+    """Covers the model as the user named it, since the job may resume on hardware that fits another form of it."""
     if config.is_server:
-        fingerprint["settings"]["model"] = strip_url_secrets(config.model)
-    return fingerprint
+        fingerprint = fingerprint_inference(config, [], job.files, config.prompts)
+        fingerprint["settings"]["model"] = identify_served_model(config)
+        return fingerprint
+    files = locate_engine(config).config.model_dump(include={"model", "adapter", "revision"})
+    models = list(filter(None, (files["model"], files["adapter"])))
+    return fingerprint_inference(config.model_copy(update=files), models, job.files, config.prompts)
 
 
 def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:
@@ -254,13 +263,13 @@ def _generate_from_driver(job: CheckedGeneration, result_log: ResultLog) -> Gene
     with open_engine(job.plan) as engine:
         generator = BatchGenerator(engine, config, job.files)
         if config.is_server:
-            yield from _overlap_batches(generator, batches, 2 + math.ceil(get_concurrency(config) / config.batch_size))
+            yield from _overlap_batches(generator, batches, get_concurrency(config))
         else:
             yield from map(generator.generate, batches)
 
 
 def _overlap_batches(generator: BatchGenerator, batches: Iterator[RowBatch], limit: int) -> Iterator[GeneratedBatch]:
-    """Keeps `limit` batches under way, so that a server isn't idle while one waits for its slowest row."""
+    """Keeps `limit` batches under way, and starts the next as soon as one ends."""
     finished: SimpleQueue[GeneratedBatch | BaseException] = SimpleQueue()
     num_running = 0
     with ThreadPool(limit) as pool:  # after Ctrl-C, Python would wait for a ThreadPoolExecutor's running requests

@@ -152,8 +152,12 @@ class _RemoteEngine:
         with self._stream_lock, self._explain_death():
             get_results([actor.start_stream.remote(request)])
             try:
-                while (part := get_results([actor.read_stream.remote()])[0]) is not None:
-                    yield part
+                parts = iter(lambda: get_results([actor.read_stream.remote()])[0], None)
+                if first := next(parts, None):
+                    yield first
+                    yield from parts
+                else:  # the actor's own warning stays in its log
+                    logger.warning("the reply is empty: if the model was still thinking, raise max_tokens")
             finally:
                 actor.close_stream.remote()
 

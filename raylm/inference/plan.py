@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
-from raylm.cluster.connection import connect_to_ray, is_local, uses_local_ray
+from raylm.cluster.connection import connect_to_ray, list_other_nodes, uses_cluster
 from raylm.cluster.hardware import find_hardware
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import should_use_gpus
@@ -42,12 +42,14 @@ class GenerationLoad:
         num_tokens: The sum of the requests' `max_tokens`.
         vllm_setting: A setting of the command that Transformers doesn't support, such as `logprobs`.
         is_scored: Whether the likelihood scorer loads it too, which needs it to fit on one device.
+        is_interactive: Whether someone is waiting, so it shouldn't queue behind other Ray jobs on this machine.
     """
 
     num_requests: int = 1
     num_tokens: int = 0
     vllm_setting: str = ""
     is_scored: bool = False
+    is_interactive: bool = False
 
     @property
     def is_small(self) -> bool:
@@ -114,20 +116,23 @@ def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> l
     models = [plan.model for plan in located if plan.model]
     last = located[-1].config
     address = last.cluster_address
-    is_here = is_local(address) or uses_local_ray()
-    with nullcontext() if is_here else connect_to_ray(address):
+    is_on_cluster = uses_cluster(address)
+    with connect_to_ray(address) if is_on_cluster else nullcontext():
         use_gpu = last.use_gpu
         if use_gpu == "auto":
             use_gpu = should_use_gpus(last.placement, find_nodes(address), noun="engine", setting="use_gpu")
         hardware = find_hardware(last.placement, use_gpu=use_gpu)
+        is_here = not (is_on_cluster and (hardware.can_grow or list_other_nodes()))
     placed = [plan.config.model_copy(update={"use_gpu": use_gpu}) for plan in located]
     can_split = load.num_requests > 0 and not load.is_scored
     fitted = fit_models(models, placed, hardware, is_here=is_here, can_split=can_split)
-    backend, reason = _choose_backend(fitted, load) if load.num_requests else ("transformers", "")
+    backend, reason = _choose_backend(fitted, load, is_here=is_here) if load.num_requests else ("transformers", "")
     if backend == "vllm":
         fitted = fit_to_vllm(fitted, hardware, may_change_dtype=last.dtype == "auto")
+    needs_scheduling = is_on_cluster and not (is_here and load.is_interactive)
     # vLLM needs its own process, for its environment variables and to give its memory back.
-    in_process = is_here and backend == "transformers" and last.num_replicas == 1 and not last.placement.selects_nodes
+    needs_actors = backend == "vllm" or last.num_replicas > 1 or last.placement.selects_nodes
+    in_process = not (needs_scheduling or needs_actors)
     plans = []
     for model, config in zip(models, fitted, strict=True):
         planned = _add_trained_prompt(config.model_copy(update={"backend": backend}))
@@ -185,7 +190,7 @@ def _add_trained_prompt(config: InferenceConfig) -> InferenceConfig:
     return config.model_copy(update={"system": system, "chat_template_kwargs": variables})
 
 
-def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad) -> tuple[str, str]:
+def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad, *, is_here: bool) -> tuple[str, str]:
     """Returns the backend for all models, and why. Raises ConfigError if it couldn't apply a setting."""
     settings = [f"engine.{key}" for config in configs for key in config.engine]
     settings += ["speculation" for config in configs if config.speculation]
@@ -202,7 +207,7 @@ def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad) ->
         return chosen, ""
     if vllm_setting:
         return "vllm", f"{vllm_setting} needs it"
-    if explain_missing_vllm():
+    if is_here and explain_missing_vllm():  # a cluster's head may lack what its workers have
         return "transformers", "vLLM isn't installed"
     for config in configs:
         config_json = read_config_json(resolve_model_folder(config.model), config.revision)

@@ -73,7 +73,9 @@ def _suggest_smaller_form(args: ModelArgs, room: float, *, has_bf16: bool) -> st
     path = args.model
     adapter = args.adapter
     revision = args.engine.get("revision")
+    rope = args.rope
     if model.adapter and model.base and not adapter:
+        rope = rope or model.rope
         path = model.base
         adapter = model.adapter
         revision = model.base_revision
@@ -81,7 +83,12 @@ def _suggest_smaller_form(args: ModelArgs, room: float, *, has_bf16: bool) -> st
         footprint = read_footprint(path, {"revision": revision, "quantization": quantization}, has_bf16=has_bf16)
         if footprint is None or footprint.weight_bytes > _MAX_WEIGHT_SHARE * room:
             continue
-        settings = {"adapter": adapter, "engine.revision": revision, "engine.quantization": quantization}
+        settings = {
+            "adapter": adapter,
+            "engine.revision": revision,
+            "engine.quantization": quantization,
+            "rope": rope and rope.model_dump_json(exclude_defaults=True),
+        }
         command = shlex.join(["raylm", "serve", path, *(f"{key}={value}" for key, value in settings.items() if value)])
         if quantization and not find_spec("vllm_bnb_plugin"):
             command = f"{_INSTALL_PLUGIN} && {command}"

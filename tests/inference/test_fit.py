@@ -7,8 +7,10 @@ import pytest
 
 import raylm
 from raylm.cluster.hardware import Gpu, Hardware
+from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig
 from raylm.errors import ModelError
+from raylm.evaluation.candidates import locate_models
 from raylm.inference.fit import fit_models, fit_to_vllm
 from raylm.inference.plan import GenerationLoad, plan_engines
 from raylm.models.export.probe import Probe
@@ -51,6 +53,7 @@ def fit(
         ("Llama 8B", "lora", ("bf16",), H100, 1, ("export", "float16", False, 1)),
         ("Llama 8B", "lora", ("bf16", "fp16"), H100, 1, ("export", "float32", False, 1)),
         ("Llama 8B", "lora", ("bf16", "fp16"), RTX_4090, 2, ("base", "bfloat16", False, 1)),
+        ("Llama 8B", "lora", ("bf16", "fp16"), T4, 2, ("base", "float16", False, 2)),
         ("Llama 8B", "lora", (), None, 1, ("export", "auto", False, 1)),
         ("Llama 8B", "lora", ("bf16",), None, 1, ("export", "float16", False, 1)),
     ],
@@ -74,6 +77,19 @@ def test_a_model_that_cannot_fit_is_refused_with_advice_that_works(tmp_path: Pat
         fit(models, T4, 2, can_split=False)
 
 
+def test_asking_for_vllm_does_not_load_an_fp32_export_that_cannot_fit(tmp_path: Path) -> None:
+    run = describe_run(tmp_path, "Llama 8B", "lora", ("bf16", "fp16"))[1]
+    (fitted,) = fit([run], RTX_4090, backend="vllm")
+    assert (fitted.adapter, fitted.dtype) == (run.adapter, "bfloat16")
+
+
+def test_an_earlier_stage_is_quantized_as_the_later_one_saw_it(tmp_path: Path) -> None:
+    first = describe_run(tmp_path, "Llama 8B", "lora")[1]
+    export = write_model(tmp_path / "second", MODELS["Llama 8B"], 15)
+    old, new = fit([first, ResolvedModel("second", export, first.adapter, first.weights, is_qlora=True)], T4)
+    assert (old.model, old.adapter, old.load_in_4bit) == (new.model, None, True)
+
+
 def test_vllm_gets_no_4bit_files_in_fp32(tmp_path: Path) -> None:
     for quantization, dtype in ((AWQ, "bfloat16"), ({}, "float32")):
         model = write_model(tmp_path, MODELS["Llama 8B"] | quantization, 1)
@@ -91,6 +107,7 @@ def test_a_real_qlora_run_chats_with_its_rope_in_less_memory_than_its_export(
     for name in (run, run / "adapter"):
         (plan,) = plan_engines([InferenceConfig(model=str(name), dtype="float32")], GenerationLoad())
         assert (plan.config.load_in_4bit, plan.config.rope.factor) == (True, 2)
+    assert locate_models(EvaluateConfig(model=str(run)))[0].config.rope.factor == 2
     raylm.chat(run, "Q" * 300, max_tokens=2, dtype="float32")
     with pytest.raises(ModelError):
         raylm.chat(run, "hello", load_in_4bit=False, dtype="float32")

@@ -197,12 +197,13 @@ def test_a_hosted_teacher_makes_training_data_and_is_not_asked_twice(tmp_path: P
         return answer(json.loads(text)["messages"][0]["content"].upper())
 
     with serve_script() as server:
-        config = {"model": f"{server.url}?token=hunter22#m", "data": str(data), "output": str(output), "batch_size": 4}
-        server.reply = lambda text: (500, {}) if '"q69"' in text else shout(text)
+        config = {"model": f"{server.url}?token=hunter22#m", "data": str(data), "output": str(output)}
+        out_of_credit = (400, {"error": {"message": "No credit left"}})
+        server.reply = lambda text: shout(text) if len(server.requests) <= 30 else out_of_credit
         with pytest.raises(ServingError):
-            raylm.generate(config, concurrency=2)
+            raylm.generate(config, concurrency=1, request_options={"extra_query": {"key": "hunter22"}})
         server.reply = shout
-        assert 0 < raylm.generate(config).resumed < 70
+        assert raylm.generate(config).resumed == 30
         with pytest.raises(RunDirError) as raised:
             raylm.generate(config)
     assert raised.value.where == str(output)

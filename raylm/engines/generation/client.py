@@ -10,6 +10,7 @@ import os
 import re
 import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import closing
 from functools import cached_property
 from multiprocessing.pool import ThreadPool
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -283,6 +284,12 @@ class ApiClient:
             if len(secret) >= _MIN_SECRET_CHARS:
                 reason = reason.replace(secret, "REMOVED")
         return " ".join(reason.split()).rstrip(".")
+
+
+def identify_served_model(config: InferenceConfig) -> str:
+    """Returns `URL#NAME` without secrets, with the name that the server has now."""
+    with closing(ApiClient(config)) as client:
+        return f"{client.url}#{client.model}"
 
 
 def get_concurrency(config: InferenceConfig) -> int:

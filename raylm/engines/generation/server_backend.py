@@ -3,7 +3,6 @@
 import json
 import logging
 import re
-import threading
 from collections import deque
 from collections.abc import Generator, Sequence
 from contextlib import closing, suppress
@@ -41,8 +40,6 @@ class ServerBackend:
         self._options = select_body_options(config.request_options)
         self._client = ApiClient(config, key_setting=key_setting)
         self.model = self._client.model
-        self._accepts_settings = False
-        self._trial_lock = threading.Lock()
 
     def generate(self, requests: Sequence[Request]) -> Generator[tuple[int, Completion | Refusal], None, None]:
         """See `Engine.generate`."""
@@ -86,12 +83,11 @@ class ServerBackend:
         self._client.close()
 
     def _check_settings(self, refused: Request) -> None:
-        """Raises ServingError if the server refuses a trivial prompt too, since the rows aren't at fault then."""
+        """Raises ServingError if the server refuses a trivial prompt too, since the row isn't at fault then.
+        That can begin in the middle of a job, when the account runs out of credit."""
         greeting: Message = {"role": "user", "content": "Hi"}
         prompt = greeting["content"] if isinstance(refused.prompt, str) else [greeting]
-        with self._trial_lock:
-            if not self._accepts_settings:
-                self._send(self._build_body(replace(refused, prompt=prompt, tools=(), chat_template_kwargs={})))
+        self._send(self._build_body(replace(refused, prompt=prompt, tools=(), chat_template_kwargs={})))
 
     def _complete(self, request: Request) -> Completion | Refusal:
         try:
@@ -112,7 +108,6 @@ class ServerBackend:
             if not 0 < room < body.get("max_tokens", 0):
                 raise
             response = self._client.post(_get_route(body), {**body, "max_tokens": room})
-        self._accepts_settings = True
         return response
 
     def _measure_room(self, body: JsonObject) -> int:

@@ -31,8 +31,8 @@ def copy_licenses(source: Path, target: Path) -> None:
 def is_own_file(file: Path) -> bool:
     """Returns whether a model's file is safe to publish. A link out of its folder could lead to a private file, except
     in the Hub's cache, where every file links to a blob."""
-    folder = file.parent.resolve()
-    return file.is_file() and file.resolve().parent in (folder, folder.parent.parent / "blobs")
+    target = file.resolve()
+    return target.is_file() and (target.parent == file.parent.resolve() or "blobs" in target.parts)
 
 
 def list_copied_licenses(folder: PathT) -> list[PathT]:

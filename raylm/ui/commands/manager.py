@@ -7,7 +7,7 @@ from pathlib import Path
 from pydantic import AliasPath, BaseModel, Field, ValidationError
 
 from raylm.config.load import read_yaml
-from raylm.config.objective import OBJECTIVES, SUPERVISED
+from raylm.config.objective import OBJECTIVES, PAIRS, SUPERVISED
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, RunDirError
 from raylm.evaluation.page import REPORT_DATA_FILE
@@ -120,8 +120,8 @@ def _find_evaluation_problem(path: Path) -> str:
         objective = OBJECTIVES[_StoredObjective.model_validate(read_yaml(path / CONFIG_FILE)).name]
     except (ConfigError, ValidationError, KeyError):
         return f"This run's {CONFIG_FILE} can't be read"
-    if objective.row_kind != SUPERVISED:
-        return "Only supervised runs can be evaluated here"
+    if objective.row_kind not in (SUPERVISED, PAIRS):
+        return "Only supervised and preference runs can be evaluated here"
     if not any((path / name).is_file() for name in (HELD_OUT_FILE, EVAL_SUMMARY_FILE)):
         return "This run has no validation set"
     return ""

@@ -83,17 +83,6 @@ def claim_gpus(folder: Path) -> Iterator[None]:
         yield
 
 
-def fetch_base(spec: CommandSpec) -> str | None:
-    """Returns the base model for `against`, which takes no revision: a snapshot's folder if it differs from `main`."""
-    from raylm.models.files.folder import fetch_model_files
-    from raylm.models.files.weight_files import download_model
-
-    if spec.base is None or spec.base_revision is None:
-        return spec.base
-    snapshots = {fetch_model_files(["config.json"], spec.base, revision) for revision in ("main", spec.base_revision)}
-    return spec.base if len(snapshots) == 1 else str(download_model(spec.base, spec.base_revision))
-
-
 def _stop_when_stdin_closes() -> None:
     os.read(sys.stdin.fileno(), 1)
     os.kill(os.getpid(), signal.SIGTERM)
@@ -135,7 +124,7 @@ def _evaluate(spec: CommandSpec) -> None:
 
     config = EvaluateConfig(
         model=str(spec.run.path),
-        against=fetch_base(spec),
+        against="auto" if spec.base else None,
         output=str(locate_evaluation(spec.folder, spec.run)),
         cluster_address=spec.cluster_address,
         use_gpu=spec.use_gpu,

@@ -261,6 +261,8 @@ def _measure_baseline(folder: Path, data_config: DataConfig | None, data: str | 
     try:
         loss = measure_loss(folder, config)
     except (DataError, ModelError) as error:
+        if data and data_config.eval:  # such as preference pairs
+            return _measure_baseline(folder, data_config.model_copy(update={"eval": ()}), data, kind)
         return _Baseline(f"{error.where}: {error.problem}")
     if not np.isfinite(loss.nll):
         return _Baseline(f"the original model has a loss of {loss.nll}.")

@@ -86,7 +86,10 @@ def test_locks_follow_no_links(tmp_path: Path, links: list[str]) -> None:
     assert list((tmp_path / ".raylm-ui").iterdir()) == []
 
 
-@pytest.mark.parametrize(("objective", "text"), [("sft", "commands/evaluate/start"), ("dpo", "Only supervised runs")])
+@pytest.mark.parametrize(
+    ("objective", "text"),
+    [("sft", "commands/evaluate/start"), ("dpo", "commands/evaluate/start"), ("kto", "Only supervised")],
+)
 def test_evaluate_is_for_supervised_runs(tmp_path: Path, objective: str, text: str) -> None:
     (write_exported_run(tmp_path / "a", {"objective.name": objective}) / HELD_OUT_FILE).touch()
     assert text in TestClient(create_app(UiConfig(folder=str(tmp_path)))).get("/views/run?name=a").text

@@ -8,7 +8,6 @@ import pytest
 from raylm.config.ui import UiConfig
 from raylm.errors import RunDirError
 from raylm.ui.commands.spec import build_spec
-from raylm.ui.commands.worker import fetch_base
 from raylm.ui.folder import NotFoundError
 from tests.ui.commands.support import write_exported_run
 
@@ -40,18 +39,9 @@ def test_a_name_stays_in_the_folder(tmp_path: Path) -> None:
         build_spec(config, "serve", "$HOME")
 
 
-def test_a_run_is_compared_with_its_own_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
-    repository = tmp_path / "models--org--base"
-    (repository / "refs").mkdir(parents=True)
-    for revision, commit in {"main": "a" * 40, "v1.0": "b" * 40}.items():
-        (repository / "refs" / revision).write_text(commit)
-        snapshot = repository / "snapshots" / commit
-        snapshot.mkdir(parents=True)
-        for name in ("config.json", "tokenizer_config.json", "model.safetensors"):
-            (snapshot / name).write_text("{}")
-    bases = {"a" * 40: "org/base", "v1.0": str(snapshot), "--trust-remote-code": None, "a/../../b": None}
+def test_only_a_plain_revision_is_taken_from_a_run(tmp_path: Path) -> None:
+    bases = {"a" * 40: "org/base", "v1.0": "org/base", "--trust-remote-code": None, "a/../../b": None}
     run = write_exported_run(tmp_path / "a")
     for revision, base in bases.items():
         (run / "config.yaml").write_text(json.dumps({"model": {"path": "org/base", "revision": revision}}))
-        assert fetch_base(build_spec(UiConfig(folder=str(tmp_path)), "evaluate", "a")) == base
+        assert build_spec(UiConfig(folder=str(tmp_path)), "evaluate", "a").base == base
