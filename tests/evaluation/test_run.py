@@ -91,7 +91,7 @@ def test_two_models_are_compared_and_a_killed_evaluation_resumes(
     ]
     assert "%" in row
     page = Path(whole.report).read_text()
-    assert page.count("now correct") == min(100, len([*result.gained, *result.lost])) - page.count("now wrong")
+    assert page.count("now wrong") == len(result.lost)
 
 
 @pytest.mark.slow
