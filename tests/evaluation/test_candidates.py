@@ -61,3 +61,15 @@ def test_held_out_pairs_score_like_the_original_rows(runs: Path, tmp_path: Path)
     expected = merged.rows_dataframe.set_index("prompt")["log_likelihoods"]
     for row in held_out.rows_dataframe.query("model == 'sft'").itertuples():
         assert row.log_likelihoods == pytest.approx(expected[row.prompt], abs=1e-3)
+
+
+def test_a_run_is_compared_with_its_own_revision(runs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    commit = "b" * 40
+    shutil.copytree(runs / "base", tmp_path / "models--org--base/snapshots" / commit)
+    file = shutil.copytree(runs / "sft", tmp_path / "sft") / "attempts.jsonl"
+    attempt = read_json(file)
+    attempt["settings"]["model"] |= {"path": "org/base", "revision": commit}
+    file.write_text(json.dumps(attempt) + "\n")
+    old, _ = locate_models(EvaluateConfig(model=str(file.parent)))
+    assert (old.config.model, old.config.revision) == ("org/base", commit)
