@@ -25,6 +25,7 @@ from raylm.inference.plan import EnginePlan
 from raylm.runs.resolve import resolve_model
 from raylm.runs.run_dir import MARKER
 from tests.evaluation.support import make_completion
+from tests.support.tiny_model import build_tiny_model
 
 LAYOUTS = [
     '{"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": ANSWER}]}',
@@ -123,8 +124,9 @@ def test_exact_match_compares_values(reference: str, text: str, matches: bool) -
 
 
 def test_each_model_answers_once_with_the_runs_mapping_and_system_prompt(
-    run: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    base = build_tiny_model(tmp_path / "base", initializer_range=0.3)  # equal weights would share their answers
     systems = []
 
     def open_engine(plan: EnginePlan) -> nullcontext[SimpleNamespace]:
@@ -135,7 +137,7 @@ def test_each_model_answers_once_with_the_runs_mapping_and_system_prompt(
 
     monkeypatch.setattr("raylm.evaluation.measure.open_engine", open_engine)
     data = write_rows(tmp_path / "test.jsonl", [{"q": f"{row}?", "a": "yes"} for row in range(12)])
-    config = {"model": run, "against": str(tiny_model_dir), "data": data, "output": str(tmp_path / "evals")}
+    config = {"model": run, "against": str(base), "data": data, "output": str(tmp_path / "evals")}
     result = raylm.evaluate(config, ["metrics=[exact_match,chrf]"])
     assert [(one.scores["run"].value, one.verdict) for one in result.results] == [(1, "better"), (100, "better")]
     finished, loss = raylm.evaluate(config, ["metrics=[finished,nll]"]).results

@@ -87,12 +87,12 @@ def test_closing_frees_the_model(tiny_model_dir: Path) -> None:
     assert previous() is None
 
 
-def test_a_model_larger_than_the_gpu_is_sent_to_a_server(tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_model_larger_than_the_gpu_gets_a_remedy(tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run_out_of_memory(*_: Any) -> None:
         raise torch.OutOfMemoryError
 
     monkeypatch.setattr("raylm.objectives.load.load_checked", run_out_of_memory)
-    with pytest.raises(ModelError, match="raylm serve"):
+    with pytest.raises(ModelError, match="load_in_4bit"):
         _scorer(tiny_model_dir)
 
 

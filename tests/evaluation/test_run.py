@@ -201,7 +201,6 @@ def test_int4_without_its_kernels_is_refused_before_anything_is_written(
     tiny_model_dir: Path, task: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raylm.engines.vllm_engine.cpu_lacks", lambda feature: True)
-    monkeypatch.setattr("raylm.inference.plan.is_local", lambda address: True)  # other tests may have connected to Ray
     file = shutil.copytree(tiny_model_dir, tmp_path / "int4") / "config.json"
     file.write_text(json.dumps(read_json(file) | {"quantization_config": {"format": "pack-quantized"}}))
     task.write_text(task.read_text().replace("choices: c,", ""))
