@@ -51,9 +51,14 @@ def warn_if_parent_changed(location: str) -> None:
     """Warns if `location` has a run's links, and their original is another model by now."""
     links = Path(location)
     original = _read_original(links)
-    if original and read_probe(original) != read_probe(links):
+    if original and _identify_export(original) != _identify_export(links):
         problem = f"{original} has been replaced or deleted, so this run stays with the earlier one in {links}."
         warn_once(logger, f"{problem} To train on a new model, start a new run.")
+
+
+def _identify_export(folder: Path) -> tuple[float, int] | None:
+    probe = read_probe(folder)
+    return (probe.started, probe.step) if probe else None
 
 
 def _link_folder(source: Path, target: Path) -> bool:

@@ -11,6 +11,7 @@ from raylm.models.files import download
 from raylm.models.files.download import fetch_model, read_model_version
 from raylm.models.files.folder import locate_model, resolve_local_model
 from raylm.runs.fingerprint import fingerprint_model
+from raylm.runs.resolve import resolve_model
 from raylm.storage.remote_path import AnyPath, copy_file
 from tests.support.uploads import upload
 
@@ -93,7 +94,7 @@ def test_errors_name_the_real_problem(model: AnyPath, monkeypatch: pytest.Monkey
     }
     for uri, problem in problems.items():
         with pytest.raises(RaylmError, match=problem) as caught:
-            locate_model(uri)
+            locate_model(resolve_model(uri).require_weights())
         assert "SECRET" not in str(caught.value)
     monkeypatch.setattr("moto.settings.INITIAL_NO_AUTH_ACTION_COUNT", 0)
     with pytest.raises(StorageError, match="credentials"):

@@ -36,7 +36,7 @@ def test_pairs_for_8_gib_of_weights(
     os.truncate(run / "export" / "model.safetensors", 8 * GIB)  # a sparse file
     if has_adapter:
         (run / "adapter").mkdir()
-        (run / "adapter" / "adapter_config.json").touch()
+        (run / "adapter" / "adapter_config.json").write_text("{}")
     spec = build_spec(UiConfig(folder=str(tmp_path)), "serve", "a")
     configs = [configure_server(spec, pair) for pair in list_pairs(spec, resources)]
     layouts = ["adapter" if each.adapter else f"{each.num_cpus} CPUs, {each.num_gpus} GPUs" for each in configs]
@@ -53,7 +53,7 @@ def test_the_base_model_gets_the_runs_sampling_and_end_tokens(
     settings = {"temperature": 0.3, "top_p": 0.9, "eos_token_id": [7, 2]}
     (run / "export/generation_config.json").write_text(json.dumps(settings))
     (run / "adapter").mkdir()
-    (run / "adapter/adapter_config.json").touch()
+    (run / "adapter/adapter_config.json").write_text("{}")
     spec = build_spec(UiConfig(folder=str(tmp_path)), "serve", "a")
     pairs = list_pairs(spec, ChatResources(8, num_gpus, 80 * GIB))
     bases = [split_models(configure_server(spec, pair))[-1] for pair in pairs]

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from raylm.config.load import read_yaml
 from raylm.errors import ErrorReport
 from raylm.runs.attempts import Attempt, append_attempt
 from raylm.runs.metrics import EventsWriter
@@ -108,7 +109,7 @@ def test_the_page_shows_the_job_until_the_command_line_continues_its_run(job: Jo
         run = write_run(tmp_path / "mine", [1], last_phase="stopped")
         job.append("paused")
         assert read_states() == ("stopped", ["stopped", "Resume"])
-        append_attempt(run, Attempt(1, 1, 100, {}, {}, time=time.time() + 1))
+        append_attempt(run, Attempt(1, 1, 100, read_yaml(run / "config.yaml"), {}, time=time.time() + 1))
         EventsWriter(run).write("done")
         assert read_states() == ("done", ["done", "step1"])
 
