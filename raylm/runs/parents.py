@@ -51,9 +51,14 @@ def warn_if_parent_changed(location: str) -> None:
     """Warns if `location` has a run's links, and their original is another model by now."""
     links = Path(location)
     original = _read_original(links)
-    if original and read_probe(original) != read_probe(links):
+    if original and _identify_export(original) != _identify_export(links):
         problem = f"{original} has been replaced or deleted, so this run stays with the earlier one in {links}."
         warn_once(logger, f"{problem} To train on a new model, start a new run.")
+
+
+def _identify_export(folder: Path) -> tuple[float, int] | None:
+    probe = read_probe(folder)
+    return (probe.started, probe.step) if probe else None
 
 
 def _link_folder(source: Path, target: Path) -> bool:
@@ -67,13 +72,20 @@ def _link_folder(source: Path, target: Path) -> bool:
                 if file.is_file() and file.suffix != ".gguf":
                     link = links / file.relative_to(source)
                     link.parent.mkdir(parents=True, exist_ok=True)
-                    link.hardlink_to(file.resolve())
+                    _link_file(file, link)
             (links / _ORIGINAL_FILE).write_text(str(source), encoding="utf-8")
             delete_path(target)
             links.rename(target)
     except OSError:  # another disk, another owner, or a file system without hard links
         return False
     return True
+
+
+def _link_file(file: Path, link: Path) -> None:
+    if file.is_symlink():  # it stays one, so that exports can tell it from the model's own files
+        link.symlink_to(file.resolve())
+    else:
+        link.hardlink_to(file)
 
 
 def _use_link(links: Path, location: str) -> str:
