@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -31,7 +32,7 @@ BATCH_ROWS = 64
 _ScoreBatches = Callable[
     [Iterable[tuple[TaskConfig | None, Sequence[Question | SourceRow]]]], Iterable[list[RowResult]]
 ]
-_SCORE: TypeAdapter[RowResult] = TypeAdapter(dict)
+_SCORE: TypeAdapter[RowResult] = TypeAdapter[Any](dict)  # pydantic needs Python 3.12 for typing.TypedDict
 _COMPLETION: TypeAdapter[Completion | Refusal] = TypeAdapter(Completion | Refusal)
 
 
@@ -66,8 +67,8 @@ class Measurement:
     def forget_server(self) -> None:
         """Removes a server's answers from the cache, since its model can change unseen."""
         if self._plan.config.is_server:
-            for entry in (*self._completions.values(), *self._scores.values()):
-                entry.clear()
+            for job in self._jobs:
+                (self._completions if job.is_generative else self._scores)[job].clear()
 
     def _finish(self, job: Job, lines: Sequence[RowResult]) -> list[RowResult]:
         if all("error" in line for line in lines):

@@ -16,6 +16,7 @@ import numpy as np
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.batching.passes import Pass
+from raylm.data.schema import Message
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.engines.generation.client import TOKENIZE, ApiClient, JsonObject, RequestFailed
@@ -28,7 +29,7 @@ from raylm.runs.resolve import resolve_model
 logger = logging.getLogger(__name__)
 
 _TRIAL_TEXT = "Hello, who are you?"
-_TRIAL_CHAT = [
+_TRIAL_CHAT: list[Message] = [
     {"role": "user", "content": "Hi"},
     {"role": "assistant", "content": "Hello"},
     {"role": "user", "content": "Why?"},

@@ -119,8 +119,8 @@ def compare_paired(metric: Metric, old: Sequence[RowResult], new: Sequence[RowRe
     change = after - before
     if metric.is_accuracy:
         pairs = list(zip(old, new, strict=True))
-        gained = sum(not old_line[metric.value] and new_line[metric.value] for old_line, new_line in pairs)
-        lost = sum(old_line[metric.value] and not new_line[metric.value] for old_line, new_line in pairs)
+        gained = sum(old_line[metric.value] < new_line[metric.value] for old_line, new_line in pairs)
+        lost = sum(old_line[metric.value] > new_line[metric.value] for old_line, new_line in pairs)
         # Agresti and Min add half a row to each of the four cells of the table.
         count = len(pairs) + 2
         center = (gained - lost) / count

@@ -4,11 +4,10 @@ A check passes only if the comparison could have detected a regression. Otherwis
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
-from raylm.evaluation.results import RowResult
 from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE, compute_mcnemar_p_value
 from raylm.utils.formatting import format_count, join_names
 
@@ -70,9 +69,9 @@ def decide_check(failures: Sequence[str], doubts: Sequence[str]) -> Check:
     return Check("passes", [])
 
 
-def group_unused(lines: Iterable[RowResult]) -> list[UnusedRows]:
+def group_unused(lines: Iterable[Mapping[str, Any]]) -> list[UnusedRows]:
     """Groups the results that have an `error` by their `error_kind`."""
-    groups: dict[str, list[RowResult]] = defaultdict(list)
+    groups: dict[str, list[Mapping[str, Any]]] = defaultdict(list)
     for line in lines:
         if "error" in line:
             groups[line["error_kind"]].append(line)
