@@ -1,6 +1,5 @@
 """The automatic tensor parallelism, for published models on described machines."""
 
-import json
 import logging
 from contextlib import nullcontext
 from dataclasses import replace
@@ -24,7 +23,7 @@ from raylm.runs.resolve import resolve_model
 from raylm.serving.checks import check_weights_fit
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.upgrade import check_upgrade
-from raylm.storage.safetensors_header import encode_header
+from tests.support.machines import write_model
 from tests.support.tiny_model import build_tiny_model
 
 GIB = 2**30
@@ -40,16 +39,6 @@ LLAMA_70B = LLAMA_8B | {"hidden_size": 8192, "num_attention_heads": 64, "num_hid
 QWEN_7B = LLAMA_8B | {"hidden_size": 3584, "num_attention_heads": 28, "num_key_value_heads": 4}
 AWQ = {"quantization_config": {"quant_method": "awq", "group_size": 128}}
 BNB = {"quantization_config": {"quant_method": "bitsandbytes", "load_in_4bit": True}, "vocab_size": 128256}
-
-
-def write_model(folder: Path, config: dict[str, Any], gib: int) -> str:
-    """Writes the weights as a sparse file, which takes no disk space. A server's plan would hash all of it."""
-    folder.mkdir(exist_ok=True)
-    (folder / "config.json").write_text(json.dumps(config))
-    with (folder / "model.safetensors").open("wb") as file:
-        file.write(encode_header({"w": {"dtype": "U8", "shape": [gib * 2**20, 1024], "data_offsets": [0, gib * GIB]}}))
-        file.truncate(file.tell() + gib * GIB)
-    return str(folder)
 
 
 @pytest.mark.parametrize(

@@ -15,9 +15,8 @@ from raylm.inference.fit import fit_models, fit_to_vllm
 from raylm.inference.plan import GenerationLoad, plan_engines
 from raylm.models.export.probe import Probe
 from raylm.models.resolved import ResolvedModel
-from tests.engines.test_tensor_parallel import AWQ, write_model
 from tests.support import in_process
-from tests.support.machines import H100, MODELS, RTX_4090, T4
+from tests.support.machines import H100, MODELS, RTX_4090, T4, write_model
 from tests.support.stages import configure_sft
 
 FILE_GIB = {"Llama 8B": 15, "gpt-oss-20b": 39, "Qwen3 32B": 61, "Llama 70B": 132}
@@ -91,7 +90,7 @@ def test_an_earlier_stage_is_quantized_as_the_later_one_saw_it(tmp_path: Path) -
 
 
 def test_vllm_gets_no_4bit_files_in_fp32(tmp_path: Path) -> None:
-    for quantization, dtype in ((AWQ, "bfloat16"), ({}, "float32")):
+    for quantization, dtype in (({"quantization_config": {"quant_method": "awq"}}, "bfloat16"), ({}, "float32")):
         model = write_model(tmp_path, MODELS["Llama 8B"] | quantization, 1)
         config = InferenceConfig(model=model, dtype="float32", use_gpu=False)
         assert fit_to_vllm([config], Hardware(), may_change_dtype=True)[0].dtype == dtype

@@ -18,6 +18,7 @@ from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
 from raylm.data.tokenization.table import TokenTable
 from raylm.models.gradient_checkpointing import resolve_checkpointing
+from raylm.storage.safetensors_header import encode_header
 from raylm.training.data.auto_steps import choose_steps
 from raylm.training.data.run_length import plan_order
 from raylm.training.data.workload import Workload
@@ -59,6 +60,16 @@ def describe_run(model: Settings, folder: Path, *overrides: str) -> TrainConfig:
     (folder / "config.json").write_text(json.dumps({"max_position_embeddings": 131072, **model}))
     settings = {"model.path": str(folder), "data.train": "unused.jsonl"}
     return load_config(TrainConfig, settings, overrides)
+
+
+def write_model(folder: Path, config: Settings, gib: int) -> str:
+    """Writes the weights as a sparse file, which takes no disk space. A server's plan would hash all of it."""
+    folder.mkdir(exist_ok=True)
+    (folder / "config.json").write_text(json.dumps(config))
+    with (folder / "model.safetensors").open("wb") as file:
+        file.write(encode_header({"w": {"dtype": "U8", "shape": [gib * 2**20, 1024], "data_offsets": [0, gib * GIB]}}))
+        file.truncate(file.tell() + gib * GIB)
+    return str(folder)
 
 
 def describe_workload(config: TrainConfig, num_rows: int = 50_000, *, longest: int = 1000) -> Workload:
