@@ -138,7 +138,8 @@ WITHOUT_ROW = {
     "is written": "output run.output run.storage_path data.cache metrics.mlflow.tracking_uri",
     "names no content": "cluster.address cluster_address host route_prefix proxy api_key_env data.on_bad_row "
     "metrics.report_to allowed_hosts resume against_api_key_env",
-    "belongs to another setting": "model.revision objective.teacher_revision",
+    "belongs to another setting": "model.revision objective.teacher_revision revision",
+    "only makes generation faster": "speculation.model",
     "is compared with the identity of the run that it names": "training.resume rollout.replay",
     "is read at every start, and no result is reused": "evaluation.tasks evaluation.task_data",
     "is read by the proxy, which has no version": "tls_cert_file tls_key_file",
