@@ -15,10 +15,10 @@ import raylm
 from raylm.config.data import SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
-from raylm.evaluation.folder_loss import measure_loss
 from raylm.evaluation.tasks import read_source_rows
 from raylm.runs.resolve import resolve_model
 from raylm.weights.quantization import quantize
+from raylm.weights.quantization.folder_loss import measure_loss
 from raylm.weights.source import resolve_source_folder
 
 

@@ -96,7 +96,7 @@ class Measurement:
             require_ray()
         with open_engine(self._plan) as engine:
             logger.info("generating %s with %s", format_count(len(pending), "answer"), self._candidate.name)
-            progress = _Progress(len(pending))
+            progress = _RowProgress(len(pending))
             for index, result in engine.generate([request for _, _, request in pending]):
                 entry, row, _ = pending[index]
                 entry.add({row: result})
@@ -112,7 +112,7 @@ class Measurement:
         num_rows = sum(len(rows) for _, rows in batches)
         logger.info("scoring %s with %s", format_count(num_rows, "row"), self._plan.model or self._candidate.name)
         with self._open_scorer() as score:
-            progress = _Progress(num_rows)
+            progress = _RowProgress(num_rows)
             for (job, _), lines in zip(batches, score([(job.task, rows) for job, rows in batches]), strict=True):
                 self._scores[job].add({line["id"]: line for line in lines})
                 progress.add(len(lines), sum(line.get("tokens", 0) for line in lines))
@@ -146,7 +146,7 @@ class Measurement:
                 ray.kill(actor)
 
 
-class _Progress:
+class _RowProgress:
     def __init__(self, num_rows: int) -> None:
         self._logger = ProgressLogger(num_rows)
         self._start_time = time.monotonic()

@@ -92,7 +92,9 @@ def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(
     with pytest.raises(ModelError, match=message):
         plan_server(ServeConfig(model="org/old"), [Node({"CPU": 4})])
     with pytest.raises(ModelError, match=message):
-        raylm.generate({"model": "org/old", "prompts": ["hello"], "output": str(tmp_path / "out.jsonl")})
+        raylm.generate(
+            {"model": "org/old", "prompts": ["hello"], "output": str(tmp_path / "out.jsonl")}, backend="vllm"
+        )
     check_hub_weights("org/old", {"revision": "converted"})
 
 

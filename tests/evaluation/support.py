@@ -2,12 +2,27 @@
 
 import dataclasses
 import json
+import shutil
 from pathlib import Path
+from typing import Any
 
 from raylm.data.duplicates.search import NearDuplicates
 from raylm.data.templates.reasoning import split_reasoning
 from raylm.engines.generation.protocol import Completion
 from raylm.evaluation.duplicates import DUPLICATES_FILE
+from raylm.runs.run_dir import MARKER
+from tests.data.support import chat, write_rows
+
+CHATS = [chat(f"who is {number}?", "z") for number in range(10)]
+
+
+def write_run(run: Path, model: Path, rows: list[Any], **data: Any) -> Path:
+    shutil.copytree(model, run / "export")
+    config = {"model": {"path": "m"}, "data": {"train": "t.json", "eval_ratio": 0.1, **data}}
+    (run / MARKER).touch()
+    (run / "config.yaml").write_text(json.dumps(config))
+    write_rows(run / "held-out.jsonl", rows)
+    return run
 
 
 def store_duplicates(folder: Path, task: str, duplicates: NearDuplicates) -> None:

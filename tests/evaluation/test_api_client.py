@@ -13,7 +13,7 @@ import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
 from tests.engines.generation.scripted_server import Reply, Script, answer, error, listing, serve_script
-from tests.evaluation.test_comparability import CHATS, write_run
+from tests.evaluation.support import CHATS, write_run
 
 
 @pytest.fixture

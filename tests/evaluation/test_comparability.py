@@ -11,11 +11,10 @@ import raylm
 from raylm.data.templates.resolve import load_chat_template
 from raylm.errors import DataError
 from raylm.models.tokenizer import load_tokenizer
-from raylm.runs.run_dir import MARKER
 from tests.data.support import bot, chat, user, write_rows
+from tests.evaluation.support import CHATS, write_run
 from tests.support.tiny_model import CHATML
 
-CHATS = [chat(f"who is {number}?", "z") for number in range(10)]
 LAST_THINKING = CHATML.replace(
     "{{ message['content'] }}",
     "{% if loop.last and message.reasoning_content %}<think>{{ message.reasoning_content }}</think>{% endif %}"
@@ -42,15 +41,6 @@ def evaluate(output: Path, model: Path, rows: list[Any] | None = None, **setting
     if rows:
         settings["data"] = write_rows(output / "rows.jsonl", rows)
     return raylm.evaluate({"model": model, "output": output, "sample_completions": 0, **settings})
-
-
-def write_run(run: Path, model: Path, rows: list[Any], **data: Any) -> Path:
-    shutil.copytree(model, run / "export")
-    config = {"model": {"path": "m"}, "data": {"train": "t.json", "eval_ratio": 0.1, **data}}
-    (run / MARKER).touch()
-    (run / "config.yaml").write_text(json.dumps(config))
-    write_rows(run / "held-out.jsonl", rows)
-    return run
 
 
 @pytest.mark.parametrize(("answer", "metric"), [("z", "nll_per_byte"), ("x", "nll")])

@@ -26,7 +26,6 @@ from raylm.data.sources.resolve import list_files
 from raylm.data.sources.selection import select_files
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, DataError, ModelError
-from raylm.evaluation.folder_loss import FolderLoss, measure_loss
 from raylm.evaluation.settings import get_row_settings
 from raylm.models.export.read_back import read_back_derived
 from raylm.models.export.save import check_output_folder
@@ -56,6 +55,7 @@ from raylm.weights.quantization.calibration import (
     read_dataset_rows,
     read_rollout_rows,
 )
+from raylm.weights.quantization.folder_loss import FolderLoss, measure_loss
 from raylm.weights.quantization.gptq import quantize_gptq
 from raylm.weights.quantization.int4_int8_fp8 import (
     QUANTIZATION_TYPES,

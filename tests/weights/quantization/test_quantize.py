@@ -18,11 +18,10 @@ from examples.vision.tiny import build_model, write_data
 from raylm.cli import main
 from raylm.config.load import dump_yaml
 from raylm.errors import ConfigError, ModelError
-from raylm.evaluation import folder_loss
 from raylm.models.export.probe import read_probe
 from raylm.models.files.folder import list_model_files
 from raylm.runs.run_dir import MARKER
-from raylm.weights.quantization import quantize
+from raylm.weights.quantization import folder_loss, quantize
 from tests.support.published_models import compare_with_base, read_tensors
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.support.vision_models import TEXT, build_vision_model
