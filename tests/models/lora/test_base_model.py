@@ -10,10 +10,9 @@ from pathlib import Path
 import pytest
 import torch
 from peft import PeftModel
-from raylm.serving.chat.weights import open_chat_model
 
+import raylm
 from raylm.config.generate import GenerateConfig
-from raylm.config.inference import ChatConfig
 from raylm.config.serving import ServeArgs
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, ServingError
@@ -73,7 +72,7 @@ def test_every_command_refuses_a_retrained_base(base: Path, adapter: Path, tmp_p
     retrain(base)
     settings = {"model": str(base), "adapter": str(adapter)}
     for use, where in (
-        (lambda: open_chat_model(ChatConfig(**settings)).network, str(adapter)),
+        (lambda: raylm.chat(settings, "a"), str(adapter)),
         (lambda: continue_adapter(load(base), LoraConfig(adapter=str(adapter))), str(adapter)),
         (lambda: run_merge(adapter, tmp_path / "merged", None), str(adapter)),
         (lambda: check_generation(GenerateConfig(**settings, prompts=["a"])), str(adapter)),

@@ -247,16 +247,16 @@ def test_usage_of_an_adapter_comes_once_at_the_end(server: Running) -> None:
 def test_the_terminal_talks_to_an_adapter(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VLLM_API_KEY", KEY)
 
-    def said(model: str | None) -> str:
+    def said(model: str) -> str:
         lines = iter(["why", "/quit"])
         out = io.StringIO()
-        config = ChatConfig(model=f"{server.url}#{model}" if model else server.url, max_tokens=8)
+        config = ChatConfig(model=f"{server.url}#{model}", max_tokens=8)
         with open_chat(config) as chat:
             chat_in_terminal(chat, read=lambda _: next(lines), write=out.write)
         return out.getvalue()
 
     messages: Any = [{"role": "user", "content": "why"}]
-    for model, asked in ((None, BASE), ("two", f"{BASE}:two")):
+    for model, asked in ((BASE, BASE), ("two", f"{BASE}:two")):
         request: dict[str, Any] = {"model": asked, "messages": messages, "temperature": 0, "max_tokens": 8}
         chunks = server.client().chat.completions.create(**request, stream=True)
         answer = "".join(chunk.choices[0].delta.content or "" for chunk in chunks if chunk.choices)
