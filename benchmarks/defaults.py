@@ -160,7 +160,7 @@ def run_case(name: str, factor: str) -> None:
 
 
 def prepare_data(source: Path) -> None:
-    """Writes the rows to data/, only once, since newer files would invalidate the base models' stored scores."""
+    """Writes the rows to data/, unless they're already there."""
     quiz_file = Path("data/quiz.yaml")
     if quiz_file.is_file():
         return

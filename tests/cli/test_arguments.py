@@ -128,7 +128,7 @@ def test_an_empty_setting_is_refused(line: str, where: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "line", ["verify U M --api-key-file ''", "sweep resume=", "report ''", "export R --gguf a --gguf b"]
+    "line", ["verify U M --api-key-env ''", "sweep resume=", "report ''", "export R --gguf a --gguf b"]
 )
 def test_an_option_that_would_be_dropped_is_refused(line: str) -> None:
     with pytest.raises(SystemExit) as end:

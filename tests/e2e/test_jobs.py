@@ -9,6 +9,7 @@ import subprocess
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import cache
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from transformers import AutoTokenizer
 import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.inference.plan import MAX_SMALL_REQUESTS
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.trials import read_trials
@@ -38,7 +40,7 @@ from tests.support.waiting import wait_until
 from tests.ui.api import make_chats
 
 ROOT = Path(__file__).parents[2]
-QUESTIONS = ("why", "the answer")
+QUESTIONS = ("why", "the answer") * MAX_SMALL_REQUESTS  # a small job wouldn't use Ray Data
 Submit = Callable[..., subprocess.CompletedProcess[str]]
 
 LONG_STEP = """
@@ -355,6 +357,7 @@ def test_generate_runs_as_a_job(submit: Submit, served_model_dir: Path, two_vers
     tokenizer = AutoTokenizer.from_pretrained(served_model_dir)
     ends = {tokenizer.eos_token_id, tokenizer.pad_token_id}  # the second is the model's
 
+    @cache
     def generate_with_transformers(adapter: Path | None, question: str) -> str:
         messages = [{"role": "user", "content": question}]
         prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
@@ -363,7 +366,7 @@ def test_generate_runs_as_a_job(submit: Submit, served_model_dir: Path, two_vers
 
     output = tmp_path / "completions.jsonl"
     settings = ["data=prompts.json", f"adapter={two_versions / 'v1'}", f"output={output}", "max_tokens=12"]
-    job = submit("raylm", "generate", str(served_model_dir), *settings, "dtype=float32")
+    job = submit("raylm", "generate", str(served_model_dir), *settings, "dtype=float32", "backend=vllm")
     assert job.returncode == 0, job.stdout[-4000:]
     rows = [json.loads(line) for line in output.read_text().splitlines()]
     for question, row in zip(QUESTIONS, rows, strict=True):

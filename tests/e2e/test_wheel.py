@@ -25,8 +25,6 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
 PAGE = ROOT / "docs/getting-started.md"
-NOT_RUN = "raylm evaluate"
-"""It would take minutes to start an engine, which other tests already do."""
 
 
 @pytest.fixture(scope="module")
@@ -84,8 +82,7 @@ def test_getting_started_runs_with_the_wheel(environment: dict[str, str], tmp_pa
         use_tiny_model(command.line) for command in read_commands(PAGE) if command.line.startswith("raylm ")
     )
     for command in commands:
-        if not command.startswith(NOT_RUN):
-            run("sh", "-c", command)
+        run("sh", "-c", command)
     assert (tmp_path / "runs/tickets/report.html").is_file()
 
     skip_without_vllm()

@@ -60,7 +60,6 @@ REFUSED = [
     "serve s3://b/a.yaml --dry-run",
     "serve model api_key_file=s3://b/a --dry-run",
     "generate model hello engine.tokenizer=s3://b/a",
-    "verify http://localhost model --api-key-file s3://b/a",
     "evaluate model output=s3://b/a",
     "evaluate --compare s3://b/a s3://b/c",
     "judge a.jsonl b.jsonl model=judge output=s3://b/a.jsonl",

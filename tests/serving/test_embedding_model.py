@@ -26,7 +26,11 @@ def test_an_embedding_model_starts_but_cannot_be_verified_or_evaluated(
         result = raylm.verify(server.url, run)
         assert result.verdict == "cannot tell"
         assert "the server rejected the requests" in result.text
+        evaluation["model"] = f"{server.url}/v1#embed"
         with pytest.raises(ServingError, match="Embedding and reward models"):
-            raylm.evaluate({"model": f"{server.url}/v1#embed", **evaluation})
-    assert not (tmp_path / "evals").exists()
+            raylm.evaluate(evaluation, against=str(served_model_dir))
+        assert not (tmp_path / "evals").exists()
+        with pytest.raises(ServingError, match="Embedding and reward models"):
+            raylm.evaluate(evaluation)  # on its own, a server gets no trial request
+    assert not list(tmp_path.glob("evals/*"))
     assert "skipping the weight check because a pooling engine" in server.log.read_text()

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 @covers("run_vllm_inference.sh")
 @pytest.mark.needs_vllm
 def test_batch_inference_samples_two_completions_from_the_nucleus(shell: Shell, command: str) -> None:
-    shell.run(command, "max_tokens=16", "token_ids=true")
+    shell.run(command, "max_tokens=16", "token_ids=true", "backend=vllm")
     rows = [json.loads(line) for line in Path("data/inference_results.jsonl").read_text().splitlines()]
     assert [row["messages"] for row in rows] == [[{"role": "user", "content": question}] for question in ANSWERS]
     tokenizer = AutoTokenizer.from_pretrained("Qwen/Qwen2-0.5B")
@@ -38,10 +38,10 @@ def test_batch_inference_samples_two_completions_from_the_nucleus(shell: Shell, 
 @covers("run_benchmark.sh")
 @pytest.mark.needs_vllm
 def test_the_benchmark_has_all_tasks_and_the_nll_of_the_answers(shell: Shell, command: str) -> None:
-    results = json.loads(shell.run(command, "task_data=tasks", "--json"))["results"]
+    results = json.loads(shell.run(command, "task_data=tasks", "backend=vllm", "--json"))["results"]
     tasks = {"arc_easy", "arc_challenge", "winogrande", "openbookqa", "piqa", "hellaswag", "siqa", "boolq", "gsm8k"}
     assert {result["task"] for result in results if result["metric"] == "accuracy" and result["rows"]} == tasks
-    assert {file.stem for file in Path("output_dir/gpt2-xl").glob("*.jsonl")} > tasks
+    assert {file.stem for file in Path("output_dir").glob("gpt2-xl-*/*.jsonl")} > tasks
     tokenizer = AutoTokenizer.from_pretrained("gpt2-xl")
     model = load_model("gpt2-xl")
     total = 0.0
