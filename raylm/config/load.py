@@ -247,7 +247,9 @@ def _combine(field: FieldInfo, earlier: object, later: object) -> object:
     has_two_lists = isinstance(earlier, list) and isinstance(later, list)
     # In a union, a single value such as `all-linear` is an alternative to the list rather than an item.
     if _takes_list(field) and (has_two_lists or get_origin(field.annotation) in (list, tuple)):
-        return [item for value in (earlier, later) for item in (value if isinstance(value, list) else [value])]
+        old_items, new_items = (value if isinstance(value, list) else [value] for value in (earlier, later))
+        # Advice names complete lists, which overlap with the command's own. Only free text is meant to repeat.
+        return old_items + [item for item in new_items if item not in old_items or Mark.TEXT in field.metadata]
     return earlier | later if isinstance(earlier, dict) and isinstance(later, dict) else later
 
 

@@ -183,7 +183,7 @@ def _advise_resume(config: EvaluateConfig) -> Iterator[None]:
         yield
     except (RaylmError, KeyboardInterrupt):
         if config.has_server and not config.resume:
-            logger.warning("To keep the server's answers so far, add resume=true when you run this again.")
+            logger.warning("To keep any answers that the server has given, add resume=true when you run this again.")
         raise
 
 

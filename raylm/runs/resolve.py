@@ -5,7 +5,6 @@ models first, and the layers below know nothing about runs. Only small files are
 """
 
 import logging
-import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -18,11 +17,11 @@ from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError, NotExportedError, RaylmError, RunDirError, StorageError
 from raylm.models.export.probe import Probe, read_probe
 from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
-from raylm.models.files.folder import is_adapter, read_json
+from raylm.models.files.folder import is_adapter
 from raylm.models.lora.files import read_adapter_config
 from raylm.models.resolved import Ancestor, ResolvedModel
 from raylm.runs.attempts import Attempt, read_attempts
-from raylm.runs.checkpoints.layout import META_FILE, find_newest_step
+from raylm.runs.checkpoints.layout import check_not_checkpoint, find_newest_step, format_export_command
 from raylm.runs.fingerprint import fingerprint_adapter, fingerprint_model
 from raylm.runs.metrics import read_start_time
 from raylm.runs.parents import PARENT_FOLDERS
@@ -58,7 +57,7 @@ def resolve_model(name: str, *, for_publishing: bool = False) -> ResolvedModel:
     model = _read_model(name, folder, name if folder == path else to_location(folder))
     if model.newer_step:
         problem = f"was exported at step {model.step}, but training went on to step {model.newer_step}."
-        remedy = f"Export the newer model with `{_format_export_command(folder.parent, 'last')}`"
+        remedy = f"Export the newer model with `{format_export_command(folder.parent, 'last')}`"
         if for_publishing and folder != path:
             remedy += f", or pass {shorten_paths(to_location(folder))} to stay with step {model.step}."
             raise ModelError(format_path(name), problem, remedy)
@@ -104,14 +103,6 @@ def resolve_models(config: ConfigT) -> ConfigT:
     return map_marked(config, Mark.ADAPTER, resolve_adapter)
 
 
-def check_not_checkpoint(path: AnyPath) -> None:
-    """Raises ModelError for a checkpoint's folder, with the command that exports it."""
-    if path.parent.name == "checkpoints" and (meta := read_json(path / META_FILE)):
-        run = path.parent.parent
-        remedy = f"Export it with `{_format_export_command(run, meta['step'])}`, then use {shorten_paths(str(run))}."
-        raise ModelError(str(path), "is a checkpoint, not a model.", remedy)
-
-
 def _find_model_folder(path: AnyPath) -> AnyPath | None:
     """Returns the GGUF file or the folder with a model's or an adapter's files, or None if there's neither."""
     if isinstance(path, Path) and not path.is_dir():
@@ -122,7 +113,7 @@ def _find_model_folder(path: AnyPath) -> AnyPath | None:
             return folder.parent.resolve() / folder.name if isinstance(folder, Path) else folder
     for run, step in ((path, None), (path / "best", "best")):
         if (run / "checkpoints").is_dir():
-            remedy = f"Export it first: {_format_export_command(run, step)}"
+            remedy = f"Export it first: {format_export_command(run, step)}"
             raise NotExportedError(str(path), "has no exported model yet.", remedy)
     return None
 
@@ -231,8 +222,3 @@ def _read_last_attempt(run: AnyPath) -> Attempt | None:
     except RunDirError:  # another version's exports can still be used
         return None
     return attempts[-1] if attempts else None
-
-
-def _format_export_command(run: AnyPath, step: int | str | None) -> str:
-    options = [] if step is None else ["--step", str(step)]
-    return shlex.join(["raylm", "export", shorten_paths(to_location(run)), *options])

@@ -306,8 +306,7 @@ def export(
     Example:
         print(raylm.export("runs/mine", "best").export_dir)
     """
-    from raylm.runs.checkpoints.layout import find_checkpoint
-    from raylm.runs.resolve import check_not_checkpoint
+    from raylm.runs.checkpoints.layout import check_not_checkpoint, find_checkpoint
     from raylm.runs.run_dir import check_run_format
     from raylm.runs.storage import open_existing_run
 

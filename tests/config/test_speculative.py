@@ -15,8 +15,7 @@ def section(**keys: object) -> SpeculationConfig:
 
 def test_without_the_section_nothing_is_speculated() -> None:
     assert ServeConfig(model="m").speculation is None
-    with pytest.raises(ConfigError, match=r"unknown key speculation\. Set engine\.speculative_config"):
-        load_config(GenerateConfig, {"model": "m", "prompts": ["hello"], "speculation": {"method": "ngram"}})
+    assert GenerateConfig(model="m", prompts=("hello",)).speculation is None
 
 
 def test_ngram_has_defaults_for_all_but_the_method() -> None:

@@ -34,8 +34,8 @@ TAKE_URIS = {
     "data.train.path data.eval.path data.cache run.output",  # output has its own error, which names run.storage_path
     "serve": "model adapter adapters speculation.model "
     "models.model models.adapter models.adapters models.speculation.model",
-    "chat": "model adapter adapters speculation.model",
-    "generate": "model adapter data.path output",
+    "chat": "model adapter speculation.model",
+    "generate": "model adapter speculation.model data.path output",
     "score": "model data.path output",
     "evaluate": "model adapter speculation.model against tokenizer data.path rewards.path",
     "judge": "old new model adapter speculation.model",

@@ -9,14 +9,16 @@ of other sizes, are incomplete and ignored.
 import contextlib
 import json
 import math
+import shlex
 import shutil
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from raylm.errors import CheckpointError
+from raylm.errors import CheckpointError, ModelError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY, Attempt
-from raylm.storage.remote_path import AnyPath, PathT, RemotePath
+from raylm.storage.remote_path import AnyPath, PathT, RemotePath, to_location
+from raylm.utils.display import shorten_paths
 from raylm.version import __version__
 
 META_FILE = "checkpoint.json"
@@ -124,6 +126,20 @@ def read_meta(path: AnyPath) -> CheckpointMeta:
         raise CheckpointError(str(path), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
     attempts = tuple(map(Attempt.from_json, raw["attempts"]))
     return CheckpointMeta(**{**raw, "attempts": attempts})
+
+
+def check_not_checkpoint(path: AnyPath) -> None:
+    """Raises ModelError if a checkpoint's folder is given as a model or a run, with the command that exports it."""
+    if path.parent.name == "checkpoints" and (meta := _read_if_complete(path)):
+        run = path.parent.parent
+        remedy = f"Export it with `{format_export_command(run, meta['step'])}`, then use {shorten_paths(str(run))}."
+        raise ModelError(str(path), "is a checkpoint, not a model.", remedy)
+
+
+def format_export_command(run: AnyPath, step: int | str | None) -> str:
+    """Returns the shell command that exports a step, or the run's default one."""
+    options = [] if step is None else ["--step", str(step)]
+    return shlex.join(["raylm", "export", shorten_paths(to_location(run)), *options])
 
 
 def prune_checkpoints(root: AnyPath, *, keep_last: int, keep_best: bool) -> None:
