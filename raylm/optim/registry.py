@@ -178,6 +178,7 @@ OPTIMIZERS = {
         "pytorch_optimizer:CAME",
         "arXiv:2307.02047, Algorithm 2",
         {"betas": (0.9, 0.999, 0.9999), "eps1": 1e-30, "eps2": 1e-16, "clip_threshold": 1.0},
+        learning_rates=(1e-7, 1e-5),  # without bias correction, step t is about 100 / sqrt(t) times Adam's
         state="1 + 2 (rows + columns)",
         from_full_weight="rows, columns, norm of the update",
     ),
