@@ -40,7 +40,7 @@ def test_all_commands_name_the_same_step(
     in_process.train(configure_sft(tiny_model_dir, tmp_path / "sft"))
     in_process.train(configure_dpo(tmp_path / "sft", tmp_path / "dpo"))
     Path("preempt.py").write_text(PREEMPTION)
-    resume = ["dpo/config.yaml", "resume=auto", "max_steps=6", "callbacks=preempt.py:Preempt"]
+    resume = ["dpo/config.yaml", "resume=auto", "max_steps=6", "callbacks=[preempt.py:Preempt]"]
     preempted = subprocess.run([sys.executable, "-m", "raylm.cli", "train", *resume], capture_output=True, text=True)
     assert preempted.returncode == 143, preempted.stderr
 

@@ -174,7 +174,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
         "output": "s3://data/out.jsonl",
     }
     checked = check_generation(load_config(raylm.GenerateConfig, generation))
-    assert (checked.folder, checked.config.adapter, checked.config.system) == (BASE, f"{RUN}/adapter", "hello")
+    assert (checked.config.model, checked.config.adapter, checked.config.system) == (BASE, f"{RUN}/adapter", "hello")
     with pytest.raises(ModelError, match="is already merged into"):
         check_generation(load_config(raylm.GenerateConfig, generation, {"model": RUN}))
     held_out = f"{RUN}/held-out.jsonl"

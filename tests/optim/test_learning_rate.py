@@ -27,6 +27,7 @@ from raylm.optim.learning_rate import choose_learning_rate, suggest_learning_rat
         ("lora", "dpo", "adadelta", 576, 0.1),
         ("full", "sft", "sgd", 576, 3.2e-3),
         ("lora", "sft", "rmsprop", 576, 3.2e-4),
+        ("lora", "sft", "came", 576, 1e-4),
     ],
 )
 def test_the_rule(method: str, objective: str, optimizer: str, width: int | None, expected: float) -> None:
