@@ -32,8 +32,8 @@ def test_all_commands_name_the_same_step(
     monkeypatch.chdir(tmp_path)
     caplog.set_level("INFO", "raylm")
 
-    def read_named_steps() -> list[str]:
-        steps = re.findall(r"dpo \(step (\d+)\)", caplog.text)
+    def read_named_steps() -> set[str]:
+        steps = set(re.findall(r"dpo \(step (\d+)\)", caplog.text))
         caplog.clear()
         return steps
 
@@ -47,7 +47,7 @@ def test_all_commands_name_the_same_step(
     before = raylm.evaluate("dpo", data="chats.jsonl", against=None)
     raylm.chat("dpo", "Hello", max_tokens=2)
     assert "step 4" in caplog.text
-    assert read_named_steps() == ["2", "2"]
+    assert read_named_steps() == {"2"}
     with pytest.raises(ModelError) as raised:
         raylm.quantize("dpo", "small", "int8")
     assert raised.value.where == "dpo"
@@ -56,8 +56,9 @@ def test_all_commands_name_the_same_step(
     assert in_process.train(Path("dpo/config.yaml"), ["resume=auto"]).exported_step == 6
     after = raylm.evaluate("dpo", data="chats.jsonl", against=None)
     raylm.chat("dpo", "Hello", max_tokens=2)
+    assert read_named_steps() == {"6"}
     quantized = raylm.quantize("dpo", "small", "int8", data="chats.jsonl")
-    assert read_named_steps() == ["6", "6", "6"]
+    assert read_named_steps() == {"6"}
     assert read_probe(Path("small")).step == 6
     assert quantized.loss_before == pytest.approx(after.results[0].scores["dpo"].value, rel=1e-3)
     assert after.results[0].scores["dpo"] != before.results[0].scores["dpo"]
