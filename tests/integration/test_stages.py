@@ -45,6 +45,7 @@ def test_all_commands_name_the_same_step(
     assert preempted.returncode == 143, preempted.stderr
 
     before = raylm.evaluate("dpo", data="chats.jsonl", against=None)
+    assert read_named_steps() == {"2"}
     raylm.chat("dpo", "Hello", max_tokens=2)
     assert "step 4" in caplog.text
     assert read_named_steps() == {"2"}
@@ -55,6 +56,7 @@ def test_all_commands_name_the_same_step(
     in_process.train(configure_sft(tiny_model_dir, tmp_path / "sft"), ["overwrite=true", "max_steps=1"])
     assert in_process.train(Path("dpo/config.yaml"), ["resume=auto"]).exported_step == 6
     after = raylm.evaluate("dpo", data="chats.jsonl", against=None)
+    assert read_named_steps() == {"6"}
     raylm.chat("dpo", "Hello", max_tokens=2)
     assert read_named_steps() == {"6"}
     quantized = raylm.quantize("dpo", "small", "int8", data="chats.jsonl")
