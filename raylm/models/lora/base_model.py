@@ -34,6 +34,8 @@ def sample_base(model: str, revision: str | None = None) -> BaseSample:
     """Returns a model's sample. It has no weights if they're quantized, or on the Hub and not downloaded yet."""
     from raylm.models.files.dequantize import get_quantization  # imports PyTorch
 
+    if not model:  # it was built in memory
+        return BaseSample(model, {}, None)
     location = resolve_model_folder(model, revision, needs_weights=False)
     folder = parse_path(location if get_scheme(location) else fetch_model_files(["config.json"], location, revision))
     is_dequantized = Path(location).parent == get_user_cache().resolve()

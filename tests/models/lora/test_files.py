@@ -102,7 +102,11 @@ def test_what_vllm_cannot_serve_is_refused_with_the_remedy(
     with pytest.raises(ModelError, match=message):
         run_generation(
             GenerateConfig(
-                model=str(served_model_dir), adapter=str(folder), prompts=("x",), output=str(tmp_path / "out.jsonl")
+                backend="vllm",
+                model=str(served_model_dir),
+                adapter=str(folder),
+                prompts=("x",),
+                output=str(tmp_path / "out.jsonl"),
             )
         )
 
