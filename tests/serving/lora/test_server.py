@@ -262,7 +262,7 @@ def test_the_terminal_talks_to_an_adapter(server: Running, monkeypatch: pytest.M
         answer = "".join(chunk.choices[0].delta.content or "" for chunk in chunks if chunk.choices)
         assert said(model).startswith(f"{asked} at ")
         assert answer
-        assert answer in said(model)
+        assert answer.lstrip() in said(model)  # every backend drops leading whitespace
     with pytest.raises(ServingError, match="does not serve nobody"):
         said("nobody")
 
