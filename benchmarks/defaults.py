@@ -4,14 +4,17 @@
     python benchmarks/defaults.py snips --factor 1/3    a third of the default rate, compared with the default run
     python benchmarks/defaults.py                       only prepares the data and prints the results so far
 
-A case sets only its data, system prompt, method and objective. SFT cases also take the quickstart's knowledge quiz, to
-show forgetting. Finished runs and results stay in the work folder and are reused, so delete a case's entries in runs/
-and results/ to repeat it. measure.py lists the datasets. The last line of stdout is one JSON object.
+A case sets only its data, system prompt, method and objective. Online cases add a reward, and save time with
+`max_tokens` and `max_steps`. SFT cases also take the quickstart's knowledge quiz, to show forgetting. Finished runs and
+results stay in the work folder and are reused, so delete a case's entries in runs/ and results/ to repeat it.
+measure.py lists the datasets. The last line of stdout is one JSON object.
 """
 
 import argparse
 import json
 import os
+import random
+import re
 import subprocess
 import sys
 from contextlib import chdir
@@ -34,6 +37,13 @@ ROOT = Path(__file__).resolve().parents[1]
 PUBLISHED = ROOT / "benchmarks/results/defaults.json"
 NUM_TRAIN_ROWS = 300
 NUM_E2E_TEST_ROWS = 100
+TOPIC_WORDS = {
+    "card_arrival": "delivery",
+    "exchange_rate": "currency",
+    "request_refund": "refund",
+    "passcode_forgotten": "login",
+}
+TOPIC_PROMPT = 'Message: "{}"\nIs its topic delivery, currency, refund or login? Answer in one word.'
 FACTORS = {"1": "", "1/3": "-third-rate", "3": "-triple-rate"}
 """Learning rate factor -> suffix of the run's name."""
 COLUMNS = ("learning rate", "test rows", "score (95% interval)", "compared with", "change", "knowledge quiz", "commit")
@@ -44,11 +54,12 @@ class Dataset:
     """A folder of prepared rows, and how to train and score a model on them."""
 
     name: str
-    system: str
+    system: str | None
     metrics: tuple[str, ...]
     max_tokens: int = 20
     columns: dict[str, str] = field(default_factory=dict)
     model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    reward: dict[str, str] | None = None
 
 
 @dataclass(frozen=True)
@@ -61,12 +72,16 @@ class Case:
     objective: str = "sft"
     file: str = "train.jsonl"
     varies_rate: bool = False
+    max_steps: int | None = None
 
 
 BANKING = Dataset("banking77", "Name the intent.", ("exact_match",), columns={"prompt": "text", "response": "category"})
 SNIPS = Dataset("snips", "Extract.", ("exact_match",), max_tokens=64)
 COMVE = Dataset("comve", "Why not?", ("accuracy",))
 E2E = Dataset("e2e", "Describe.", ("chrf", "finished"), max_tokens=80, model="HuggingFaceTB/SmolLM2-135M")
+TOPICS = Dataset("topics", None, (), max_tokens=16, reward={"path": f"{ROOT}/benchmarks/defaults.py:right_topic"})
+SENTIMENT = {"path": "distilbert/distilbert-base-uncased-finetuned-sst-2-english", "label": "POSITIVE"}
+OPENINGS = Dataset("openings", None, (), max_tokens=16, model="openai-community/gpt2", reward=SENTIMENT)
 CASES = {
     "banking77-lora": Case(BANKING, "80%"),
     "banking77-qlora": Case(BANKING, "80%", method="qlora"),
@@ -77,6 +92,8 @@ CASES = {
     "kto": Case(COMVE, "better", objective="kto", file="rated.jsonl"),
     "reward": Case(COMVE, "better", objective="reward"),
     "e2e": Case(E2E, "better chrF, 95% finished"),
+    "grpo": Case(TOPICS, "70%", objective="grpo", max_steps=50),
+    "raft": Case(OPENINGS, "better", objective="raft", max_steps=30),
 }
 
 
@@ -142,9 +159,10 @@ def run_case(name: str, factor: str) -> None:
         rate = _read_rate(against) * Fraction(factor)
     commit = _train(case, run, rate)
     test_file = f"data/{dataset.name}/test.jsonl"
-    results = _evaluate(
-        run, against, dataset.name, data=test_file, metrics=dataset.metrics, max_tokens=dataset.max_tokens
-    )
+    scoring: dict[str, object] = {"metrics": dataset.metrics, "max_tokens": dataset.max_tokens}
+    if dataset.reward:
+        scoring = {"rewards": [dataset.reward]}
+    results = _evaluate(run, against, dataset.name, data=test_file, **scoring)
     cells = {
         "learning rate": f"{_read_rate(run):.2g}",
         "test rows": f"{results[0].rows:,}",
@@ -162,7 +180,7 @@ def run_case(name: str, factor: str) -> None:
 def prepare_data(source: Path) -> None:
     """Writes the rows to data/, unless they're already there."""
     quiz_file = Path("data/quiz.yaml")
-    if quiz_file.is_file():
+    if quiz_file.is_file() and all(Path("data", case.dataset.name).is_dir() for case in CASES.values()):
         return
     for case in CASES.values():
         Path("data", case.dataset.name).mkdir(parents=True, exist_ok=True)
@@ -183,9 +201,20 @@ def prepare_data(source: Path) -> None:
     descriptions = [{"prompt": row.mr, "response": row.ref} for row in frame.itertuples()]
     _write_rows("e2e/train", descriptions[:NUM_TRAIN_ROWS])
     _write_rows("e2e/test", descriptions[NUM_TRAIN_ROWS:][:NUM_E2E_TEST_ROWS])
+    _write_rows("topics/train", _read_topics(source / "banking77/train.csv", NUM_TRAIN_ROWS))
+    _write_rows("topics/test", _read_topics(source / "banking77/test.csv", 100))
+    openings = _read_openings(source / "llamafactory-demo/c4_demo.jsonl")
+    _write_rows("openings/train", openings[:NUM_TRAIN_ROWS])
+    _write_rows("openings/test", openings[NUM_TRAIN_ROWS:][:100])
     quiz = yaml.safe_load((ROOT / "examples/tasks.yaml").read_text())["tasks"]["knowledge"]
     Path("data/quiz.jsonl").write_bytes((ROOT / "examples" / quiz["data"]).read_bytes())
     quiz_file.write_text(yaml.safe_dump({"tasks": {"knowledge": {**quiz, "data": "quiz.jsonl"}}}))
+
+
+def right_topic(completions: list[str], answer: list[str]) -> list[float]:
+    """Rewards a completion that names the right topic and no other."""
+    named = [[word for word in TOPIC_WORDS.values() if word in text.lower()] for text in completions]
+    return [float(words == [topic]) for words, topic in zip(named, answer, strict=True)]
 
 
 def _locate_result(name: str, factor: str) -> Path:
@@ -206,11 +235,13 @@ def _train(case: Case, run: str, rate: float | None) -> str:
         config = {
             "model": {"path": dataset.model},
             "data": {"train": source, "system": dataset.system},
-            "training": {"method": case.method},
+            "training": {"method": case.method, "max_steps": case.max_steps},
             "objective": {"name": case.objective},
             "optimizer": {"learning_rate": rate or "auto"},
             "run": {"output": run, "overwrite": True},
         }
+        if dataset.reward:
+            config["rollout"] = {"rewards": [dataset.reward], "max_tokens": dataset.max_tokens}
         config_file = Path(f"{Path(run).name}.yaml")
         config_file.write_text(yaml.safe_dump(config))
         subprocess.run([sys.executable, "-m", "raylm.cli", "train", config_file], check=True)
@@ -255,6 +286,22 @@ def _read_pairs(file: Path) -> list[dict[str, Any]]:
         }
         for row in pd.read_csv(file, keep_default_na=False).to_dict("records")
     ]
+
+
+def _read_topics(file: Path, count: int) -> list[dict[str, str]]:
+    rows = [row for row in pd.read_csv(file).to_dict("records") if row["category"] in TOPIC_WORDS]
+    return [
+        {"prompt": TOPIC_PROMPT.format(row["text"].strip()), "answer": TOPIC_WORDS[row["category"]]}
+        for row in random.Random(0).sample(rows, count)
+    ]
+
+
+def _read_openings(file: Path) -> list[dict[str, str]]:
+    """Returns the first four words of sentences from web pages, shuffled and without duplicates."""
+    text = " ".join(pd.read_json(file, lines=True)["text"])
+    openings = sorted(set(re.findall(r"[.!?] ((?:I|It|The|This)(?: \w+){3}) ", text)))
+    random.Random(0).shuffle(openings)
+    return [{"text": opening} for opening in openings]
 
 
 def _write_rows(name: str, rows: list[dict[str, Any]]) -> None:

@@ -121,6 +121,8 @@ def run_raylm(folder: Path, steps: int) -> None:
         "run.output": str(folder / "run"),
         "data.eval": [],
         "rollout.rewards": f"{Path(__file__).resolve()}:variety",
+        "data.max_seq_len": 512,
+        "objective.average": "sequences",
         "rollout.num_generations": SAMPLES,
         "rollout.max_tokens": MAX_TOKENS,
         "rollout.engine": {"dtype": "float32"},

@@ -192,8 +192,8 @@ class DataConfig(BaseConfig):
     """Which tokens to train on: every assistant turn, only the last one, or all tokens. Plain text always trains on
     every token."""
     max_seq_len: Annotated[int, Field(ge=8)] | Literal["auto"] = "auto"
-    """Maximum sequence length in tokens. `auto`: 4,096, or 1,024 in online training, but no more than the model's
-    context. A generous limit costs no memory unless the data is that long."""
+    """Maximum sequence length in tokens. `auto`: 4,096, or in online training the prompts plus `rollout.max_tokens`,
+    but no more than the model's context. A generous limit costs no memory unless the data is that long."""
     chunk_len: Annotated[int, Field(ge=8)] | None = None
     """Maximum tokens in a chunk of plain text. Default: `max_seq_len` if you set it, otherwise 1,024."""
     truncation: Literal["split", "drop", "keep_start", "keep_end"] = "split"

@@ -116,7 +116,7 @@ class PolicyGradientSettings:
     """Hyperparameters of GRPO and its variants, with GRPO's defaults."""
 
     advantages: AdvantageEstimator = "standardized"
-    average: LossAverage = "sequences"
+    average: LossAverage = "tokens"
     importance_sampling_level: ImportanceSamplingLevel = "token"
     clip_low: float = 0.2
     clip_high: float = 0.2
@@ -180,19 +180,18 @@ OBJECTIVES = {
     "rloo": ObjectiveSpec(PROMPTS, PolicyGradientSettings(advantages="leave_one_out", average="constant")),
     "dapo": ObjectiveSpec(
         PROMPTS,
-        PolicyGradientSettings(
-            average="tokens", clip_high=0.28, mask_truncated_completions=True, dynamic_sampling=True
-        ),
+        PolicyGradientSettings(clip_high=0.28, mask_truncated_completions=True, dynamic_sampling=True),
     ),
     "gspo": ObjectiveSpec(
-        PROMPTS, PolicyGradientSettings(importance_sampling_level="sequence", clip_low=3e-4, clip_high=4e-4)
+        PROMPTS,
+        PolicyGradientSettings(
+            average="sequences", importance_sampling_level="sequence", clip_low=3e-4, clip_high=4e-4
+        ),
     ),
-    "cispo": ObjectiveSpec(
-        PROMPTS, PolicyGradientSettings(average="tokens", clip_low=1.0, clip_high=4.0, keep_clipped=True)
-    ),
+    "cispo": ObjectiveSpec(PROMPTS, PolicyGradientSettings(clip_low=1.0, clip_high=4.0, keep_clipped=True)),
     "raft": ObjectiveSpec(
         PROMPTS,
-        PolicyGradientSettings(advantages="best", average="tokens", importance_sampling_level="none"),
+        PolicyGradientSettings(advantages="best", importance_sampling_level="none"),
         rate_factor=1,
     ),
     "online_dpo": ObjectiveSpec(PROMPTS, DpoSettings()),

@@ -2,7 +2,8 @@
 
 import os
 import shlex
-from typing import Annotated, Any, Self
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, field_validator
 
@@ -12,7 +13,9 @@ from raylm.config.data import wrap_in_list, wrap_path_in_section
 from raylm.config.engine import check_engine_keys
 from raylm.config.placement import ActorPlacementConfig, NodeSelectionConfig
 from raylm.errors import ConfigError
+from raylm.user_code.imports import remove_fingerprint
 
+AUTO_MAX_TOKENS = 1024
 _RESERVED_ENGINE_ARGS = {
     "model": "model.path",
     "revision": "model.revision",
@@ -60,6 +63,17 @@ RewardSources = Annotated[
 ]
 
 
+def name_reward_sources(sources: Sequence[RewardConfig]) -> list[str]:
+    """Returns a short name for each source, such as its function's. Sources that would share a name are numbered."""
+    names = []
+    for source in sources:
+        if source.is_function:
+            names.append(remove_fingerprint(source.path).rpartition(":")[2].rpartition(".")[2].strip("<>"))
+        else:
+            names.append(os.path.basename(source.path.rstrip("/").removesuffix("/export")))
+    return [name if names.count(name) == 1 else f"{name}_{number}" for number, name in enumerate(names, 1)]
+
+
 def _is_file(path: str) -> bool:
     return os.path.isfile(os.path.expanduser(path))
 
@@ -75,9 +89,9 @@ class RolloutConfig(ActorPlacementConfig):
     `weight`. The reward of a rollout is the weighted sum. Only `online_distill` works without rewards."""
     num_generations: int = Field(default=8, ge=1)
     """Rollouts per prompt (the group size). Must be at least 2, except with `online_distill`."""
-    max_tokens: int = Field(default=256, ge=1)
-    """Maximum tokens per completion. Prompts longer than `data.max_seq_len` minus this number are
-    rejected."""
+    max_tokens: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
+    """Maximum tokens per completion. `auto`: 1,024, or 4,096 if the chat template thinks, as far as the context allows.
+    Prompts longer than `data.max_seq_len` minus this number are rejected."""
     temperature: float = Field(default=1.0, gt=0)
     """Sampling temperature."""
     environment: Annotated[NamesCode[LocalPath] | tuple[NamesCode[LocalPath], ...] | None, Mark.OWN_CHECK] = None
@@ -113,6 +127,19 @@ class RolloutConfig(ActorPlacementConfig):
     replay: Annotated[LocalPath | None, Mark.PATH] = None
     """Train on the rollouts recorded in this run directory instead of generating new ones. No engine starts unless
     `data.eval` needs one."""
+
+    @property
+    def completion_tokens(self) -> int:
+        """`max_tokens`, or the usual value of `auto` until the model is known (rollouts/lengths.py)."""
+        return AUTO_MAX_TOKENS if self.max_tokens == "auto" else self.max_tokens
+
+    @property
+    def reward_names(self) -> list[str]:
+        """The reward sources' names in metrics. An agent or environment is the last source."""
+        names = name_reward_sources(self.rewards)
+        if self.is_multi_turn:
+            names.append("agent" if self.agent else "environment")
+        return names
 
     @property
     def is_multi_turn(self) -> bool:

@@ -12,6 +12,7 @@ from raylm.config.objective import LABELED, PAIRS, SUPERVISED, ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.config.shared import ClusterConfig, ModelConfig, NumWorkers, RunConfig
 from raylm.config.trainer import (
+    AUTO_SCHEDULE,
     METHODS,
     CheckpointConfig,
     DeepspeedConfig,
@@ -26,8 +27,6 @@ from raylm.config.trainer import (
     TrainerConfig,
 )
 from raylm.storage.filesystem import RUN_SCHEMES, get_scheme
-
-_ONLINE_SEQ_LEN = 1024
 
 
 class TrainConfig(BaseConfig):
@@ -309,7 +308,7 @@ class TrainConfig(BaseConfig):
                 f"with objective.name={name}, the rollout section only scores completions for data.eval. Set "
                 "data.eval, or objective.name=grpo to train on rollouts"
             )
-        if rollout.max_tokens >= self.max_seq_len:
+        if rollout.max_tokens != "auto" and self.data.max_seq_len != "auto" and rollout.max_tokens >= self.max_seq_len:
             raise ValueError(
                 f"rollout.max_tokens={rollout.max_tokens} leaves no room for prompts: data.max_seq_len="
                 f"{self.max_seq_len} limits prompt and completion together. Raise data.max_seq_len"
@@ -330,10 +329,17 @@ class TrainConfig(BaseConfig):
 
     @property
     def max_seq_len(self) -> int:
-        """`data.max_seq_len`, or the most that `auto` allows until the model's context is known."""
+        """`data.max_seq_len`, or the usual value of `auto` until the model is known."""
         if self.data.max_seq_len != "auto":
             return self.data.max_seq_len
-        return _ONLINE_SEQ_LEN if self.objective.is_online else max(AUTO_SEQ_LEN, self.data.chunk_len or 0)
+        return max(AUTO_SEQ_LEN, self.data.chunk_len or 0)
+
+    @property
+    def schedule_name(self) -> str:
+        """`schedule.name` with `auto` resolved."""
+        if self.schedule.name != "auto":
+            return self.schedule.name
+        return "constant" if self.objective.is_online else AUTO_SCHEDULE
 
     @property
     def sequences_per_example(self) -> int:

@@ -12,6 +12,7 @@ from raylm.config.metrics import infer_metric_mode
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
 ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
+AUTO_SCHEDULE = "cosine"
 _AUTO_WARMUP_RATIO = 0.05
 MAX_AUTO_EVALUATIONS = 10
 MIN_AUTO_PASS_TOKENS = 1024
@@ -68,8 +69,9 @@ class TrainerConfig(BaseConfig):
     and each has its own section. `auto`: `single` or `ddp` if the run fits without sharding. Otherwise, ZeRO-3 for full
     fine-tuning where it supports the settings and fits, and `fsdp` for everything else."""
     num_epochs: Annotated[float, Field(gt=0)] | Literal["auto"] | None = "auto"
-    """Number of passes over the data, such as 2 or 0.5. `auto`: 1 for a large dataset or online training, and up to 5
-    for a small dataset (docs/training.md). `null`: 1. With `max_steps`, both repeat the data as needed."""
+    """Number of passes over the data, such as 2 or 0.5. `auto`: 1 for a large dataset. A small one gets up to 5
+    (docs/training.md), or enough for 100 steps in online training. `null`: 1. With `max_steps`, both repeat the data as
+    needed."""
     max_steps: Annotated[int, Field(ge=1)] | None = None
     """Number of optimizer steps. If `num_epochs` is a number too, the run ends at whichever comes first."""
     global_batch_size: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
@@ -225,9 +227,9 @@ class ScheduleConfig(BaseConfig):
 
     MAIN_SETTING = "name"
 
-    name: Literal["constant", "linear", "cosine", "polynomial", "wsd", "inverse_sqrt"] = "cosine"
-    """Learning rate schedule after warmup. `wsd` stays constant, then decays linearly at the end. `inverse_sqrt` decays
-    as sqrt(warmup steps / step), so it requires warmup."""
+    name: Literal["auto", "constant", "linear", "cosine", "polynomial", "wsd", "inverse_sqrt"] = "auto"
+    """Learning rate schedule after warmup. `auto`: `cosine`, or `constant` in online training. `wsd` stays constant,
+    then decays linearly at the end. `inverse_sqrt` decays as sqrt(warmup steps / step), so it requires warmup."""
     warmup_steps: Annotated[int, Field(ge=0)] | None = None
     """Number of steps to ramp the learning rate up from 0. Set it to 0 for no warmup."""
     warmup_ratio: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = "auto"

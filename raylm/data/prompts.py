@@ -14,14 +14,20 @@ from pydantic import JsonValue
 
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.formats.parse_prompts import PROMPT_SOURCE_KEYS, choose_prompt_format, has_turns, parse_prompt_row
+from raylm.data.formats.parse_prompts import (
+    PROMPT_SOURCE_KEYS,
+    choose_prompt_format,
+    has_turns,
+    parse_prompt_column,
+    parse_prompt_row,
+)
 from raylm.data.formats.preferences import build_exchange
 from raylm.data.formats.renaming import Columns, name_columns_in, rename_columns
 from raylm.data.schema import LayoutProblem, Message, RowProblem, Tool, load_json
 from raylm.data.sources.advice import ContentCounter, add_advice
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, select_first_local_files
-from raylm.data.templates.resolve import PLAIN
+from raylm.data.templates.resolve import AUTO, PLAIN
 
 logger = logging.getLogger(__name__)
 
@@ -84,8 +90,11 @@ class PromptParser:
 
     def parse(self, row: Mapping[str, Any], declared_format: str = "") -> ParsedRow:
         """Parses a row that `load` has returned. declared_format: see `build_prompt`. Raises RowProblem."""
+        format_name = self._resolve_format(declared_format)
         try:
-            parsed = parse_prompt_row(row, self._resolve_format(declared_format), self.role_map)
+            if self.use.has_rewards and format_name == "auto" and row.get("prompt") is not None:
+                return parse_prompt_column(row, self.role_map)
+            parsed = parse_prompt_row(row, format_name, self.role_map)
             self._check_prompt_is_read(parsed)
         except LayoutProblem as problem:
             raise add_advice(problem, row, self.file, self.use) from None
@@ -106,7 +115,8 @@ class PromptParser:
         reference = row.get("reference")
         parsed = self.parse(row, declared_format)
         expected = _get_separate_completion(parsed)
-        if self.template == PLAIN:
+        wants_chat = self.template != AUTO or bool(self.system)
+        if self.template == PLAIN or (parsed.kind == "text" and self.use.has_rewards and not wants_chat):
             return DatasetPrompt(get_row_id(row), text=_get_plain_text(parsed), reference=reference, expected=expected)
         if parsed.has_images and not self.accepts_images:
             raise RowProblem("has images, which online training does not support.", "Use objective.name=sft or dpo.")
@@ -149,11 +159,12 @@ def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str
     """Warns if the prompts leave out a content column, judging by a local dataset's first rows."""
     for file in select_first_local_files(files):
         counter = ContentCounter(file, use)
+        parser = PromptParser("auto", file.columns, AUTO, role_map, None, "last", use=use)
         for raw in islice(read_rows(file.path, file.options), NUM_FIRST_ROWS):
             if raw.text is None or not file.is_guessed(raw.format):
                 continue
             with suppress(Exception):  # the problem is reported when the row is used
-                row = parse_prompt_row(rename_columns(load_json(raw.text), file.columns), "auto", role_map)
+                row = parser.parse(parser.load(raw.text))
                 needed = [name for name in row.content_columns if not use.may_omit(name)]
                 counter.add(raw.index, raw.line, row.ignored_columns, needed)
         if unused := counter.find_unused_content():

@@ -52,8 +52,7 @@ def resolve_thinking(
     data = config.data
     if data.template != AUTO or not tokenizer.chat_template or config.objective.spec.scores:
         return config
-    templates = tokenizer.chat_template
-    template = templates.get("default", "") if isinstance(templates, dict) else templates
+    template = _get_default_template(tokenizer)
     switch = find_switch(template)
     if switch is None or _SWITCH_NAMES & list_variables(template) & data.chat_template_kwargs.keys():
         return config
@@ -75,6 +74,19 @@ def resolve_thinking(
     if value == find_switch_default(template, switch):
         return config
     return config.model_copy(update={"data": _set_switch(data, switch, value)})
+
+
+def template_thinks(data: DataConfig, source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase") -> bool:
+    """Returns whether the chat template, with the run's variables, has the model think before it answers."""
+    template = _get_default_template(tokenizer)
+    if switch := find_switch(template):
+        return bool(data.chat_template_kwargs.get(switch.name, find_switch_default(template, switch)) != switch.off)
+    return bool(find_reasoning_markers(data.template, tokenizer, source.name, data.template_options))
+
+
+def _get_default_template(tokenizer: "PreTrainedTokenizerBase") -> str:
+    templates = tokenizer.chat_template or ""
+    return str(templates.get("default", "") if isinstance(templates, dict) else templates)
 
 
 def _set_switch(data: DataConfig, switch: ThinkingSwitch, value: TemplateValue) -> DataConfig:
@@ -104,7 +116,8 @@ def _affects_first_rows(
 def _find_reasoning(data: DataConfig, files: Sequence[SourceFile], markers: Sequence[ReasoningMarkers]) -> str | None:
     """Returns the position of the first row that has reasoning and doesn't set the switch itself."""
     hints = (*_HINTS, *(each.closing for each in markers))
-    for file, raw in _read_searched_rows(data, files):
+    for index, raw in read_searched_rows(data, files):
+        file = files[index]
         if raw.text and any(hint in raw.text for hint in hints):
             row = parse_raw_row(raw, file, data.role_map).row
             if row and _has_reasoning(row, markers):
@@ -112,8 +125,8 @@ def _find_reasoning(data: DataConfig, files: Sequence[SourceFile], markers: Sequ
     return None
 
 
-def _read_searched_rows(data: DataConfig, files: Sequence[SourceFile]) -> Iterator[tuple[SourceFile, RawRow]]:
-    """Yields all rows of a small dataset, and the first rows of evenly spaced files in a large one."""
+def read_searched_rows(data: DataConfig, files: Sequence[SourceFile]) -> Iterator[tuple[int, RawRow]]:
+    """Yields (file index, row): all of a small dataset, or the start of evenly spaced files in a large one."""
     for _, group in groupby(range(len(files)), lambda index: files[index].source):
         indices = list(group)
         if data.max_rows is None:
@@ -122,7 +135,7 @@ def _read_searched_rows(data: DataConfig, files: Sequence[SourceFile]) -> Iterat
         for index, rows in select_rows(indices, files, data):
             remaining_chars += _MAX_SEARCHED_CHARS * data.sample / min(len(indices), _MAX_SEARCHED_FILES)
             for raw in rows:
-                yield files[index], raw
+                yield index, raw
                 remaining_chars -= len(raw.text or "")
                 if remaining_chars < 0:
                     break

@@ -15,10 +15,11 @@ from raylm.engines.defaults import prepare_engine
 from raylm.engines.footprint import BITSANDBYTES
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import describe_model_type, has_4bit_weights, needs_more_than_bf16
+from raylm.engines.vllm_errors import find_start_error
 from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
 from raylm.models.files.download import ONLY_PICKLE
 from raylm.models.files.folder import read_config_json
-from raylm.models.lora.files import check_cpu_lora_support
+from raylm.models.lora.files import check_cpu_lora_support, round_up_lora_rank
 from raylm.models.rope import build_rope_overrides
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.versions import explain_unknown_type
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+CPU_LORA_WORKER_EXTENSION = "raylm.engines.patches.cpu_lora.CpuLoraWorkerExtension"
 _WITHOUT_TORCHVISION = ("idefics3", "paligemma", "blip-2", "clip", "siglip")
 """The few vision model types for which Pillow is enough."""
 
@@ -279,7 +281,8 @@ def load_engine(
         return LLM(**engine_args)
     except (ValueError, RuntimeError, OSError) as error:
         unknown = explain_unknown_type(folder, read_config_json(folder), error)
-        raise unknown or ModelError(folder, f"vLLM cannot load it: {_extract_reason(error)}") from None
+        reason = (asynchronous and find_start_error()) or _extract_reason(error)
+        raise unknown or ModelError(folder, f"vLLM cannot load it: {reason}") from None
 
 
 def make_sampling_params(
@@ -322,6 +325,19 @@ def copy_as_final_only(params: "SamplingParams") -> "SamplingParams":
     params = params.clone()
     params.output_kind = RequestOutputKind.FINAL_ONLY
     return params
+
+
+def make_lora_arguments(rank: int, *, max_loras: int, on_cpu: bool) -> dict[str, object]:
+    """Returns vLLM's arguments for an engine that runs up to `max_loras` adapters of this rank at once."""
+    arguments: dict[str, object] = {
+        "enable_lora": True,
+        "max_loras": max_loras,
+        "max_cpu_loras": max_loras,
+        "max_lora_rank": round_up_lora_rank(rank),
+    }
+    if on_cpu:
+        arguments["worker_extension_cls"] = CPU_LORA_WORKER_EXTENSION
+    return arguments
 
 
 def make_lora_request(name: str, lora_id: int, folder: str) -> "LoRARequest":

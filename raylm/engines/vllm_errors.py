@@ -1,5 +1,10 @@
 """Creates and recognizes exceptions that vLLM doesn't export."""
 
+import re
+from pathlib import Path
+
+_ENGINE_ERROR = re.compile(r"^\((?:EngineCore|Worker)[^)]*\) ERROR [^\]]*\] ([\w.]*(?:Error|Exception)\b.*)$", re.M)
+
 
 def make_validation_error(message: str, parameter: str | None = None) -> Exception:
     """Returns an exception that vLLM's routes turn into a 400 response in their API's error format.
@@ -29,3 +34,15 @@ def is_engine_dead(error: BaseException) -> bool:
     from vllm.v1.engine.exceptions import EngineDeadError
 
     return isinstance(error, EngineDeadError)
+
+
+def find_start_error() -> str:
+    """Returns the first error that the engine's processes logged, if any. vLLM only raises "See root cause above"."""
+    match = _ENGINE_ERROR.search(read_engine_output(1))
+    return match[1].strip() if match else ""
+
+
+def read_engine_output(descriptor: int) -> str:
+    """Returns what this process and the engine's have written to stdout (1) or stderr (2), if that's a file."""
+    stream = Path(f"/proc/self/fd/{descriptor}")
+    return stream.read_text(errors="replace") if stream.is_file() else ""

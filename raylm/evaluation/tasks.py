@@ -16,7 +16,7 @@ from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskConfig, TaskFile
 from raylm.config.load import load_config
 from raylm.data.cache import compute_key
-from raylm.data.formats.content import format_completion
+from raylm.data.formats.content import PromptUse, format_completion
 from raylm.data.prompts import PromptParser
 from raylm.data.schema import Message, RowProblem, as_row_problem, format_as_text, load_json
 from raylm.data.sources.files import get_suffix
@@ -250,6 +250,7 @@ def build_dataset_questions(
             "last",
             accepts_images=True,
             file=file,
+            use=PromptUse(has_rewards=bool(config.rewards)),
         )
         try:
             if row.raw.text is None:

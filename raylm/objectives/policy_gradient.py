@@ -18,6 +18,8 @@ from raylm.objectives.cross_entropy import apply_temperature, compute_token_log_
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
+_MAX_MISMATCH_WEIGHT = 3.0
+
 
 class PolicyGradientObjective:
     """The clipped policy gradient.
@@ -34,6 +36,11 @@ class PolicyGradientObjective:
       sequence: the geometric mean of their ratios.
     - cispo (`keep_clipped`): arXiv:2506.13585, Eq. 4 and 5. The loss is -clip(r) A log p, where clip(r) is a constant.
     - raft (`importance_sampling_level=none`): arXiv:2304.06767, Algorithm 1. The loss is -A log p.
+
+    An engine rounds differently from the trainer, and clipping would mistake that for learning. So for tokens from the
+    current weights, r compares the trainer with itself, and the loss is multiplied by trainer probability / engine
+    probability, capped at 3 (truncated importance sampling, TRL's `token_truncate`). Older tokens are compared with the
+    engine, because the trainer's old probabilities would take another forward pass.
 
     The KL term is r (q - log q - 1), with q = probability under the reference model / current probability. Its gradient
     equals the per-token KL gradient, even for off-policy rollouts (arXiv:2512.02556, section 3.1).
@@ -63,8 +70,12 @@ class PolicyGradientObjective:
         if inputs is None:  # a batch without labels
             return torch.cat([log_probs.sum()[None], log_probs.new_zeros(len(self.metrics))])
 
-        log_ratio = log_probs - inputs.log_probs
-        logp_difference = log_ratio.detach().abs()
+        old_log_probs = inputs.log_probs
+        if settings.importance_sampling_level != "none":
+            old_log_probs = torch.where(inputs.is_on_policy, log_probs.detach(), inputs.log_probs)
+        mismatch_weights = (old_log_probs - inputs.log_probs).exp().clamp(max=_MAX_MISMATCH_WEIGHT)
+        logp_difference = (log_probs.detach() - inputs.log_probs).abs()
+        log_ratio = log_probs - old_log_probs
         if settings.importance_sampling_level == "sequence":
             log_ratio = _average_by_sequence(log_ratio, batch)
         ratio = log_ratio.exp()
@@ -80,12 +91,12 @@ class PolicyGradientObjective:
         else:
             surrogate = torch.minimum(ratio * advantages, clipped_ratio * advantages)
             is_clipped = surrogate != ratio * advantages
-        losses = -surrogate
+        losses = -mismatch_weights * surrogate
 
         kl = torch.zeros_like(logp_difference)
         if inputs.reference is not None:
             kl = torch.expm1(inputs.reference - log_probs) - (inputs.reference - log_probs)
-            losses = losses + settings.kl_weight * (log_probs - inputs.log_probs).exp() * kl
+            losses = losses + settings.kl_weight * (log_probs - old_log_probs).exp() * kl
         losses = inputs.weights * losses
         self.losses = losses.detach()
         return stack_sums(losses, (is_clipped, logp_difference, kl))

@@ -11,7 +11,7 @@ def check_optimizer_use(config: TrainConfig) -> None:
     """Raises ConfigError if the optimizer does not support the strategy, method, schedule, objective or weight
     averaging."""
     name = config.optimizer.name
-    schedule = config.schedule.name
+    schedule = config.schedule_name
     spec = get_optimizer_spec(name)
     is_lisa = config.training.method == "lisa"
 

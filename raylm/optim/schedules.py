@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 
-from raylm.config.trainer import ScheduleConfig
+from raylm.config.trainer import AUTO_SCHEDULE, ScheduleConfig
 
 Shape = Callable[[float, ScheduleConfig], float]
 
@@ -38,4 +38,5 @@ def compute_learning_rate_factor(config: ScheduleConfig, step: int, num_steps: i
         return max(config.min_ratio, math.sqrt(warmup / (step + 1)))
     span = max(1, num_steps - warmup)
     progress = (step - warmup) / span
-    return config.min_ratio + (1.0 - config.min_ratio) * SHAPES[config.name](progress, config)
+    shape = SHAPES[AUTO_SCHEDULE if config.name == "auto" else config.name]
+    return config.min_ratio + (1.0 - config.min_ratio) * shape(progress, config)

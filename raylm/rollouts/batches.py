@@ -29,7 +29,8 @@ def build_step_batches(
     prompts = _to_arrays(rows["prompt_ids"])
     completions = _to_arrays(rows["completion_ids"])
     log_probs = _to_arrays(rows["log_probs"])
-    masks = [steps >= 0 for steps in _to_arrays(rows["weights_steps"])]  # True for tokens that the model has sampled
+    weights_steps = _to_arrays(rows["weights_steps"])
+    masks = [steps >= 0 for steps in weights_steps]  # True for tokens that the model has sampled
     token_ids = [np.concatenate(parts) for parts in zip(prompts, completions, strict=True)]
     rollout_indices, first_rows = index_rollouts(rows)
     rewards = rows["reward"].to_numpy()[first_rows].reshape(len(pc.unique(rows["group"])), -1)  # (prompts, generations)
@@ -66,10 +67,12 @@ def build_step_batches(
             digests = planned.members.astype(np.uint64)
             batch = replace(batch, margins_or_labels=torch.zeros(len(digests)), digests=digests)
         elif advantages is not None:
+            sampled_at = np.concatenate([weights_steps[index][masks[index]] for index in members])
             rollout_inputs = RolloutInputs(
                 log_probs=_to_tensor(np.concatenate([log_probs[index][masks[index]] for index in members])),
                 advantages=_to_tensor(np.repeat(advantages[members], counts[members])),
                 weights=_to_tensor(np.repeat(weights[members], counts[members])),
+                is_on_policy=torch.from_numpy(sampled_at == step),
             )
             batch = replace(batch, rollout_inputs=rollout_inputs)
         batches.append(batch)
@@ -103,7 +106,7 @@ def _compute_loss_weights(
     weights = {
         "tokens": np.full(num_rollouts, 1 / max(1, counts[~is_masked].sum())),
         "sequences": 1 / (num_rollouts * np.maximum(counts, 1)),
-        "constant": np.full(num_rollouts, 1 / (num_rollouts * config.rollout.max_tokens)),
+        "constant": np.full(num_rollouts, 1 / (num_rollouts * config.rollout.completion_tokens)),
     }[settings.average]
     is_used = np.isfinite(rewards) & ~is_masked & (counts > 0)
     if not settings.kl_weight:

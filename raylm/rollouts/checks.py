@@ -89,8 +89,9 @@ def find_prompt_use(config: RolloutConfig, *, agent_ignores_columns: bool = Fals
         agent_ignores_columns: See `AgentInfo.ignores_columns`.
     """
     if config.is_multi_turn and not agent_ignores_columns:
-        return PromptUse(None)
+        return PromptUse(None, has_rewards=True)
     functions = [load_function(source.path) for source in config.rewards if source.is_function]
     parameters = [parameter for function in functions for parameter in inspect.signature(function).parameters.values()]
     names = frozenset(parameter.name for parameter in parameters if parameter.kind != parameter.VAR_KEYWORD)
-    return PromptUse(names, has_kwargs=any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters))
+    has_kwargs = any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters)
+    return PromptUse(names, has_kwargs=has_kwargs, has_rewards=bool(config.reward_names))

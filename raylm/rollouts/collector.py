@@ -42,7 +42,7 @@ from raylm.rollouts.agents.runner import AgentOutcome
 from raylm.rollouts.agents.server import RolloutSequence
 from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, RolloutRequest
 from raylm.rollouts.rewards import CombinedRewards, CombinedScore, RolloutGroup, TrainerState, score_outcome
-from raylm.rollouts.scores import Score, Status, UnscoredLimit, describe_rewards
+from raylm.rollouts.scores import Score, Status, UnscoredLimit, describe_reward_sources, describe_rewards
 from raylm.runs.untrusted import read_rollout_table
 from raylm.storage.files import write_atomically
 from raylm.utils.formatting import format_count
@@ -222,7 +222,7 @@ class RolloutCollector:
         return table
 
     def evaluate(self, weights: PolicyWeights, num_steps: int) -> dict[str, float]:
-        """Returns the mean reward, mean length and unscored fractions of greedy rollouts on the validation prompts.
+        """Returns the rewards, lengths and unscored fractions of greedy rollouts on the validation prompts.
 
         Args:
             num_steps: The run's length.
@@ -235,13 +235,14 @@ class RolloutCollector:
         prompts = fetch_prompts(self._evaluation, range(len(self._evaluation.lengths)))
         rollouts = self._generate(prompts, None, weights)
         self._engines.sleep()
-        scores = [
-            combined.score for (combined,) in self._score(prompts, rollouts, TrainerState(weights.step, num_steps))
-        ]
+        combined = [first for (first,) in self._score(prompts, rollouts, TrainerState(weights.step, num_steps))]
+        scores = [each.score for each in combined]
         self._evaluation_limit.check(weights.step, [[score] for score in scores])
         metrics = describe_rewards("eval", [score.reward for score in scores], [score.status for score in scores])
         return {
             **metrics,
+            **describe_reward_sources("eval", self._rollout_config.reward_names, [each.by_source for each in combined]),
+            "eval/completions/clipped_ratio": float(np.mean([rollout.is_truncated for (rollout,) in rollouts])),
             "eval/completions/mean_length": float(np.mean([rollout.num_tokens for (rollout,) in rollouts])),
         }
 
@@ -278,7 +279,7 @@ class RolloutCollector:
         rewards = penalize_length(
             np.array([combined.score.reward for combined in combined_scores]),
             np.array([count_longest_turn(rollout) for rollout in rollouts]),
-            max_tokens=self._rollout_config.max_tokens,
+            max_tokens=self._rollout_config.completion_tokens,
             overlong_tokens=self._policy_gradient.overlong_tokens if self._policy_gradient else 0,
         )
         rows = []

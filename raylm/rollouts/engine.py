@@ -20,16 +20,21 @@ from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.engines.defaults import fit_gpu_share
+from raylm.engines.footprint import read_footprint
 from raylm.engines.generation.protocol import derive_seed
 from raylm.engines.vllm_engine import (
     check_vllm,
+    choose_engine_dtype,
+    has_engine_bf16,
     load_engine,
     make_engine_environment,
     make_final_only_params,
+    make_lora_arguments,
     make_model_options,
 )
 from raylm.engines.weight_transfer import init_weight_transfer, transfer_weights
-from raylm.errors import explain_non_finite
+from raylm.errors import ModelError, explain_non_finite
+from raylm.rollouts.adapter_sync import AdapterVersions, ServableAdapter, find_servable_adapter
 from raylm.rollouts.agents.runner import SEED_BITS, AgentOutcome, AgentRunner, Seeds
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
@@ -40,9 +45,17 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
     from vllm import SamplingParams
 
+    from raylm.engines.vllm_types import AsyncLLM
+
 logger = logging.getLogger(__name__)
 
 _CPU_CACHE_GIB = 1.0
+_CPU_CACHED_SEQUENCES = 2
+"""The KV cache grows until it holds this many sequences of the maximum length."""
+_GPU_REMEDY = (
+    "Or give the engine a GPU of its own by lowering cluster.num_workers, or several with "
+    "rollout.engine.tensor_parallel_size=2."
+)
 _MAX_CONCURRENCY = 100_000
 """Maximum number of concurrent requests to an engine. vLLM queues them."""
 _GPU_MEMORY = 0.9
@@ -118,7 +131,7 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
     import ray
 
     assert config.rollout is not None
-    if uses_local_ray():  # Ray keeps only the text of an error in an actor's constructor
+    if uses_local_ray():  # before the workers load the model
         check_vllm(config.model.path)
     options = config.rollout.engine
     environment = make_engine_environment(_CPU_CACHE_GIB, options, use_gpu=use_gpu)
@@ -185,7 +198,6 @@ class RolloutEngine:
 
     def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
         """gpu_fraction, run_dir: see `start_engines`. gpu_fraction is None without a GPU."""
-        from raylm.models.files.weight_files import resolve_weights_folder
         from raylm.objectives.load import locate_tokenizer
 
         log_actor_to_events(run_dir, "engine")
@@ -199,52 +211,39 @@ class RolloutEngine:
         self._lock = asyncio.Lock()
         self._can_sleep = bool(gpu_fraction and gpu_fraction < 1 and not self._rollout_config.max_staleness)
         self._is_sleeping = False
-        device_options: dict[str, float | bool] = {"block_size": _CPU_BLOCK_SIZE}
-        if gpu_fraction:
-            device_options = {
-                "gpu_memory_utilization": fit_gpu_share(gpu_fraction * _GPU_MEMORY, self._rollout_config.engine),
-                "enable_sleep_mode": self._can_sleep,
-            }
-        else:
-            os.environ["OMP_NUM_THREADS"] = str(count_cores())  # for the process that vLLM starts on this node
-        options = {
-            **device_options,
-            "worker_extension_cls": "raylm.rollouts.weight_sync.Extension",
-            "weight_transfer_config": {"backend": "raylm"},
-            "logprobs_mode": "processed_logprobs",  # at the sampling temperature, as the trainer computes them
-            "enable_prefix_caching": True,
-            **self._rollout_config.engine,
-        }
-        self._engine = load_engine(
-            resolve_weights_folder(config.model),  # the trainer's weights would not fit into FP8 or MXFP4 layers
-            dtype="auto",
-            max_model_len=config.max_seq_len,
-            seed=config.run.seed,
-            use_gpu=bool(gpu_fraction),
-            options=make_model_options(config.model, options),
-            asynchronous=True,
-        )
+        self._gpu_fraction = gpu_fraction
+        self._adapters: AdapterVersions | None = None
         self._runner = AgentRunner(self._rollout_config) if self._rollout_config.is_multi_turn else None
         self._server: AgentServer | None = None
 
     async def start(self) -> "torch.dtype":
-        """Returns the data type of the weights. Like any call, waits until the engine has started."""
+        """Starts vLLM, and returns its weights' data type.
+
+        Raises:
+            ModelError: vLLM can't load the model, or runs out of memory.
+        """
+        dtype: torch.dtype = self._engine.model_config.dtype
         await self.sleep()
-        return self._engine.model_config.dtype
+        return dtype
 
     async def load(self, weights: PolicyWeights) -> None:
-        """Loads these weights if they're newer. In-flight requests switch to them and recompute their KV cache."""
+        """Loads these weights if they're newer. Running requests keep their adapter, but switch to new full weights."""
         async with self._lock:
+            engine = self._engine
             if self._is_sleeping:
-                await self._engine.wake_up()
+                await engine.wake_up()
                 self._is_sleeping = False
-            if self._loaded_weights is None:
-                # Only the model matters, and JSON can't carry the Python objects in these sections.
-                config = self._config.model_copy(update={"rollout": None, "objective": ObjectiveConfig()})
-                await init_weight_transfer(self._engine, {"config": config.model_dump_json()})
-            if self._loaded_weights is None or weights.folder > self._loaded_weights.folder:
-                await transfer_weights(self._engine, {"folder": str(weights.folder)}, version=str(weights.step))
-                self._loaded_weights = weights
+            if self._loaded_weights and weights.folder <= self._loaded_weights.folder:
+                return
+            if self._adapters:
+                await self._adapters.load(weights.folder, weights.step)
+            else:
+                if self._loaded_weights is None:
+                    # Only the model matters, and JSON can't carry the Python objects in these sections.
+                    config = self._config.model_copy(update={"rollout": None, "objective": ObjectiveConfig()})
+                    await init_weight_transfer(engine, {"config": config.model_dump_json()})
+                await transfer_weights(engine, {"folder": str(weights.folder)}, version=str(weights.step))
+            self._loaded_weights = weights
 
     async def sleep(self) -> None:
         """Frees GPU memory for the colocated worker until the next weight load."""
@@ -271,6 +270,66 @@ class RolloutEngine:
             setting = "rollout.engine.dtype=float32 training.resume=auto"
             raise explain_non_finite(self._config.model.path, self._engine.model_config.dtype, setting)
         return rollouts
+
+    @cached_property
+    def _engine(self) -> "AsyncLLM":
+        """vLLM starts on first use. If the constructor failed, Ray would report a lost actor, and restart the run."""
+        from raylm.models.files.weight_files import resolve_weights_folder
+
+        config = self._config
+        folder = resolve_weights_folder(config.model)  # the trainer's weights would not fit into FP8 or MXFP4 layers
+        use_gpu = bool(self._gpu_fraction)
+        custom = self._rollout_config.engine
+        dtype = choose_engine_dtype(
+            custom.get("dtype", "auto"), folder, on_gpu=use_gpu, has_bf16=has_engine_bf16(on_gpu=use_gpu)
+        )
+        adapter = None
+        if config.method.adapter and dtype not in ("float32", "float") and custom.get("enable_lora", True):
+            adapter = find_servable_adapter(config, folder, use_gpu=use_gpu)
+        options = self._choose_options(adapter) | custom | {"dtype": dtype}
+        if not use_gpu:  # for the process that vLLM starts on this node
+            os.environ["OMP_NUM_THREADS"] = str(count_cores())
+            if footprint := read_footprint(folder, {**options, "max_model_len": config.max_seq_len}):
+                cache_gib = _CPU_CACHED_SEQUENCES * footprint.count_cache_bytes(1) / 2**30
+                os.environ["VLLM_CPU_KVCACHE_SPACE"] = str(math.ceil(max(_CPU_CACHE_GIB, cache_gib)))
+        try:
+            engine = load_engine(
+                folder,
+                dtype=dtype,
+                max_model_len=config.max_seq_len,
+                seed=config.run.seed,
+                use_gpu=use_gpu,
+                options=make_model_options(config.model, options),
+                asynchronous=True,
+            )
+        except ModelError as error:
+            if "memory" not in error.problem.lower():
+                raise
+            problem = error.problem.partition(" Try ")[0]  # vLLM's advice names settings that we reserve
+            remedy = "Lower rollout.max_tokens or data.max_seq_len, or use a smaller model."
+            raise ModelError("rollout.engine", problem, f"{remedy} {_GPU_REMEDY}" if use_gpu else remedy) from None
+        if adapter:
+            self._adapters = AdapterVersions(engine, adapter)
+        return engine
+
+    def _choose_options(self, adapter: ServableAdapter | None) -> dict[str, object]:
+        options: dict[str, object] = {
+            "logprobs_mode": "processed_logprobs",  # at the sampling temperature, as the trainer computes them
+            "enable_prefix_caching": True,
+        }
+        if self._gpu_fraction:
+            share = self._gpu_fraction * _GPU_MEMORY
+            options["gpu_memory_utilization"] = fit_gpu_share(share, self._rollout_config.engine)
+            options["enable_sleep_mode"] = self._can_sleep
+        else:
+            options["block_size"] = _CPU_BLOCK_SIZE
+        if adapter:
+            num_versions = 2 + self._rollout_config.max_staleness  # a new one loads before the oldest is unloaded
+            options |= make_lora_arguments(adapter.rank, max_loras=num_versions, on_cpu=not self._gpu_fraction)
+        else:
+            options["worker_extension_cls"] = "raylm.rollouts.weight_sync.Extension"
+            options["weight_transfer_config"] = {"backend": "raylm"}
+        return options
 
     @cached_property
     def _reader(self) -> CompletionReader:
@@ -304,7 +363,7 @@ class RolloutEngine:
             self._tokenizer,
             make_call_params,
             self._reader,
-            max_tokens=self._rollout_config.max_tokens,
+            max_tokens=self._rollout_config.completion_tokens,
         )
         with self._server.serve_conversation(conversation) as base_url:
             outcome = await runner.run(request.prompt.row, base_url, derive_seeds(request, self._config))
@@ -328,7 +387,7 @@ class RolloutEngine:
         from vllm import SamplingParams
 
         kept = ("n", "stop", "output_kind", "skip_special_tokens", "spaces_between_special_tokens")
-        limits = (self._rollout_config.max_tokens, requested.max_tokens)
+        limits = (self._rollout_config.completion_tokens, requested.max_tokens)
         return SamplingParams(
             **{name: getattr(requested, name) for name in kept},
             temperature=0.0 if key is None else self._rollout_config.temperature,

@@ -27,7 +27,7 @@ _MAY_DIFFER_IN_REPLAY = (
     "objective|optimizer|lora|lisa",
     "training.method|freeze|vision_tower|ema_decay",
     "run.seed",
-    "data.date",
+    "data.date|max_seq_len",
     "rollout.engine|max_staleness",
 )
 """`rollout.replay` starts a new run that generates nothing, and may learn from the same rollouts in another way."""

@@ -15,14 +15,17 @@ import itertools
 import json
 import logging
 import math
+import tempfile
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig, RolloutConfig
@@ -213,9 +216,19 @@ class _ScorerActor:
             return f"{describe_error(error)} while loading"
         return ""
 
-    def score(self, group: RolloutGroup, state: TrainerState | None) -> list[Score]:
-        """Returns the scores of the loaded source for a group."""
-        return self._scorer.score(group, state)
+    def score(self, group: RolloutGroup, state: TrainerState | None) -> tuple[list[Score], str]:
+        """Returns a group's scores and whatever the source printed, which would otherwise stay in Ray's logs."""
+        self._output.seek(0)
+        self._output.truncate()
+        with redirect_stdout(self._output), redirect_stderr(self._output):
+            scores = self._scorer.score(group, state)
+        self._output.seek(0)
+        return scores, self._output.read().rstrip()
+
+    @cached_property
+    def _output(self) -> IO[str]:
+        """A real file, because the user's code may pass `sys.stdout` to a subprocess or keep it in a log handler."""
+        return tempfile.TemporaryFile("w+", encoding="utf-8", errors="replace")
 
 
 @dataclass(eq=False, slots=True)
@@ -320,8 +333,10 @@ class ScorerPool:
         problem = process.load_problem
         try:
             if not problem:
-                scores: list[Score] = ray.get(process.actor.score.remote(group, state), timeout=self._timeout_s)
-                return scores
+                scores, printed = ray.get(process.actor.score.remote(group, state), timeout=self._timeout_s)
+                if printed:
+                    logger.info("%s", printed)
+                return list(scores)
         except ray.exceptions.RayTaskError as error:  # of a reward model, such as a lack of memory
             problem = f"raised {type(error.cause).__name__}: {first_line(error.cause)}"
         except ray.exceptions.RayError as error:

@@ -95,6 +95,20 @@ def describe_rewards(part: str, rewards: Sequence[float], statuses: Sequence[str
     return metrics
 
 
+def describe_reward_sources(part: str, names: Sequence[str], rewards: Sequence[Sequence[float]]) -> dict[str, float]:
+    """Returns each source's unweighted mean over the rollouts that it scored.
+
+    Args:
+        part: `train` or `eval`.
+        rewards: (rollouts, sources), NaN without a reward.
+    """
+    metrics = {}
+    for name, column in zip(names, zip(*rewards, strict=True), strict=True):
+        if scored := [reward for reward in column if not math.isnan(reward)]:
+            metrics[f"{part}/rewards/{name}/mean"] = sum(scored) / len(scored)
+    return metrics
+
+
 class UnscoredLimit:
     """Stops a run in which too many rollouts have no reward."""
 

@@ -41,11 +41,12 @@ _TRAIN_AND_EVAL = (
     "loss_tokens",
 )
 _REWARDS = ("reward", "unscored", "unscored_no_opinion", "unscored_failed", "unscored_diverged")
-EVAL_ROLLOUT_METRICS = (*(f"eval/{name}" for name in _REWARDS), "eval/completions/mean_length")
+_COMPLETIONS = ("completions/mean_length", "completions/clipped_ratio")
+EVAL_ROLLOUT_METRICS = tuple(f"eval/{name}" for name in (*_REWARDS, *_COMPLETIONS))
 _TRAIN_REWARDS = (*(f"train/{name}" for name in _REWARDS), "train/reward_std", "train/frac_reward_zero_std")
 _ONLINE = (
-    "train/completions/mean_length",
-    "train/completions/clipped_ratio",
+    *(f"train/{name}" for name in _COMPLETIONS),
+    "train/entropy",
     "train/clip_ratio",
     "train/sampling_logp_difference",
     "time/weights_s",
@@ -78,6 +79,8 @@ METRIC_NAMES = (
 )
 """All metrics that metrics.jsonl can contain. Which ones depends on the objective, device, precision and evaluation.
 With several evaluation sets, there is also `eval/NAME/loss` for each."""
+REWARD_SOURCE_METRIC = re.compile(r"(?:train|eval)/rewards/([^/]+)/mean")
+"""Each reward source has these metrics too. Group 1 is its name."""
 
 
 def list_run_metrics(config: TrainConfig) -> list[str]:
@@ -99,7 +102,11 @@ def list_run_metrics(config: TrainConfig) -> list[str]:
     else:
         omitted.update(_ONLINE)
     dataset_names = () if is_online else config.data.eval_names
-    return [name for name in METRIC_NAMES if name not in omitted] + [f"eval/{name}/loss" for name in dataset_names]
+    metrics = [name for name in METRIC_NAMES if name not in omitted]
+    for part in ("train", "eval"):
+        if rollout and f"{part}/reward" in metrics:
+            metrics += [f"{part}/rewards/{name}/mean" for name in rollout.reward_names]
+    return metrics + [f"eval/{name}/loss" for name in dataset_names]
 
 
 class MetricsWriter:

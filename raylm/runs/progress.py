@@ -20,6 +20,7 @@ from raylm.runs.metrics import (
     EVENTS_FILE,
     EXPORT_PERCENT,
     METRICS_FILE,
+    REWARD_SOURCE_METRIC,
     JsonLine,
     JsonlTail,
     Phase,
@@ -37,6 +38,11 @@ POLL_S = 0.5
 WAITING_INTERVAL_S = 25.0
 """How often a log gets a line during phases without steps, such as tokenizing."""
 _BAR_WIDTH = 10
+_ROLLOUT_COLUMNS = {
+    "tokens": "train/completions/mean_length",
+    "cut off": "train/completions/clipped_ratio",
+    "entropy": "train/entropy",
+}
 _NUM_LOSS_LINES = 10
 _RECENT_STEPS = 20
 """The progress line averages at most this many logged steps."""
@@ -176,7 +182,7 @@ class RunProgress:
         """The logged steps in the current tenth of the run, or in the one that has just ended."""
         self._has_tenth_ended = False
         self._previous_step = 0
-        self._reward: float | None = None
+        self._rollout_metrics: JsonLine = {}
         self._shown: dict[str, int] = {}
         """Last step that was shown for each loss. Empty until the workers start: earlier lines are of previous
         attempts."""
@@ -193,7 +199,8 @@ class RunProgress:
             elif ACTIVITY in event:
                 self._label = event[ACTIVITY] or self._phase
         for line in metrics:
-            self._reward = line.get("train/reward", self._reward)
+            if "train/reward" in line:
+                self._rollout_metrics = line
             if self._is_new(line, "train/loss"):
                 self._add_step(line)
             if self._is_new(line, "eval/loss") and not self._is_trial:
@@ -216,13 +223,14 @@ class RunProgress:
     def _add_step(self, line: JsonLine) -> None:
         if self._has_tenth_ended:
             self._recent = []
-        self._recent.append(line if self._reward is None else {**line, "train/reward": self._reward})
+        self._recent.append(self._rollout_metrics | line)
         step = line["step"]
         total = self._num_steps
         self._has_tenth_ended = step * _NUM_LOSS_LINES // total > self._previous_step * _NUM_LOSS_LINES // total
         self._previous_step = step
         if self._has_tenth_ended and not self._is_trial:
-            logger.info("step %*d/%d  %s", len(str(total)), step, total, "  ".join(_format_means(self._recent)))
+            means = _format_means(self._recent) + _format_rollout_means(self._recent)
+            logger.info("step %*d/%d  %s", len(str(total)), step, total, "  ".join(means))
 
     def _format_progress(self) -> ProgressLines:
         if not (self._recent and self._takes_steps):
@@ -251,8 +259,19 @@ class RunProgress:
 def _format_means(lines: Sequence[JsonLine]) -> list[str]:
     """Formats the mean reward, or else the mean loss and accuracy. A policy gradient's loss doesn't show progress."""
     names = ["reward"] if "train/reward" in lines[-1] else ["loss", "accuracy"]
-    columns = {name: [line[f"train/{name}"] for line in lines if f"train/{name}" in line] for name in names}
-    return _format_values({name: fmean(values) for name, values in columns.items() if values})
+    return _format_values({name: _average(lines, f"train/{name}") for name in names})
+
+
+def _format_rollout_means(lines: Sequence[JsonLine]) -> list[str]:
+    sources = {match[1]: match[0] for match in map(REWARD_SOURCE_METRIC.fullmatch, lines[-1]) if match}
+    columns = [*sources.items()] if len(sources) > 1 else []
+    means = [(label, _average(lines, metric)) for label, metric in (*columns, *_ROLLOUT_COLUMNS.items())]
+    return [f"{label} {round(mean, 2):g}" for label, mean in means if mean is not None]
+
+
+def _average(lines: Sequence[JsonLine], metric: str) -> float | None:
+    values = [line[metric] for line in lines if metric in line]
+    return fmean(values) if values else None
 
 
 def _log_evaluation(line: dict[str, Any]) -> None:

@@ -12,7 +12,6 @@ import re
 from argparse import Namespace
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 from fastapi import FastAPI
@@ -39,6 +38,7 @@ from raylm.engines.request_parsing import list_tokenizer_arguments
 from raylm.engines.stream_merging import merge_busy_streams
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, has_engine_bf16, import_vllm, is_cpu_platform, shorten_socket_paths
+from raylm.engines.vllm_errors import find_start_error, read_engine_output
 from raylm.errors import ServingError, explain_non_finite
 from raylm.models.files.download import watch_hub_download
 from raylm.models.files.folder import read_config_json
@@ -62,7 +62,6 @@ from raylm.utils.cores import count_cores
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
-_ENGINE_ERROR = re.compile(r"^\((?:EngineCore|Worker)[^)]*\) ERROR [^\]]*\] ([\w.]*(?:Error|Exception)\b.*)$", re.M)
 _LOADED_PERCENT = re.compile(r"Loading safetensors.*?(\d+)% Completed")
 
 
@@ -132,7 +131,7 @@ class Replica:
         except Exception as error:
             unknown = explain_unknown_type(args.model, read_config_json(folder, args.engine.get("revision")), error)
             # vLLM can raise any exception here, and the reason may be only in the log of the engine's own process.
-            reason = unknown or _find_start_error(error)
+            reason = unknown or find_start_error() or " ".join(str(error).split()) or repr(error)
             raise ServingError(args.model, f"the engine did not start: {reason}") from error
 
     async def __serve_build_asgi_app__(self) -> FastAPI:
@@ -236,20 +235,7 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
     return parse_server_args(argv)
 
 
-def _find_start_error(error: Exception) -> str:
-    """Returns the first error that the engine's processes logged, else the exception itself, in one line."""
-    if match := _ENGINE_ERROR.search(_read_output(1)):
-        return match[1].strip()
-    return " ".join(str(error).split()) or repr(error)
-
-
 def _describe_loading() -> str:
     """Returns how much of the weights the engine has loaded, which only its progress bar tells."""
-    percents = _LOADED_PERCENT.findall(_read_output(2))
+    percents = _LOADED_PERCENT.findall(read_engine_output(2))
     return f"loading weights {percents[-1]}%" if percents and percents[-1] != "100" else ""
-
-
-def _read_output(descriptor: int) -> str:
-    """Returns what this process and the engine's have written to stdout (1) or stderr (2), if that's a file."""
-    stream = Path(f"/proc/self/fd/{descriptor}")
-    return stream.read_text(errors="replace") if stream.is_file() else ""

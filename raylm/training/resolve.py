@@ -4,9 +4,9 @@ Later stages all use the ResolvedRun, so a new file in a folder or a new commit 
 `resolve` also runs the checks that need no heavy imports.
 """
 
-import math
 import os
 import re
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -105,7 +105,10 @@ def resolve(
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
     from raylm.data.tokenization.source import TokenizerSource
 
-    config = resolve_learning_rate(resolve_lengths(pins.pin_models(config)))
+    config = resolve_learning_rate(pins.pin_models(config))
+    config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"name": config.schedule_name})})
+    if not config.objective.is_online:  # online lengths need the tokenizer, so `check_before_start` chooses them
+        config = resolve_lengths(config)
     model = config.model
     folder = resolve_model_folder(model.path, needs_weights=needs_weights)
     tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
@@ -121,12 +124,18 @@ def resolve_lengths(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with `data.max_seq_len=auto` fitted to the contexts of the model and its teacher."""
     if config.data.max_seq_len != "auto":
         return config
+    max_seq_len = min(config.max_seq_len, find_context(config))
+    chosen = {"max_seq_len": max_seq_len, "chunk_len": config.data.chunk_len or AUTO_CHUNK_LEN}
+    return config.model_copy(update={"data": config.data.model_copy(update=chosen)})
+
+
+def find_context(config: TrainConfig) -> int:
+    """Returns the most tokens that both the model and its teacher accept."""
     model = config.model
-    lengths = [config.max_seq_len, _read_context(model.path, model.revision) * (model.rope.factor if model.rope else 1)]
+    lengths = [_read_context(model.path, model.revision) * (model.rope.factor if model.rope else 1)]
     if teacher := config.objective.teacher:
         lengths.append(_read_context(teacher, config.objective.teacher_revision))
-    chosen = {"max_seq_len": int(min(lengths)), "chunk_len": config.data.chunk_len or AUTO_CHUNK_LEN}
-    return config.model_copy(update={"data": config.data.model_copy(update=chosen)})
+    return int(min(lengths))
 
 
 def resolve_learning_rate(config: TrainConfig) -> TrainConfig:
@@ -190,9 +199,9 @@ def check_settings(config: TrainConfig) -> None:
         raise ConfigError("rollout.agent", "has a secret that raylm does not store.", "Set the full command again.")
 
 
-def _read_context(path: str, revision: str | None) -> float:
+def _read_context(path: str, revision: str | None) -> int:
     folder = resolve_model_folder(path, revision, needs_weights=False)
-    return get_max_positions(read_config_json(folder, revision)) or math.inf
+    return get_max_positions(read_config_json(folder, revision)) or sys.maxsize
 
 
 def _make_dataset_absolute(path: str) -> str:

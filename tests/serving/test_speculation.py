@@ -14,7 +14,7 @@ import torch
 
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import make_speculation_options
-from raylm.serving.lora.checks import CPU_LORA_WORKER_EXTENSION
+from raylm.engines.vllm_engine import CPU_LORA_WORKER_EXTENSION
 from tests.serving.speculation_support import eagle3_head, prompts, write_head
 from tests.support.published_models import Published
 from tests.support.small_updates import LORA, train_and_export

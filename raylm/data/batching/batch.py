@@ -19,18 +19,20 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RolloutInputs:
-    """Per-label inputs to a policy gradient loss, in label order. All are (loss_tokens,) fp32.
+    """Per-label inputs to a policy gradient loss, in label order. All are (loss_tokens,), and numbers are fp32.
 
     Attributes:
-        log_probs: Log-probability under the policy that generated the rollout.
+        log_probs: Log-probability according to the engine that generated the rollout.
         advantages: Advantage of the rollout.
         weights: Weight in the loss.
+        is_on_policy: Whether the token was sampled from the weights that this step trains.
         reference: Log-probability under the reference model, or None without a KL term.
     """
 
     log_probs: Tensor
     advantages: Tensor
     weights: Tensor
+    is_on_policy: Tensor
     reference: Tensor | None = None
 
 
@@ -96,7 +98,13 @@ class PackedBatch:
         inputs = self.rollout_inputs
         if inputs is not None:
             reference = None if inputs.reference is None else copy(inputs.reference)
-            inputs = RolloutInputs(copy(inputs.log_probs), copy(inputs.advantages), copy(inputs.weights), reference)
+            inputs = RolloutInputs(
+                copy(inputs.log_probs),
+                copy(inputs.advantages),
+                copy(inputs.weights),
+                copy(inputs.is_on_policy),
+                reference,
+            )
         return replace(
             self,
             input_ids=copy(self.input_ids),

@@ -138,10 +138,12 @@ class PromptUse:
         reward_columns: Columns that reward functions name as arguments; None if an environment or an agent gets all.
         has_kwargs: Whether a reward function gets the other columns too. Most do not read them, so this is no reason to
             omit a part of the prompt.
+        has_rewards: Whether completions are scored. Then `prompt` is the prompt, and a plain `text` is continued.
     """
 
     reward_columns: frozenset[str] | None = None
     has_kwargs: bool = False
+    has_rewards: bool = False
 
     def uses(self, column: str, *, has_content: bool) -> bool:
         """Returns whether the user's code probably reads a column."""

@@ -1,10 +1,12 @@
 """Parses rows as prompts. Every format in data/formats/parse.py works, and the completion is optional."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
+from raylm.data.formats.content import flatten_texts, has_value
 from raylm.data.formats.parse import ParsedRow, choose_format, detect_format, parse_row
-from raylm.data.formats.renaming import Columns
+from raylm.data.formats.renaming import IMAGE_KEYS, Columns
 from raylm.data.schema import RowProblem
 
 _COMPLETION_KEYS = {
@@ -38,6 +40,7 @@ PROMPT_SOURCE_KEYS = (
     "turns",
 )
 """Keys that can hold the prompt, across all formats."""
+_PROMPT_COLUMN_KEYS = ("prompt", "system", "tools", "chat_template_kwargs", *IMAGE_KEYS)
 
 
 def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping[str, str]) -> ParsedRow:
@@ -57,6 +60,20 @@ def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping
     if format_name == "auto" and detect_format(row) == name:
         name = "auto"  # naming a text pair's format would make it bare text
     return parse_row(row, name, role_map, {})
+
+
+def parse_prompt_column(row: Mapping[str, Any], role_map: Mapping[str, str]) -> ParsedRow:
+    """Parses a row by TRL's rule: `prompt` is the prompt, whatever other columns there are.
+
+    Raises:
+        RowProblem: The prompt is malformed.
+    """
+    used = {key: value for key, value in row.items() if key in _PROMPT_COLUMN_KEYS}
+    if isinstance(row["prompt"], str):  # evaluation compares answers with these
+        used |= {key: row[key] for key in ("completion", "response") if isinstance(row.get(key), str)}
+    prompt = "".join(flatten_texts(row["prompt"]))
+    others = [key for key, value in row.items() if key not in used and has_value(value) and str(value) not in prompt]
+    return replace(parse_prompt_row(used, "auto", role_map), ignored_columns=tuple(sorted(others)), content_columns=())
 
 
 def choose_prompt_format(setting: str, declared_format: str, columns: Columns) -> str:

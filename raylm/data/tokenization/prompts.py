@@ -15,8 +15,8 @@ from raylm.config.objective import PROMPTS
 from raylm.data.formats.content import NO_REWARDS, PromptUse
 from raylm.data.formats.hashes import SplitHashes, hash_conversation
 from raylm.data.formats.parse import describe_column
-from raylm.data.prompts import PromptParser
-from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
+from raylm.data.prompts import DatasetPrompt, PromptParser
+from raylm.data.schema import Message, RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
@@ -83,10 +83,17 @@ class PromptReader:
         problem = raw["problem"]
         reward_arguments = ""
         hashes = SplitHashes()
+        is_chat = False
         try:
             if raw["text"] is None:
                 raise RowProblem(problem)
-            ids, reward_arguments, hashes = self._encode_prompt(raw["text"], raw["format"], file)
+            parser = self._parsers[file]
+            row = parser.load(raw["text"])
+            prompt = parser.build_prompt(row, raw["format"])
+            is_chat = prompt.text is None
+            ids, reward_arguments = self._encode_prompt(row, prompt)
+            system = {"role": "system", "content": parser.system}
+            hashes = hash_conversation([turn for turn in _list_messages(prompt) if turn != system], [raw["text"]])
             columns |= self._find_unused_columns(raw["text"], raw["format"], file)
         except Exception as error:
             row_problem = as_row_problem(error)
@@ -101,7 +108,7 @@ class PromptReader:
             "length": len(ids),
             "loss_tokens": 0,
             "first": 0,
-            "uses_fallback_template": self._encoder.uses_fallback_template,
+            "uses_fallback_template": is_chat and self._encoder.uses_fallback_template,
             "input_ids": ids,
             "loss_mask": [False] * len(ids),
             "reason": reason,
@@ -121,21 +128,26 @@ class PromptReader:
             "content_columns": content if self._files[file].is_guessed(row_format) else [],
         }
 
-    def _encode_prompt(self, text: str, row_format: str, file: int) -> tuple[list[int], str, SplitHashes]:
-        """Returns the token ids of a row's prompt, the arguments of reward functions as JSON text, and its hashes."""
-        parser = self._parsers[file]
-        row = parser.load(text)
-        prompt = parser.build_prompt(row, row_format)
-        messages = [dict(message) for message in prompt.messages]
+    def _encode_prompt(self, row: Mapping[str, Any], prompt: DatasetPrompt) -> tuple[list[int], str]:
+        """Returns the token IDs of a row's prompt, and the arguments of reward functions as JSON text."""
+        messages = _list_messages(prompt)
         options = {"tools": list(prompt.tools), "chat_template_kwargs": prompt.chat_template_kwargs}
         if isinstance(row.get("prompt"), str) and self._encoder.is_rendered(row["prompt"]):
             raise RowProblem("has a prompt with the chat template already applied.", "Write the prompt as messages.")
-        ids = self._encoder.encode_conversation({"messages": messages, **options})
+        if prompt.text is None:
+            ids = self._encoder.encode_conversation({"messages": messages, **options})
+        else:
+            ids = self._encoder.encode_text(prompt.text)
+        if not ids:
+            raise RowProblem("has no text to continue.")
         if len(ids) > self._max_tokens:
             limit = "data.max_seq_len - rollout.max_tokens"
             raise UnusedRow("too_long", f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}.", len(ids))
-        own_messages = [message for message in messages if message != {"role": "system", "content": parser.system}]
-        return ids, serialize_reward_arguments(row, messages, options), hash_conversation(own_messages, [text])
+        return ids, serialize_reward_arguments(row, messages, options)
+
+
+def _list_messages(prompt: DatasetPrompt) -> list[Message]:
+    return list(prompt.messages) if prompt.text is None else [{"role": "user", "content": prompt.text}]
 
 
 def serialize_reward_arguments(
@@ -148,7 +160,9 @@ def serialize_reward_arguments(
         messages: The input of the model.
         options: `tools` and `chat_template_kwargs`.
     """
-    is_chat = isinstance(row.get("prompt"), list) or not {"messages", "conversations"}.isdisjoint(row)
+    is_chat = not {"messages", "conversations"}.isdisjoint(row)
+    if row.get("prompt") is not None:
+        is_chat = isinstance(row["prompt"], list)
     prompt = messages if is_chat else messages[-1]["content"]
     columns = {key: value for key, value in row.items() if key != "prompt"}
     arguments = {"prompt": prompt, "columns": columns}

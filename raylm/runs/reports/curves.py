@@ -10,12 +10,14 @@ import pyarrow as pa
 import pyarrow.json
 
 from raylm.pages.charts import ChartLine, thin_line
-from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE, read_metrics
+from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE, REWARD_SOURCE_METRIC, read_metrics
 
 _PANELS = {
     "reward": r"(train|eval)/reward",
+    "reward by source": REWARD_SOURCE_METRIC.pattern,
     "completion length (tokens)": r"(train|eval)/completions/mean_length",
     "fraction of completions or prompts": r"train/(completions/clipped_ratio|unscored|frac_reward_zero_std)",
+    "entropy (nats per token)": r"train/entropy",
     "accuracy": r"(train|eval)/accuracy",
     "loss": r"(train|eval|eval/[^/]+)/loss",
     "rewards": r"(train|eval)/rewards/(chosen|rejected)",

@@ -7,6 +7,7 @@ a sentence. For a significance test, there's `raylm evaluate`.
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import fmean
 
 from raylm.runs.metrics import JsonLine
 
@@ -15,7 +16,7 @@ _SMALL_CHANGE_RATIO = 0.02
 _REBOUND_RATIO = 0.05
 _MIN_REBOUND = 0.01
 """A loss near zero can double without meaning anything."""
-_MAX_TIED_RATIO = 0.9
+_MAX_WASTED_RATIO = 0.9
 _MIN_AVERAGED_STEPS = 5
 _MIN_TREND_STEPS = 50
 """In a shorter run, a worse training metric may only mean that the last batches were harder."""
@@ -61,7 +62,9 @@ def describe_outcome(
         lines = [{name: value for name, value in line.items() if name not in ignored} for line in lines]
     outcome = {label: _describe_metric(lines, metric) for label, metric in _METRICS.items()}
     if is_complete:
-        problem = _describe_ties(lines) if goal == "reward" else _describe_rebound(lines)
+        problem = _describe_rebound(lines)
+        if goal == "reward":
+            problem = describe_wasted_rollouts(lines, min_ratio=_MAX_WASTED_RATIO)
         outcome["note"] = problem or _describe_lack_of_progress(lines, goal)
     return {label: text for label, text in outcome.items() if text}
 
@@ -112,15 +115,21 @@ def _compare_training(values: dict[int, float]) -> _Change | None:
     )
 
 
-def _describe_ties(lines: Sequence[JsonLine]) -> str:
-    ratios = _select(lines, "train/frac_reward_zero_std")
-    tied_ratio = sum(ratios.values()) / max(1, len(ratios))
-    if tied_ratio < _MAX_TIED_RATIO:
-        return ""
-    return (
-        f"In {tied_ratio:.0%} of the groups, all rollouts got the same reward, which teaches nothing: try a reward "
-        "with partial credit, or prompts that the model solves only some of the time."
-    )
+def describe_wasted_rollouts(lines: Sequence[JsonLine], *, min_ratio: float) -> str:
+    """Returns advice if more than `min_ratio` of the rollouts in these metrics were cut off or tied, else ""."""
+    truncated_ratio = fmean(_select(lines, "train/completions/clipped_ratio").values() or [0])
+    tied_ratio = fmean(_select(lines, "train/frac_reward_zero_std").values() or [0])
+    if truncated_ratio > min_ratio:  # first, because rollouts without an answer also tie
+        return (
+            f"{truncated_ratio:.0%} of the rollouts were cut off. If the model needs to finish its answers, raise "
+            "rollout.max_tokens."
+        )
+    if tied_ratio > min_ratio:
+        return (
+            f"In {tied_ratio:.0%} of the groups, all rollouts got the same reward, which teaches nothing: try a reward "
+            "with partial credit, or prompts that the model solves only some of the time."
+        )
+    return ""
 
 
 def _describe_rebound(lines: Sequence[JsonLine]) -> str:

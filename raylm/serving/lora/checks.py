@@ -9,6 +9,7 @@ from typing import Any
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.precision import warn_if_adapter_is_lost
+from raylm.engines.vllm_engine import make_lora_arguments
 from raylm.errors import ConfigError, ModelError, ServingError, StorageError
 from raylm.models.export.probe import digest_probe
 from raylm.models.files.folder import resolve_model_folder
@@ -29,7 +30,6 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_RANK = 64
 """Rank to reserve memory for when there are no adapters at startup. Also the minimum for a folder of runs."""
-CPU_LORA_WORKER_EXTENSION = "raylm.engines.patches.cpu_lora.CpuLoraWorkerExtension"
 _NUM_READER_THREADS = 16
 _CONFLICTING_ENGINE_KEYS = {
     "enable_lora": "Remove it: adapter and adapters set it.",
@@ -138,15 +138,6 @@ def make_lora_options(args: ModelArgs, *, on_cpu: bool) -> dict[str, Any]:
     """Returns vLLM's arguments for the adapters. `args` must contain the settings of `resolve_adapters`."""
     if args.adapter is None and args.adapters is None:
         return {}
-    rank = round_up_lora_rank(args.max_lora_rank or DEFAULT_RANK)
     # A single adapter gets a second slot, because a new version is loaded while requests still use the old one.
     max_loras = 2 if args.adapter is not None else args.max_loras
-    options: dict[str, Any] = {
-        "enable_lora": True,
-        "max_loras": max_loras,
-        "max_cpu_loras": max_loras,
-        "max_lora_rank": rank,
-    }
-    if on_cpu:
-        options["worker_extension_cls"] = CPU_LORA_WORKER_EXTENSION
-    return options
+    return make_lora_arguments(args.max_lora_rank or DEFAULT_RANK, max_loras=max_loras, on_cpu=on_cpu)

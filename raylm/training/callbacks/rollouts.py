@@ -10,7 +10,6 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, TypeVar
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import torch
@@ -18,13 +17,13 @@ import torch
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import DataError, LateDataError, UnscoredError
 from raylm.optim.build import get_averaging_beta
-from raylm.rollouts.advantages import has_signal
-from raylm.rollouts.batches import build_step_batches, index_rollouts
+from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.engine import PolicyWeights, choose_weights_folder
-from raylm.rollouts.scores import describe_rewards
+from raylm.rollouts.metrics import compute_rollout_metrics, format_sample
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
-from raylm.runs.metrics import Phase
+from raylm.runs.metrics import JsonLine, Phase
+from raylm.runs.reports.outcome import describe_wasted_rollouts
 from raylm.storage.locks import work_folder
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.passes import get_pass_options
@@ -35,6 +34,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _POLL_S = 1.0
+_NUM_SAMPLES = 10
+_NUM_JUDGED_STEPS = 3
 _MAX_LOGP_DIFFERENCE = 0.2
 """Difference between trainer and engine in nats per token above which a warning is logged. bf16 alone gives 0.04."""
 
@@ -167,6 +168,7 @@ class Rollouts(RolloutEvaluation):
         self._generation_batch = pa.table({})
         self._pending = dict[int, Future[pa.Table]]()
         self._seconds = dict[str, float]()
+        self._first_metrics: list[JsonLine] = []
 
     def before_step(self, run: Run) -> None:
         """Waits for the generation batch of the step, starts later ones, and sets `run.micro_batches`."""
@@ -187,8 +189,10 @@ class Rollouts(RolloutEvaluation):
     def after_step(self, run: Run, result: StepResult) -> None:
         """Logs the rewards of the step."""
         rows = self._generation_batch.filter(pc.equal(self._generation_batch["step"], run.step - 1))
-        has_rewards = bool(self._config.rewards) or self._config.is_multi_turn
-        run.log(compute_rollout_metrics(rows, has_rewards=has_rewards))
+        metrics = compute_rollout_metrics(rows, self._config.reward_names)
+        run.log(metrics)
+        if self._engines:
+            self._show_rollouts(run, rows, metrics)
         is_first_step = run.step - 1 == self._generation_index * self._config.steps_per_generation
         if self._engines and is_first_step:
             previous = self._seconds
@@ -210,6 +214,16 @@ class Rollouts(RolloutEvaluation):
             return metrics
         return {"eval/loss": -metrics["eval/reward"], **metrics}
 
+    def _show_rollouts(self, run: Run, rows: pa.Table, metrics: dict[str, float]) -> None:
+        """Logs a sample now and then, and warns if the first steps' rollouts teach little."""
+        if run.step == 1 or run.step % max(1, round(run.num_steps / _NUM_SAMPLES)) == 0:
+            logger.info("%s", format_sample(rows, self._config.reward_names))
+        num_judged = min(_NUM_JUDGED_STEPS, run.num_steps)
+        if run.step <= num_judged and run.config.objective.needs_rewards:
+            self._first_metrics.append({"step": run.step, **metrics})
+            if run.step == num_judged and (advice := describe_wasted_rollouts(self._first_metrics, min_ratio=0.5)):
+                logger.warning("up to step %d: %s", run.step, advice)
+
     def _start_generation(self, run: Run, index: int) -> Future[pa.Table]:
         """Starts to read or generate a generation batch. All ranks must call it, because all publish weights."""
         last_step = min((index + 1) * self._config.steps_per_generation, run.num_steps) - 1
@@ -218,27 +232,3 @@ class Rollouts(RolloutEvaluation):
             return self._submit(lambda _: recorded)
         weights = self._publish_weights(run)
         return self._submit(lambda collector: collector.collect(index, weights))
-
-
-def compute_rollout_metrics(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, float]:
-    """Returns a step's rollout metrics. Reward metrics are omitted if no rollout was scored.
-
-    Args:
-        rows: The rows of the step in its generation batch, with ROLLOUT_SCHEMA (rollouts/collector.py).
-    """
-    rollout_indices, first_rows = index_rollouts(rows)
-    counts = [(np.asarray(steps.values) >= 0).sum() for steps in rows["weights_steps"]]
-    metrics = {
-        "train/completions/mean_length": float(np.bincount(rollout_indices, counts).mean()),
-        "train/completions/clipped_ratio": float(np.asarray(rows["is_truncated"])[first_rows].mean()),
-    }
-    if not has_rewards:
-        return metrics
-    rewards = rows["reward"].to_numpy()[first_rows].astype(np.float64)
-    metrics |= describe_rewards("train", rewards.tolist(), rows["status"].take(first_rows).to_pylist())
-    if "train/reward" in metrics:
-        by_prompt = rewards.reshape(len(pc.unique(rows["group"])), -1)
-        is_scored = np.isfinite(by_prompt).any(1)
-        metrics["train/reward_std"] = float(np.nanstd(rewards))
-        metrics["train/frac_reward_zero_std"] = 1.0 - float(has_signal(by_prompt[is_scored]).mean())
-    return metrics

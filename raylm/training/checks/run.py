@@ -10,7 +10,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.run_dir import check_run_dir
 from raylm.runs.trackers.uploader import check_trackers
-from raylm.training.resolve import ResolvedRun, resolve
+from raylm.training.resolve import ResolvedRun, find_context, resolve, resolve_lengths
 from raylm.utils.display import is_ray_job
 
 
@@ -41,7 +41,7 @@ def check_planned_run(config: TrainConfig) -> ResolvedRun:
 
 def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     """Runs the `check_run` checks that need the model's config and tokenizer. Returns the run, updated with the result
-    of importing its environment and with the thinking switch that fits its data."""
+    of importing its environment and with the thinking switch and rollout lengths that fit its data."""
     config = resolved.config
     from raylm.data.templates.resolve import warn_about_unknown_variables
     from raylm.data.thinking import resolve_thinking
@@ -54,7 +54,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
 
     check_optimizer(config.optimizer)
     model = config.model
-    model_config = check_models(config)
+    model_config = check_models(resolve_lengths(config))
     if config.training.compile:
         check_compiler()
     has_tools = False
@@ -75,6 +75,11 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     build_row_tokenizer(resolved.train_files, config.data, source, tokenizer)
     warn_about_unknown_variables(config.data.template, tokenizer, model.path, config.data.chat_template_kwargs)
     config = resolve_thinking(config, resolved.train_files, source, tokenizer)
+    if config.rollout:
+        from raylm.rollouts.lengths import choose_rollout_lengths
+
+        splits = [resolved.train_files, resolved.eval_files] if config.objective.is_online else [resolved.eval_files]
+        config = choose_rollout_lengths(config, splits, source, tokenizer, context=find_context(config))
     check_tokenizers(config, model_config, tokenizer, resolved.train_files)
     tokenizer, _ = prepare_export_tokenizer(config, tokenizer)
     check_embedding(config, tokenizer, model_config, model.path)

@@ -27,14 +27,19 @@ _MAX_EPOCHS = 5
 _MAX_PREFERENCE_EPOCHS = 2
 """Preference objectives overfit sooner."""
 _ONLINE_PROMPTS = 8
+_MIN_ONLINE_STEPS = 100
+"""There's no limit on epochs, because a repeated prompt gets new rollouts."""
 _SETTINGS = ("global_batch_size", "num_epochs", "micro_batch_tokens")
 
 
 def choose_steps(config: TrainConfig, table: "TokenTable", *, scale: float = 1) -> TrainConfig:
     """Returns the configuration with `auto` resolved for `scale` times as much data as `table`, the first window."""
-    if config.objective.is_online:
-        return choose_pass_tokens(choose_online_steps(config), table)
     num_examples = max(1, scale * table.sum_weighted(table.unit_lengths > 0))
+    if config.objective.is_online:
+        config = choose_online_batch_size(config)
+        steps_per_epoch = math.ceil(num_examples / config.training.batch_size)
+        num_epochs = math.floor(100 * _MIN_ONLINE_STEPS / steps_per_epoch) / 100  # the last step is rounded up
+        return choose_pass_tokens(replace_auto(config, num_epochs=max(1.0, num_epochs)), table)
     mean_tokens = max(1, scale * table.sum_weighted(table.unit_lengths) / num_examples)
     batch_size = min(
         num_examples / _MIN_STEPS_PER_EPOCH, _BATCH_PER_ROOT * math.sqrt(num_examples), _MAX_STEP_TOKENS / mean_tokens
@@ -51,9 +56,9 @@ def choose_pass_tokens(config: TrainConfig, table: "TokenTable") -> TrainConfig:
     return replace_auto(config, micro_batch_tokens=max(MIN_AUTO_PASS_TOKENS, longest))
 
 
-def choose_online_steps(config: TrainConfig) -> TrainConfig:
-    """Like `choose_steps`, for online training, whose steps don't depend on the data."""
-    return replace_auto(config, global_batch_size=_ONLINE_PROMPTS, num_epochs=1.0)
+def choose_online_batch_size(config: TrainConfig) -> TrainConfig:
+    """Returns the configuration with online training's prompts per step, which don't depend on the data."""
+    return replace_auto(config, global_batch_size=_ONLINE_PROMPTS)
 
 
 def describe_choice(requested: TrainConfig, chosen: TrainConfig, *, short_names: bool = False) -> str:
@@ -65,6 +70,8 @@ def describe_choice(requested: TrainConfig, chosen: TrainConfig, *, short_names:
         overrides.append(f"{'' if short_names else 'cluster.'}num_workers={chosen.cluster.num_workers}")
     if chosen.strategy != requested.strategy:
         overrides.append(f"{training}strategy={chosen.strategy}")
+    if chosen.rollout and requested.rollout and requested.rollout.max_tokens == "auto":
+        overrides.append(f"{'' if short_names else 'rollout.'}max_tokens={chosen.rollout.max_tokens}")
     if chosen.optimizer.learning_rate != requested.optimizer.learning_rate:
         overrides.append(f"{optimizer}learning_rate={chosen.optimizer.peak_rate:g}")
     return " ".join(overrides)

@@ -348,7 +348,7 @@ def _get_prompt_options(resolved: ResolvedRun) -> PromptOptions:
     config = resolved.config
     assert config.rollout is not None
     use = find_prompt_use(config.rollout, agent_ignores_columns=resolved.agent_ignores_columns)
-    return PromptOptions(config.max_seq_len - config.rollout.max_tokens, use)
+    return PromptOptions(config.max_seq_len - config.rollout.completion_tokens, use)
 
 
 def _check_prompts(config: TrainConfig, table: TokenTable) -> None:

@@ -48,7 +48,7 @@ class Workload:
         lengths = self.table.unit_lengths
         mean_length = self.table.sum_weighted(lengths) / (self.table.sum_weighted(lengths > 0) or 1)
         if config.rollout and config.objective.is_online:
-            mean_length = config.rollout.num_generations * (mean_length + config.rollout.max_tokens / 2)
+            mean_length = config.rollout.num_generations * (mean_length + config.rollout.completion_tokens / 2)
         return self.order.global_batch_size * mean_length
 
     def count_pass_tokens(self, config: TrainConfig) -> int:

@@ -25,8 +25,11 @@ def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
         data = data.model_copy(update={"max_seq_len": stored["data"]["max_seq_len"]})
     if optimizer.learning_rate == "auto":
         optimizer = optimizer.model_copy(update={"learning_rate": stored["optimizer"]["learning_rate"]})
+    rollout = config.rollout
+    if rollout and rollout.max_tokens == "auto" and stored.get("rollout"):
+        rollout = rollout.model_copy(update={"max_tokens": stored["rollout"]["max_tokens"]})
     return replace_auto(
-        config.model_copy(update={"data": data, "optimizer": optimizer}),
+        config.model_copy(update={"data": data, "optimizer": optimizer, "rollout": rollout}),
         global_batch_size=stored["training"]["global_batch_size"],
         num_epochs=stored["training"]["num_epochs"],
     )

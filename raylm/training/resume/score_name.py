@@ -12,7 +12,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.cache import compute_key
 from raylm.data.tokenization.row_tokenizer import compute_row_digest
 from raylm.data.tokenization.table import TokenTable, gather_sequences
-from raylm.runs.metrics import EVAL_ROLLOUT_METRICS
+from raylm.runs.metrics import EVAL_ROLLOUT_METRICS, REWARD_SOURCE_METRIC
 from raylm.training.data.datasets import PreparedData
 from raylm.training.resolve import ResolvedRun
 
@@ -68,7 +68,8 @@ def _digest_scoring(resolved: ResolvedRun) -> str:
 
 
 def _scores_rollouts(config: TrainConfig) -> bool:
-    return config.objective.is_online or config.checkpoint.metric in EVAL_ROLLOUT_METRICS
+    metric = config.checkpoint.metric
+    return config.objective.is_online or metric in EVAL_ROLLOUT_METRICS or bool(REWARD_SOURCE_METRIC.fullmatch(metric))
 
 
 def _digest_rows(table: TokenTable) -> str:

@@ -35,7 +35,7 @@ from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
 from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
 from raylm.storage.urls import hide_secrets
-from raylm.training.data.auto_steps import choose_online_steps, describe_choice
+from raylm.training.data.auto_steps import choose_online_batch_size, describe_choice
 from raylm.training.data.datasets import (
     ROWS_KEY,
     PreparedData,
@@ -206,7 +206,7 @@ def _check_unchanged(
         raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
     rollout = resolved.config.rollout
     if rollout and rollout.replay:
-        check_replayed_run(rollout.replay, dump_stored_settings(choose_online_steps(resolved.config)), fingerprint)
+        check_replayed_run(rollout.replay, dump_stored_settings(choose_online_batch_size(resolved.config)), fingerprint)
 
 
 def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:

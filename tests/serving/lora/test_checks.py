@@ -17,12 +17,13 @@ from safetensors.torch import save_file
 from raylm.cli import main
 from raylm.config.serving import ServeArgs
 from raylm.engines.versions import has_vllm_0_36
+from raylm.engines.vllm_engine import CPU_LORA_WORKER_EXTENSION
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.export.probe import Probe
 from raylm.models.lora.files import round_up_lora_rank
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.engine_check import EngineCheck
-from raylm.serving.lora.checks import CPU_LORA_WORKER_EXTENSION, make_lora_options, resolve_adapters
+from raylm.serving.lora.checks import make_lora_options, resolve_adapters
 from raylm.serving.lora.routes import serve_adapters
 from tests.serving.lora.support import edit_config
 from tests.support.ports import free_port
