@@ -13,7 +13,7 @@ folder with the datasets, which are not in this repository:
     snips/                           train_GetWeather.json and validate_GetWeather.json, from sonos/nlu-benchmark
     comve/                           dev.csv and test.csv, from "ALL data" of SemEval-2020 Task 4 (arXiv:2007.00236)
     e2e/                             devset.csv, from tuetschek/e2e-dataset
-    llamafactory-demo/               the files *_demo.json in the folder data/ of hiyouga/LLaMA-Factory
+    llamafactory-demo/               the files *_demo.json* in the folder data/ of hiyouga/LLaMA-Factory
     eval/llm-foundry/                arc_easy.jsonl, from scripts/eval/local_data/ of mosaicml/llm-foundry
     tokenizers/gpt2/                 GPT-2's tokenizer files
 
