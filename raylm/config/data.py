@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, model_validator
 
 from raylm.config.base import BaseConfig, Location, Mark, ValueT, convert_path
 
@@ -22,6 +22,7 @@ _OBJECT_TYPES = (
     "pandas.DataFrame",
     "pyarrow.Table",
 )
+ColumnNames = dict[str, str | tuple[str, ...]]
 OnBadRow = Literal["auto", "error", "quarantine"]
 AUTO_SEQ_LEN = 4096
 AUTO_CHUNK_LEN = 1024
@@ -48,7 +49,7 @@ class SourceConfig(BaseConfig):
     format: str = "auto"
     """Dataset format; `raylm data templates` lists them. `auto` detects it from each row's keys, and fails rather than
     ignore a column with content."""
-    columns: dict[str, str | tuple[str, ...]] = {}
+    columns: ColumnNames = {}
     """Maps the format's keys to your column names, such as {question: problem, answer: solution}. List several columns
     to join them, skipping any that a row lacks: {question: [context, problem]}."""
     weight: float = Field(default=1.0, gt=0, le=1000)
@@ -140,6 +141,13 @@ def _refuse_weights(sources: tuple[SourceConfig, ...]) -> tuple[SourceConfig, ..
     return sources
 
 
+def _add_columns(sources: tuple[SourceConfig, ...], info: ValidationInfo) -> tuple[SourceConfig, ...]:
+    """Gives each dataset its section's `columns`, which must be declared before the datasets."""
+    if columns := (info.data or {}).get("columns"):
+        return tuple(source.model_copy(update={"columns": source.columns | columns}) for source in sources)
+    return sources
+
+
 Texts = Annotated[tuple[str, ...], BeforeValidator(wrap_in_list), Mark.TEXT]
 StopStrings = Annotated[
     tuple[Annotated[str, Field(min_length=1)], ...], BeforeValidator(wrap_in_list), Mark.TEXT, Mark.NEWLINES
@@ -148,12 +156,14 @@ TrainSources = Annotated[
     tuple[Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)], ...],
     BeforeValidator(wrap_in_list),
     BeforeValidator(_refuse_objects),
+    AfterValidator(_add_columns),
 ]
 Sources = Annotated[TrainSources, AfterValidator(_refuse_weights)]
 EvalSources = Annotated[
     tuple[Annotated[EvalSourceConfig, BeforeValidator(wrap_path_in_section)], ...],
     BeforeValidator(wrap_in_list),
     BeforeValidator(_refuse_objects),
+    AfterValidator(_add_columns),
     AfterValidator(_refuse_weights),
 ]
 
@@ -163,6 +173,8 @@ class DataConfig(BaseConfig):
 
     MAIN_SETTING = "train"
 
+    columns: ColumnNames = {}
+    """Column mapping for every dataset in `train` and `eval`, as in `columns.prompt=NAME`."""
     train: TrainSources = Field(min_length=1)
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
     eval: EvalSources = ()

@@ -5,7 +5,7 @@ from typing import Annotated, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location, Mark
-from raylm.config.data import EvalSourceConfig, EvalSources, wrap_in_list, wrap_path_in_section
+from raylm.config.data import ColumnNames, EvalSourceConfig, EvalSources, wrap_in_list, wrap_path_in_section
 from raylm.config.inference import BatchSamplingConfig, InferenceConfig
 from raylm.config.rollout import RewardSources
 from raylm.storage.urls import is_server_url
@@ -113,6 +113,8 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     and instruction parts."""
     task_data: LocalPath | None = None
     """Folder containing the tasks' data. Default: download it from the Hugging Face Hub."""
+    columns: ColumnNames = {}
+    """Column mapping for every dataset in `data`, as in `columns.prompt=NAME`."""
     data: EvalSources = ()
     """Test sets with conversations, text or preference pairs. A file with a run's training columns gets the run's
     column mapping. For a run with no tasks, defaults to its `data.eval` or held-out rows, with its data settings."""

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from raylm.config.base import Location, Mark
-from raylm.config.data import Sources
+from raylm.config.data import ColumnNames, Sources
 from raylm.config.generate import BATCH_HINTS
 from raylm.config.placement import ActorPlacementConfig
 
@@ -24,6 +24,8 @@ class ScoreConfig(ActorPlacementConfig):
     """Reward model: run directory, exported folder, or Hub ID."""
     revision: str | None = None
     """Branch, tag or commit on the Hub."""
+    columns: ColumnNames = {}
+    """Column mapping for every dataset in `data`, as in `columns.prompt=NAME`."""
     data: Sources = Field(min_length=1)
     """Datasets to score, specified like `data.train`. Output from `raylm generate` works too."""
     output: Location = "scores.jsonl"

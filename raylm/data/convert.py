@@ -12,7 +12,7 @@ from raylm.config.objective import PAIRS
 from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.sources.resolve import SourceFile, list_files, log_aliases
 from raylm.data.sources.rows import check_unused_content, iterate_rows, parse_text
 from raylm.errors import DataError
 from raylm.storage.locks import work_folder
@@ -34,11 +34,14 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
         raise DataError(str(target), "already exists.", "Remove it, or choose another name.")
     if any(source.weight != 1 for source in config.train):
         raise DataError("weight", "has no effect on a conversion.", "Remove it.")
+    files = list_files(config.train, for_training=False)
+    check_unused_content(files, config.role_map)
+    log_aliases(files)
     num_rows = 0
     try:
         with work_folder(target) as work_dir:
             with (work_dir / target.name).open("w", encoding="utf-8", newline="\n") as file:
-                for file_row in check_unused_content(iterate_rows(config.train, config.role_map)):
+                for file_row in iterate_rows(config.train, config.role_map):
                     if file_row.row is None:
                         raise DataError(file_row.where, file_row.problem)
                     file.write(json.dumps(_to_json_object(file_row.row, file_row.where), ensure_ascii=False) + "\n")

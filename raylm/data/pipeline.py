@@ -8,7 +8,7 @@ keeps the tokenizer. So an execution starts quickly, and each window can have it
 """
 
 import gc
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -32,14 +32,14 @@ def read_and_tokenize(
     *,
     name: str,
     is_background: bool,
-    only_parts: Collection[PiecePart] = (),
+    only_parts: bool = False,
 ) -> Iterator[PieceTokens]:
     """Yields the tokens of a window's pieces, in any order.
 
     Args:
         name: The execution's name in Ray's dashboard.
         is_background: Whether workers are training at the same time.
-        only_parts: The parts to tokenize without the rest of their piece.
+        only_parts: Whether to tokenize the parts without the rest of their piece.
 
     Raises:
         DataError: A file can't be read or has changed.
@@ -55,7 +55,7 @@ def read_and_tokenize(
 
     def tokenize_piece(read: PieceContent) -> Iterator[PieceTokens]:
         part = part_of[read.piece]
-        yield _tokenize(_load_tokenizer(settings), part, read.content, only_part=part in only_parts)
+        yield _tokenize(_load_tokenizer(settings), part, read.content, only_part=only_parts)
 
     dataset = (
         from_values(reads).flat_map(as_stage(source.read_pieces), **reading).flat_map(as_stage(tokenize_piece), **work)

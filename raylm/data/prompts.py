@@ -6,8 +6,7 @@ Every format in data/formats/parse.py works. Unlike in SFT, the completion is op
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
-from itertools import islice
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from pydantic import JsonValue
@@ -22,12 +21,13 @@ from raylm.data.formats.parse_prompts import (
     parse_prompt_row,
 )
 from raylm.data.formats.preferences import build_exchange
-from raylm.data.formats.renaming import Columns, name_columns_in, rename_columns
+from raylm.data.formats.renaming import Columns, find_own_names, fold_name, name_columns_in, rename_columns
 from raylm.data.schema import LayoutProblem, Message, RowProblem, Tool, load_json
-from raylm.data.sources.advice import ContentCounter, add_advice
-from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, select_first_local_files
+from raylm.data.sources.advice import add_advice, check_content
+from raylm.data.sources.readers import RawRow
+from raylm.data.sources.resolve import SourceFile, select_sampled_files
 from raylm.data.templates.resolve import AUTO, PLAIN
+from raylm.errors import DataError
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ class PromptParser:
         system: System prompt for conversations that have none.
         turns: `last` or `all`, the assistant turns to generate.
         accepts_images: Whether messages may have images.
-        file: The file, for the advice about `columns` in errors.
+        file: The file, for its aliases and the advice about `columns` in errors.
         use: How the columns are used, for the same advice.
     """
 
@@ -85,22 +85,28 @@ class PromptParser:
     use: PromptUse = field(default_factory=PromptUse)
 
     def load(self, text: str) -> dict[str, Any]:
-        """Loads a row from JSON and maps it to its format's keys. See `as_row_problem` for errors."""
+        """Loads a row from JSON and applies `columns`, but no aliases. See `as_row_problem` for errors."""
         return rename_columns(load_json(text), self.columns)
 
     def parse(self, row: Mapping[str, Any], declared_format: str = "") -> ParsedRow:
         """Parses a row that `load` has returned. declared_format: see `build_prompt`. Raises RowProblem."""
         format_name = self._resolve_format(declared_format)
+        aliases = self.file.aliases if self.file else {}
+        if self.use.has_rewards:  # a plain `text` is continued, whatever is next to it
+            aliases = {name: "text" if fold_name(name) == "text" else key for name, key in aliases.items()}
+        own_names = find_own_names(row, aliases)
+        renamed = rename_columns(row, {}, aliases) if aliases else row
         try:
-            if self.use.has_rewards and format_name == "auto" and row.get("prompt") is not None:
-                return parse_prompt_column(row, self.role_map)
-            parsed = parse_prompt_row(row, format_name, self.role_map)
-            self._check_prompt_is_read(parsed)
+            if self.use.has_rewards and format_name == "auto" and renamed.get("prompt") is not None:
+                parsed = parse_prompt_column(renamed, self.role_map)
+            else:
+                parsed = parse_prompt_row(renamed, format_name, self.role_map)
+                self._check_prompt_is_read(parsed)
         except LayoutProblem as problem:
             raise add_advice(problem, row, self.file, self.use) from None
         except RowProblem as problem:
-            raise name_columns_in(problem, self.columns) from None
-        return parsed
+            raise name_columns_in(problem, {**own_names, **self.columns}) from None
+        return replace(parsed, ignored_columns=tuple(own_names.get(key, key) for key in parsed.ignored_columns))
 
     def build_prompt(self, row: Mapping[str, Any], declared_format: str = "") -> DatasetPrompt:
         """Returns the prompt of a row.
@@ -155,20 +161,27 @@ class PromptParser:
                 raise LayoutProblem(f"has {key} in `columns`, but its other columns match a format without {key}.")
 
 
+def check_prompt_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:
+    """Raises DataError if the prompts in a file's first rows leave out a content column."""
+
+    def parse(raw: RawRow, file: SourceFile) -> ParsedRow | None:
+        parser = PromptParser("auto", file.columns, AUTO, role_map, None, "last", file=file, use=use)
+        with suppress(Exception):  # the problem is reported when the row is used
+            row = parser.load(raw.text or "")
+            if not use.has_rewards or rename_columns(row, {}, file.aliases).get("prompt") is None:
+                return parser.parse(row)
+        return None
+
+    for file in select_sampled_files(files):
+        check_content(file, parse, use)
+
+
 def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:
-    """Warns if the prompts leave out a content column, judging by a local dataset's first rows."""
-    for file in select_first_local_files(files):
-        counter = ContentCounter(file, use)
-        parser = PromptParser("auto", file.columns, AUTO, role_map, None, "last", use=use)
-        for raw in islice(read_rows(file.path, file.options), NUM_FIRST_ROWS):
-            if raw.text is None or not file.is_guessed(raw.format):
-                continue
-            with suppress(Exception):  # the problem is reported when the row is used
-                row = parser.parse(parser.load(raw.text))
-                needed = [name for name in row.content_columns if not use.may_omit(name)]
-                counter.add(raw.index, raw.line, row.ignored_columns, needed)
-        if unused := counter.find_unused_content():
-            logger.warning("%s", unused.to_error())
+    """Logs the error from `check_prompt_content` as a warning."""
+    try:
+        check_prompt_content(files, role_map, use)
+    except DataError as error:
+        logger.warning("%s", error)
 
 
 def get_row_id(row: Mapping[str, Any]) -> str | int | None:

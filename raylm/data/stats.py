@@ -21,7 +21,8 @@ from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, Near
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.resolve import SourceFile, list_files, log_aliases
+from raylm.data.sources.rows import check_unused_content
 from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.progress import ShowProgress
 from raylm.data.tokenization.report import make_table
@@ -69,15 +70,16 @@ def compute_data_stats(
         ModelError: The tokenizer or its template can't be used.
     """
     files = list_files(config.train)
+    log_aliases(files)
+    if not is_online:
+        check_unused_content(files, config.role_map)
     warn_about_unknown_variables(config.template, source.load(), source.name, config.chat_template_kwargs)
     show_progress = partial(show_phase, "tokenizing")
     all_heads = _read_heads(config.train, files, config, source, show_progress)
     table, report = make_table([all_heads], files, config.train)
-    if not is_online:
-        report.check_unused_content()
-        if config.eval:
-            with suppress(DataError):  # the search for near duplicates reports it
-                _read_heads(config.eval, list_files(config.eval, "data.eval"), config, source, show_progress)
+    if not is_online and config.eval:
+        with suppress(DataError):  # the search for near duplicates reports it
+            _read_heads(config.eval, list_files(config.eval, "data.eval"), config, source, show_progress)
     counts = {**report.summarize(), "rejected_examples": _group_by_problem(all_heads, files)}
     del counts["for_evaluation"]  # these statistics are computed before the split
     all_heads = all_heads.filter(pc.greater(all_heads["length"], 0))

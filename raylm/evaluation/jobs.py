@@ -17,7 +17,7 @@ from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.resolve import SourceFile, list_files, log_aliases
 from raylm.data.sources.rows import parse_text, read_first_rows
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.data.templates.written_tokens import starts_with_markup
@@ -126,6 +126,7 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list
     num_files = 0
     for source in config.data:
         files = list_files([source], "the data setting")
+        log_aliases(files)
         source_rows = read_source_rows(files, config.max_rows)
         if config.rewards:
             jobs.append(_build_generative_job(config, source, files, source_rows))
@@ -192,7 +193,8 @@ def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None])
                 "is pretokenized, and the two models' tokenizers read its ids as different text.",
                 "Set data to a file that has the rows as text, or compare models that share a tokenizer.",
             )
-        digests[row.number] = compute_key(row.raw.text, file.columns, *readings, *_digest_images(config, row, file))
+        columns = {**file.columns, **{key: name for name, key in file.aliases.items()}}
+        digests[row.number] = compute_key(row.raw.text, columns, *readings, *_digest_images(config, row, file))
     return replace(job, digests=digests)
 
 

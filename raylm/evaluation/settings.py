@@ -9,7 +9,7 @@ from raylm.cluster.ray_jobs import warn_about_job_files
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.formats.parse import FORMATS
-from raylm.data.formats.renaming import get_mapped_columns
+from raylm.data.formats.renaming import get_mapped_columns, respell_columns
 from raylm.data.schema import parse_if_json
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
@@ -94,7 +94,7 @@ def _find_matching_source(source: EvalSourceConfig, trained: Sequence[SourceConf
         return None
     for candidate in sorted(trained, key=lambda candidate: -len(candidate.columns)):
         keys = FORMATS[candidate.format].keys if candidate.format in FORMATS else ()
-        needed = {**{key: key for key in keys}, **candidate.columns}
+        needed = respell_columns({**{key: key for key in keys}, **candidate.columns}, row)
         if all(row.keys() & get_mapped_columns({key: names}) for key, names in needed.items()):
             return candidate
     return None

@@ -26,7 +26,7 @@ from raylm.data.formats.content import NO_REWARDS
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import RawRow, read_rows
-from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.resolve import SourceFile, list_files, log_aliases
 from raylm.engines.generation.client import get_concurrency, identify_served_model, strip_url_secrets
 from raylm.engines.vllm_engine import (
     load_rope_overrides,
@@ -142,6 +142,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     check_settings_apply(config)
     files = list_files(config.data, "the data setting", for_training=False)
     _check_output_is_no_input(config, files)
+    log_aliases(files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)
     load = _measure_load(config, files)
     (plan,) = plan_engines([config], load)

@@ -13,8 +13,10 @@ import pytest
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.data.formats.content import PromptUse
+from raylm.data.prompts import check_prompt_content
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
+from raylm.data.sources.rows import check_unused_content
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
@@ -62,9 +64,12 @@ def train_on(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> l
     _Loaded.tokenizer = tokenizer
     reader: Any = build_row_tokenizer(files, section, source, text_only=True)
     if use:
+        check_prompt_content(files, {}, use)
         reader = PromptReader(files, section, source, max_tokens=4096, use=use)
+    else:
+        check_unused_content(files, {})
     blocks = [reader.tokenize(raw) for raw in read_files(range(len(files)), files, section)]
-    _, report = make_table(blocks, files, section.train, use)
+    _, report = make_table(blocks, files, section.train)
     report.check("data.train", on_bad_row="error", max_bad_ratio=0)
     return [tokenizer.decode(ids) for block in blocks for ids in block["input_ids"].to_pylist()]
 

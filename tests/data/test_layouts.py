@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from raylm.config.data import SourceConfig
+from raylm.data.formats.parse import find_content, parse_row
 from raylm.data.prompts import PromptParser
 from raylm.data.sources.resolve import list_files
 from raylm.data.sources.rows import read_first_rows
@@ -74,7 +75,7 @@ def test_every_layout_is_trained_as_it_is_served(tokenizer: Any, template: str) 
         if sequences[0]["problem"]:
             refused[name] = sequences[0]["problem"]
             continue
-        assert not sequences[0]["content_columns"], name
+        assert not find_content(parse_row(layout.row, "auto", {}, {}), layout.row), name
         spans = list_trained(tokenizer, sequences)
         assert spans == list_trained(tokenizer, tokenize(rows, {"messages": layout.messages, "tools": layout.tools}))
         turns = [n for n, turn in enumerate(layout.messages) if turn["role"] == "assistant" and "train" not in turn]

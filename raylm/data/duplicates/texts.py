@@ -60,7 +60,7 @@ def read_row_text(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) ->
         return None
     format_name = choose_prompt_format(file.format, raw.format, file.columns)
     try:
-        row = parse_prompt_row(rename_columns(load_json(raw.text), file.columns), format_name, role_map)
+        row = parse_prompt_row(rename_columns(load_json(raw.text), file.columns, file.aliases), format_name, role_map)
     except (RowProblem, RecursionError, ValueError, TypeError, LookupError, AttributeError):
         return None  # the commands that use the row report its problem
     return _extract_text(row, file.path)

@@ -1,10 +1,12 @@
 """Guesses how a dataset's columns map to a conversation, based on their names and sample values.
 
-The result is only a guess. data/sources/advice.py tests it on the rows before a user sees it.
+`guess_roles` is cautious, because its result is applied. `suggest_columns` goes further, but only for advice, which
+data/sources/advice.py tests on the rows before a user sees it.
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from itertools import islice
 from typing import Any
 
 from pydantic import JsonValue
@@ -37,9 +39,12 @@ from raylm.data.formats.content import (
     parse_container,
     read_name,
 )
-from raylm.data.formats.labels import find_label_columns, find_option_columns, refers_to_unmarked_options
-from raylm.data.formats.renaming import COMPLETION_KEYS, IMAGE_KEYS
+from raylm.data.formats.labels import find_label_columns, find_option_columns, is_row_id, refers_to_unmarked_options
+from raylm.data.formats.parse import FORMATS, find_content, parse_row
+from raylm.data.formats.parse_prompts import PROMPT_COLUMN_KEYS, PROMPT_SOURCE_KEYS
+from raylm.data.formats.renaming import COMPLETION_KEYS, IMAGE_KEYS, Aliases, Columns, fold_name, get_mapped_columns
 from raylm.data.formats.transcripts import parse_transcript
+from raylm.data.schema import LayoutProblem, RowProblem
 
 Rows = Sequence[Mapping[str, Any]]
 _Names = dict[str, list[str]]
@@ -47,6 +52,37 @@ _Names = dict[str, list[str]]
 _CHAT = "chat"
 """Part for the lists of messages that contain the prompt."""
 _LABEL = "label"
+_KEYS = {"history", "functions", "margin", *PROMPT_COLUMN_KEYS}.union(*(spec.keys for spec in FORMATS.values()))
+
+
+def match_spelling(rows: Rows, columns: Columns) -> Aliases:
+    """Returns aliases for the columns that are a format's keys but for case and spaces, unless `columns` maps them."""
+    taken = _KEYS | get_mapped_columns(columns) | columns.keys()
+    aliases = {name: fold_name(name) for row in rows for name in row if name not in taken and fold_name(name) in _KEYS}
+    return {name: key for name, key in aliases.items() if key not in columns}
+
+
+def guess_roles(rows: Rows) -> Aliases:
+    """Returns aliases for rows without a known format, if they have one or two columns besides IDs and a name shows
+    which is which. Otherwise it returns none."""
+    names = list(islice(filter(lambda name: not _is_id_or_blank(name, rows), list_columns(rows)), 3))
+    roles = {}
+    if len(names) == 1 and fold_name(names[0]) not in PROMPT_SOURCE_KEYS and _has_content(names[0], rows):
+        key = {PROMPT: "prompt", CONTEXT: "text"}.get(_read_role(names[0]))
+        roles = {names[0]: key} if key else {}
+    elif len(names) == 2:
+        for prompt, response in (names, names[::-1]):
+            if _is_turn(prompt, response, rows, is_in_order=prompt == names[0]):
+                roles = {prompt: "prompt", response: "response"}
+    values = ((name, value) for name in roles for value in _collect_values(name, rows))
+    if not roles or any(isinstance(value, list | dict) or is_media(name, value) for name, value in values):
+        return {}
+    return roles if 2 * sum(map(_has_known_format, rows)) < len(rows) else {}
+
+
+def list_columns(rows: Rows) -> list[str]:
+    """Returns the rows' column names in order of first appearance."""
+    return list(dict.fromkeys(name for row in rows for name in row))
 
 
 def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str, str | tuple[str, ...]]:
@@ -66,6 +102,8 @@ def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str
         _complete_turn(parts, values, needs_completion=prompt_use is None)
     elif not parts[PROMPT] and not parts[_CHAT]:
         parts[PROMPT] = parts.pop(CONTEXT, [])
+    if prompt_use is None:
+        parts[CONTEXT] += _find_third_column(rows, parts, values)
     if _has_alternatives(parts, values) or _loses_option_letters(rows, parts, values):
         return {}
     columns: dict[str, str | tuple[str, ...]] = {}
@@ -87,12 +125,54 @@ def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str
     return columns
 
 
+def _is_id_or_blank(name: str, rows: Rows) -> bool:
+    """Whether a column has an ID's name, numbers the rows under any name, or is empty."""
+    values = [str(value) for value in _collect_values(name, rows)]
+    if is_row_id(name):
+        return not any(is_content("", value) for value in values)
+    is_counter = any(values == [str(first + offset) for offset in range(len(rows))] for first in (0, 1))
+    return _read_role(name) == OTHER and (not values or (is_counter and len(rows) > 2))
+
+
+def _read_role(name: str) -> str:
+    """Returns the part that a name shows in a table of one or two columns."""
+    if not name.isascii():  # `año` would be read as the words `a` and `o`
+        return OTHER
+    meaning = read_name(name)
+    return PROMPT if meaning.stem[-1].startswith("input") else meaning.part
+
+
+def _is_turn(prompt: str, response: str, rows: Rows, *, is_in_order: bool) -> bool:
+    """Whether two columns are a prompt and its response. A single vague name needs their order to agree with it."""
+    values = _find_longest_values(rows)
+    if any(name not in values or is_messages(values[name]) for name in (prompt, response)):
+        return False
+    if any(read_name(name).is_metadata and not _has_content(name, rows) for name in (prompt, response)):
+        return False
+    if not isinstance(values[prompt], str) or _has_alternatives(defaultdict(list, {COMPLETION: [response]}), values):
+        return False
+    names_prompt = _read_role(prompt) in (PROMPT, CONTEXT)
+    if _read_role(response) in (COMPLETION, REASONING):
+        return names_prompt or (_read_role(prompt) == OTHER and (is_in_order or read_name(response).is_clear))
+    is_unnamed = _read_role(response) == OTHER and not read_name(response).is_short_metadata
+    return names_prompt and is_in_order and is_unnamed and _has_content(prompt, rows) and _is_words(values[response])
+
+
+def _has_known_format(row: Mapping[str, Any]) -> bool:
+    """Whether a row matches a format. Plain text doesn't count if there's other content beside it."""
+    try:
+        parsed = parse_row(row, "auto", {}, {}, match_spelling([row], {}))
+    except RowProblem as problem:
+        return not isinstance(problem, LayoutProblem)
+    return parsed.kind != "text" or not find_content(parsed, row)
+
+
 def _suggest_classification(rows: Rows, values: Mapping[str, Any]) -> dict[str, str | tuple[str, ...]] | None:
     """Returns the `columns` of a table of texts and labels: empty if the labels compete, None for other tables."""
     for name, value in values.items():
         if not isinstance(value, str) or read_name(name).part in COMPLETION_PARTS:
             continue
-        if (name == "text" or _has_content(name, rows)) and (labels := find_label_columns(values, name)):
+        if (fold_name(name) == "text" or _has_content(name, rows)) and (labels := find_label_columns(values, name)):
             if len({read_name(label).stem[0] for label in labels}) == 1:  # `label_text` spells out `label`
                 labels = [label for label in labels if _is_words(values[label])] or labels
             if len(labels) > 1:
@@ -104,7 +184,7 @@ def _suggest_classification(rows: Rows, values: Mapping[str, Any]) -> dict[str, 
 def _find_longest_values(rows: Rows) -> dict[str, Any]:
     """Returns the longest value of each column, apart from images, with JSON texts of messages parsed."""
     values: dict[str, Any] = {}
-    for name in dict.fromkeys(name for row in rows for name in row if name not in IMAGE_KEYS):
+    for name in dict.fromkeys(name for row in rows for name in row if fold_name(name) not in IMAGE_KEYS):
         longest = max(_collect_values(name, rows), key=lambda value: len(str(value)), default="")
         container = parse_container(longest)
         if is_messages(container) or read_name(name).part == HISTORY:
@@ -141,7 +221,8 @@ def _group_columns(rows: Rows, values: dict[str, Any], prompt_use: PromptUse | N
             parts[part].append(name)
     if prompt_use:
         return parts
-    parts[_LABEL] = [name for name in LABEL_COLUMNS if _is_label(name, rows, parts[COMPLETION])][:1]
+    labels = [name for name in list_columns(rows) if fold_name(name) in LABEL_COLUMNS]
+    parts[_LABEL] = [name for name in labels if _is_label(name, rows, parts[COMPLETION])][:1]
     if not parts[REJECTED]:
         parts[COMPLETION] += parts.pop(CHOSEN, [])
     elif not parts[CHOSEN]:
@@ -162,8 +243,10 @@ def _has_content(name: str, rows: Rows) -> bool:
 
 
 def _is_short_part(name: str, values: Mapping[str, Any]) -> bool:
-    """Whether the other columns show that a title is part of the prompt, or that a source is the text to translate or
-    to edit, and not the origin of the row."""
+    """Whether a column of short values is part of the prompt: a task, a title above a body, or a source that's the
+    text to translate or to edit, and not the origin of the row."""
+    if _is_prompt_name(name) and _can_be_turn(name, values[name]):
+        return not any(map(is_messages, values.values()))
     if read_name(name).stem[-1] in HEADING_WORDS:
         meanings = [read_name(other) for other in values]
         has_completion = any(meaning.is_clear and meaning.part in COMPLETION_PARTS for meaning in meanings)
@@ -230,6 +313,15 @@ def _complete_turn(parts: _Names, values: Mapping[str, Any], *, needs_completion
         parts[PROMPT] = list(inputs or spare_prompt or parts[CONTEXT] or parts[OTHER] or short[:1])
         for part in (CONTEXT, OTHER):
             parts[part] = [name for name in parts[part] if name not in parts[PROMPT]]
+
+
+def _find_third_column(rows: Rows, parts: _Names, values: Mapping[str, Any]) -> list[str]:
+    """Returns the only column besides a prompt, a completion and IDs, such as `tone`, unless it's named as metadata."""
+    turn = [*parts[PROMPT], *parts[COMPLETION]]
+    others = [name for name in values if name not in turn and not _is_id_or_blank(name, rows)]
+    if len(turn) != 2 or len(others) != 1 or any(others[0] in names for names in parts.values()):
+        return []
+    return [name for name in others if _can_be_turn(name, values[name]) and read_name(name).part != COMPLETION]
 
 
 def _can_be_turn(name: str, value: JsonValue) -> bool:

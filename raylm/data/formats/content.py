@@ -145,11 +145,12 @@ class PromptUse:
     has_kwargs: bool = False
     has_rewards: bool = False
 
-    def uses(self, column: str, *, has_content: bool) -> bool:
+    def uses(self, column: str, *, has_content: bool = False) -> bool:
         """Returns whether the user's code probably reads a column."""
         if self.reward_columns is None or column in self.reward_columns:
             return True
         meaning = read_name(column)
+        has_content = has_content or (meaning.part in (SYSTEM, CONTEXT) and not meaning.is_metadata)
         is_for_prompt = meaning.part in PROMPT_PARTS and (meaning.is_clear or has_content)
         return self.has_kwargs and not is_for_prompt and not (has_content and _MEDIA_WORDS & set(meaning.stem))
 
@@ -237,7 +238,7 @@ def is_label(name: str, value: JsonValue, completions: Iterable[str]) -> bool:
     such as "positive", a `label` of 0 or 1 is a class index instead."""
     if is_boolean(value):
         return True
-    return value in (0, 1, "0", "1") and (name != "label" or any(map(_is_prose, completions)))
+    return value in (0, 1, "0", "1") and (read_name(name).stem != ("label",) or any(map(_is_prose, completions)))
 
 
 def is_repeated(name: str, value: JsonValue, used: UsedTexts) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.data.formats.content import has_value, is_content, parse_container, read_name
+from raylm.data.formats.renaming import fold_name
 from raylm.data.schema import parse_if_json
 
 _CLEAR_LABELS = ("label", "labels", "intent", "sentiment")
@@ -30,10 +31,10 @@ _OPTION_KEY = re.compile(r"(?:.*answer(?: is|:) )?\(?([a-j]|\d)\)?\.?", re.I | r
 
 def find_label_columns(row: Mapping[str, Any], text_column: str) -> list[str]:
     """Returns the label columns of a row whose only content is a text. When in doubt, a second column is a label."""
-    names = [name for name in row if name != text_column and not _is_row_id(name)]
+    names = [name for name in row if name != text_column and not is_row_id(name)]
     labels = [name for name in names if _is_label_name(name) and not _is_filter_score(name, row[name])]
-    is_plain_text = text_column == "text" and not any(is_content(name, row[name]) for name in names)
-    has_clear_label = is_plain_text and any(name.lower() in _CLEAR_LABELS for name in labels)
+    is_plain_text = fold_name(text_column) == "text" and not any(is_content(name, row[name]) for name in names)
+    has_clear_label = is_plain_text and any(fold_name(name) in _CLEAR_LABELS for name in labels)
     if is_plain_text and len(names) == 1 and not labels:
         labels = [name for name in names if _may_be_label(name, row)]
     elif not has_clear_label and not all(map(_is_label_name, names)):
@@ -43,7 +44,7 @@ def find_label_columns(row: Mapping[str, Any], text_column: str) -> list[str]:
 
 def find_option_columns(names: Iterable[str]) -> list[str]:
     """Returns the columns that each hold one option of a multiple-choice question, such as A to D."""
-    options = [name for name in names if _OPTION_COLUMN.fullmatch(name)]
+    options = [name for name in names if _OPTION_COLUMN.fullmatch(name.strip())]
     return options if len(options) > 1 else []
 
 
@@ -70,7 +71,7 @@ def _is_filter_score(name: str, value: JsonValue) -> bool:
     return read_name(name).stem[-1] == "score" and isinstance(parse_if_json(value), float)
 
 
-def _is_row_id(name: str) -> bool:
+def is_row_id(name: str) -> bool:
     """Returns True for `doc_id` and pandas's `__index_level_0__`, but not for `label_id`."""
     has_id_word = not _ID_WORDS.isdisjoint(read_name(name).stem)
     return name.startswith(("__", "Unnamed: 0")) or (has_id_word and not _is_label_name(name))

@@ -13,6 +13,7 @@ from pydantic import JsonValue
 
 from raylm.data.formats.content import (
     LABEL_COLUMNS,
+    PromptUse,
     UsedTexts,
     flatten_texts,
     format_completion,
@@ -24,7 +25,7 @@ from raylm.data.formats.content import (
     read_name,
 )
 from raylm.data.formats.images import place_images
-from raylm.data.formats.labels import find_option_columns
+from raylm.data.formats.labels import find_label_columns, find_option_columns
 from raylm.data.formats.preferences import (
     RoleMap,
     parse_alpaca_prompt,
@@ -40,8 +41,11 @@ from raylm.data.formats.preferences import (
 from raylm.data.formats.pretokenized import parse_tokens
 from raylm.data.formats.renaming import (
     IMAGE_KEYS,
+    Aliases,
     Columns,
     find_ignored_keys,
+    find_own_names,
+    fold_name,
     get_mapped_columns,
     name_columns,
     name_columns_in,
@@ -88,7 +92,6 @@ class ParsedRow:
         ignored_keys: Unused keys of its messages.
         ignored_columns: Unused keys of the row itself.
         empty: Column of a prompt or completion without text, such as an empty cell of a CSV file.
-        content_columns: The `ignored_columns` that look like content (data/formats/content.py).
         has_text_prompt: Whether its prompt is a text and not messages, so that it may already have a chat template.
         may_be_chat: Whether it's a `text2text` row that nobody declared as such. A chat template makes it one chat
             turn.
@@ -99,7 +102,6 @@ class ParsedRow:
     ignored_keys: tuple[str, ...] = ()
     ignored_columns: tuple[str, ...] = ()
     empty: str = ""
-    content_columns: tuple[str, ...] = ()
     has_text_prompt: bool = field(default=False, compare=False)
     may_be_chat: bool = field(default=False, compare=False)
 
@@ -180,7 +182,11 @@ class _TrackedRow(dict[str, Any]):
 
 
 def parse_row(
-    instance: JsonValue | Mapping[str, Any], format_name: str, role_map: RoleMap, columns: Columns
+    instance: JsonValue | Mapping[str, Any],
+    format_name: str,
+    role_map: RoleMap,
+    columns: Columns,
+    aliases: Aliases | None = None,
 ) -> ParsedRow:
     """Parses a row.
 
@@ -190,8 +196,10 @@ def parse_row(
     Raises:
         RowProblem: The row is malformed. It's a LayoutProblem if changing `columns` might help.
     """
-    renamed = rename_columns(instance, columns)
-    name = detect_format(renamed) if format_name == "auto" else format_name
+    renamed = rename_columns(instance, columns, aliases)
+    assert isinstance(instance, dict)  # checked by `rename_columns`
+    own_names = find_own_names(instance, aliases) if aliases else {}
+    name = detect_format(renamed, own_names) if format_name == "auto" else format_name
     spec = FORMATS[name]
     missing = [key for key in spec.keys if key not in renamed]
     if missing:
@@ -206,24 +214,23 @@ def parse_row(
             row = ParsedRow(row.kind, parse_tool_markup(row.value))
         row = _attach_images(row, renamed.get("images"))
     except RowProblem as problem:
-        raise name_columns_in(problem, columns) from None
+        raise name_columns_in(problem, {**own_names, **columns}) from None
     if unread := sorted(columns.keys() - tracked.read_keys - set(IMAGE_KEYS)):
         raise LayoutProblem(f"has {unread[0]} in `columns`, but its other columns match a format without {unread[0]}.")
-    assert isinstance(instance, dict)  # checked by `rename_columns`
     required_keys: tuple[str, ...] = _COMPLETION_KEYS
     if row.kind == "conversation":  # an image needs no prompt
         required_keys += _PROMPT_KEYS
     empty = [key for key in required_keys if key in tracked.read_keys and not str(renamed.get(key, 0)).strip()]
-    unused = {key: renamed[key] for key in renamed.keys() - tracked.read_keys - {"images", *spec.metadata}}
-    unused |= {key: instance[key] for key in (instance.keys() & columns.keys()) - get_mapped_columns(columns)}
-    unused = {as_utf8(key): value for key, value in unused.items() if has_value(value)}
+    unread_keys = renamed.keys() - tracked.read_keys - {"images", *spec.metadata}
+    unused = {own_names.get(key, key) for key in unread_keys if has_value(renamed[key])}
+    replaced = (instance.keys() & columns.keys()) - get_mapped_columns(columns)
+    unused |= {key for key in replaced if has_value(instance[key])}
     return ParsedRow(
         row.kind,
         row.value,
         ignored_keys=find_ignored_keys(renamed),
-        ignored_columns=tuple(sorted(unused)),
-        empty=name_columns(empty[0], columns) if empty else "",
-        content_columns=_find_content(row, unused) if unused else (),
+        ignored_columns=tuple(sorted(map(as_utf8, unused))),
+        empty=name_columns(empty[0], {**own_names, **columns}) if empty else "",
         has_text_prompt=any(key in tracked.read_keys and isinstance(renamed.get(key), str) for key in _PROMPT_KEYS),
         may_be_chat=may_be_chat and row.kind == "text2text",
     )
@@ -247,16 +254,17 @@ def _needs_template(instance: Mapping[str, Any], prompt: str) -> bool:
     return any(has_value(part) and str(part) not in prompt for part in parts)
 
 
-def _find_content(row: ParsedRow, unused: Mapping[str, Any]) -> tuple[str, ...]:
-    """Returns the unused columns that have content which the row lacks."""
-    if row.kind == "tokens":  # the other columns are the texts that were tokenized
-        return ()
+def find_content(row: ParsedRow, instance: Mapping[str, Any], prompt_use: PromptUse | None = None) -> list[str]:
+    """Returns the unused columns that have content which the parsed row lacks. It's slow, so use it on samples only."""
+    unused = {as_utf8(name): value for name, value in instance.items() if as_utf8(name) in row.ignored_columns}
+    if not unused or row.kind == "tokens":  # the other columns are the texts that were tokenized
+        return []
     names = [name for name, value in unused.items() if is_content(name, value)]
     if names:
         used = _collect_used_texts(row)
         names = [name for name in names if not is_repeated(name, unused[name], used)]
     if row.kind in ("conversation", "text2text"):  # without their label, bad completions would be trained
-        labels = [name for name in LABEL_COLUMNS if name in unused]
+        labels = [name for name in unused if fold_name(name) in LABEL_COLUMNS]
         names += [name for name in labels if is_label(name, unused[name], _collect_used_texts(row).completions)]
     if options := find_option_columns(unused):
         prompt = "\n".join(_collect_used_texts(row).prompt)
@@ -264,7 +272,10 @@ def _find_content(row: ParsedRow, unused: Mapping[str, Any]) -> tuple[str, ...]:
     if row.kind != "text":  # articles and web pages are complete without their images
         media = [name for name, value in unused.items() if is_media(name, value)]
         names += [name for name in media if not (row.has_images and read_name(name).names_images)]
-    return tuple(sorted(set(names)))
+    elif not names and not prompt_use:
+        texts = [name for name in instance if fold_name(name) == "text"]
+        names = [name for text in texts for name in find_label_columns(instance, text) if name in unused]
+    return sorted({name for name in names if not (prompt_use and prompt_use.may_omit(name))})
 
 
 def _collect_used_texts(row: ParsedRow) -> UsedTexts:
@@ -314,7 +325,7 @@ def choose_format(setting: str, declared_format: str, columns: Columns) -> str:
     return declared_format if renamed_keys.isdisjoint(FORMATS[declared_format].keys) else "auto"
 
 
-def detect_format(instance: Mapping[str, Any]) -> str:
+def detect_format(instance: Mapping[str, Any], own_names: Mapping[str, str] | None = None) -> str:
     """Returns the name of the first format whose keys a row has.
 
     LMFlow's lists of outputs have the same keys as `text2text`.
@@ -330,7 +341,7 @@ def detect_format(instance: Mapping[str, Any]) -> str:
             if isinstance(outputs[0], dict) and {"score", "text"} <= outputs[0].keys():
                 return "text_to_scored_textlist"
         return name
-    keys = ", ".join(sorted(map(str, instance))[:8]) or "none"
+    keys = ", ".join(sorted(name_columns(key, own_names or {}) for key in instance)[:8]) or "none"
     raise LayoutProblem(f"has keys ({keys}) that match no format.")
 
 

@@ -40,7 +40,7 @@ PROMPT_SOURCE_KEYS = (
     "turns",
 )
 """Keys that can hold the prompt, across all formats."""
-_PROMPT_COLUMN_KEYS = ("prompt", "system", "tools", "chat_template_kwargs", *IMAGE_KEYS)
+PROMPT_COLUMN_KEYS = ("prompt", "system", "tools", "chat_template_kwargs", *IMAGE_KEYS)
 
 
 def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping[str, str]) -> ParsedRow:
@@ -68,12 +68,12 @@ def parse_prompt_column(row: Mapping[str, Any], role_map: Mapping[str, str]) -> 
     Raises:
         RowProblem: The prompt is malformed.
     """
-    used = {key: value for key, value in row.items() if key in _PROMPT_COLUMN_KEYS}
+    used = {key: value for key, value in row.items() if key in PROMPT_COLUMN_KEYS}
     if isinstance(row["prompt"], str):  # evaluation compares answers with these
         used |= {key: row[key] for key in ("completion", "response") if isinstance(row.get(key), str)}
     prompt = "".join(flatten_texts(row["prompt"]))
     others = [key for key, value in row.items() if key not in used and has_value(value) and str(value) not in prompt]
-    return replace(parse_prompt_row(used, "auto", role_map), ignored_columns=tuple(sorted(others)), content_columns=())
+    return replace(parse_prompt_row(used, "auto", role_map), ignored_columns=tuple(sorted(others)))
 
 
 def choose_prompt_format(setting: str, declared_format: str, columns: Columns) -> str:

@@ -94,7 +94,7 @@ def build_row_conversations(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[
             elif row.kind in _PAIR_KINDS:
                 sides = tuple(_join_conversation(row, completion) for completion in select_pair(row))
                 yield RowConversations(sides, PAIRS, row.fields.get("margin", 0.0))
-            elif row.kind == "text" and row.empty and not row.content_columns:
+            elif row.kind == "text" and row.empty:
                 raise UnusedRow(BLANK, "is blank, so it is skipped.")
             elif row.empty:
                 raise UnusedRow("empty", f"has no text in the column {row.empty}.")

@@ -1,6 +1,6 @@
 """Maps a row's columns to its format's keys with `columns`, and parses lists stored as JSON text."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from pydantic import JsonValue
@@ -20,6 +20,8 @@ from raylm.data.schema import (
 
 Columns = Mapping[str, str | tuple[str, ...]]
 """Key in the format -> column in the data, or columns that are joined."""
+Aliases = Mapping[str, str]
+"""Column in the data -> the key that raylm has chosen for it. Unlike with `Columns`, a row may lack the column."""
 
 IMAGE_KEYS = ("images", "image")
 MESSAGE_COLUMNS = ("messages", "conversations", "chosen_messages", "rejected_messages")
@@ -28,17 +30,47 @@ COMPLETION_KEYS = ("answer", "completion", "output", "response", "chosen", "reje
 _NO_TEXT_KEYS = (*IMAGE_KEYS, "history", "tools", "functions", "label")
 
 
-def rename_columns(instance: JsonValue | Mapping[str, Any], columns: Columns) -> dict[str, Any]:
+def rename_columns(
+    instance: JsonValue | Mapping[str, Any], columns: Columns, aliases: Aliases | None = None
+) -> dict[str, Any]:
     """Returns a row with the keys of the format. Lists that are stored as JSON text are parsed. Raises RowProblem."""
     if not isinstance(instance, dict):
         raise RowProblem(f"is {describe_type(instance)}, not an object.")
     row = instance
     if columns:
         row = _apply_columns(row, columns)
+    if aliases:
+        row = {name if aliases.get(name, name) in row else aliases[name]: value for name, value in row.items()}
     if "images" in row or "image" in row:
         row = _collect_images(row)
     lists = {key: _parse_list(key, text) for key, text in row.items() if type(text) is str and text[:1] == "["}
     return {**row, **lists} if lists else row
+
+
+def fold_name(name: str) -> str:
+    """Returns a column's name in lowercase and without surrounding spaces."""
+    return name.strip().lower()
+
+
+def respell_columns(columns: Columns, names: Collection[str]) -> Columns:
+    """Returns `columns` with a file's own spelling of each name. `a,b` becomes a list, unless it's a column's name."""
+    spellings = {fold_name(name): name for name in names}
+
+    def respell(name: str) -> str:
+        return name if name in names else spellings.get(fold_name(name), name)
+
+    respelled: dict[str, str | tuple[str, ...]] = {}
+    for key, wanted in columns.items():
+        if isinstance(wanted, str) and ("," not in wanted or respell(wanted) in names):
+            respelled[key] = respell(wanted)
+        else:
+            respelled[key] = tuple(map(respell, wanted.split(",") if isinstance(wanted, str) else wanted))
+    return respelled
+
+
+def find_own_names(row: Mapping[str, Any], aliases: Aliases) -> dict[str, str]:
+    """Returns the row's column for each key that an alias has given it."""
+    return {key: name for name, key in aliases.items() if name in row and key not in row}
 
 
 def get_mapped_columns(columns: Columns) -> set[str]:

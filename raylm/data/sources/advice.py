@@ -6,10 +6,10 @@ reread for this, because the offending row often lacks a column such as `context
 
 import json
 import re
+import shlex
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -18,15 +18,15 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.config.data import SourceConfig
-from raylm.data.formats.columns import Rows, suggest_columns
+from raylm.data.formats.columns import Rows, match_spelling, suggest_columns
 from raylm.data.formats.content import PromptUse, has_value, is_content, is_frequent, is_messages, parse_container
-from raylm.data.formats.parse import FORMATS, ParsedRow, detect_format, parse_row
+from raylm.data.formats.parse import FORMATS, ParsedRow, detect_format, find_content, parse_row
 from raylm.data.formats.parse_prompts import detect_prompt_format, parse_prompt_row
 from raylm.data.formats.renaming import Columns, rename_columns
-from raylm.data.schema import ROLE_ALIASES, ROLES, LayoutProblem, RowProblem, guess_role, parse_if_json
+from raylm.data.schema import ROLE_ALIASES, ROLES, LayoutProblem, RowProblem, guess_role, load_json, parse_if_json
 from raylm.data.sources.copies import find_digest
-from raylm.data.sources.readers import format_position, read_rows
-from raylm.data.sources.resolve import NEUTRAL_KEYS, SourceFile, list_files
+from raylm.data.sources.readers import RawRow, format_position, read_rows
+from raylm.data.sources.resolve import NEUTRAL_KEYS, SourceFile, list_files, read_sample
 from raylm.errors import DataError
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_count, join_names
@@ -45,78 +45,52 @@ _OTHERWISE = "Otherwise, use `columns`, or convert the rows to a format that sup
 _SEE_FORMATS = "`raylm data templates` lists the formats."
 
 
-@dataclass(frozen=True, slots=True)
-class UnusedContent:
-    """Content columns that a file's detected format doesn't use.
+def check_content(
+    file: SourceFile, parse: Callable[[RawRow, SourceFile], ParsedRow | None], prompt_use: PromptUse | None = None
+) -> None:
+    """Checks a file's sample for content that its detected format leaves unused. Later rows only get a warning.
 
-    Attributes:
-        index: Index of the first row with such content.
-        line: That row's line.
-        num_rows: Number of rows with content in one of the columns, among those that were read.
+    Args:
+        parse: Returns a parsed row, or None to skip it.
         prompt_use: Set if the rows are used as prompts.
+
+    Raises:
+        DataError: A column with content is unused.
     """
-
-    file: SourceFile
-    columns: tuple[str, ...]
-    index: int
-    line: int
-    num_rows: int
-    prompt_use: PromptUse | None = None
-
-    def to_error(self) -> DataError:
-        """Returns the error that stops a run."""
-        raw_rows = (raw for raw in read_rows(self.file.path, self.file.options) if raw.index == self.index)
-        first_rows = list(_load_rows(raw.text for raw in islice(raw_rows, 1)))
-        examples = first_rows
-        if self.file.dataset:
-            examples = [*_read_examples(self.file.dataset), *first_rows]
-        detect = detect_prompt_format if self.prompt_use else detect_format
-        format_name = next((detect(rename_columns(row, self.file.columns)) for row in first_rows), "NAME")
-        names = join_names(self.columns)
-        if len(self.columns) == 1:
-            subject = f"the column {names}, which has"
-        else:
-            subject = f"the columns {names}, which have"
-        num_rows = format_count(self.num_rows, "row")
-        problem = f"the detected format {format_name} does not use {subject} content ({num_rows})."
-        setting = _suggest_setting(examples, self.file.dataset, self.prompt_use)
-        purpose = "the prompt" if self.prompt_use else "training"
-        explicit = f"format: {format_name}"
-        if format_name in ("text2text", "prompt_completion"):  # naming these would also turn off the chat template
-            columns = {key: key for key in FORMATS[format_name].keys if key in first_rows[0]}
-            explicit = f"columns: {_format_yaml({**columns, **self.file.columns})}"
-        ignore = f"If this content is not meant for {purpose}, set `{explicit}` for this dataset."
-        if self.prompt_use and self.prompt_use.has_kwargs:
-            ignore += " If only a reward function needs a column, name it as an argument."
-        remedy = f"{setting} {ignore}" if setting else f"{ignore} {_OTHERWISE}"
-        return DataError(format_position(self.file.path, self.index, self.line), problem, remedy)
+    sample = [raw for raw in read_sample(file.path) if file.is_guessed(raw.format)]
+    rows = {raw: (row, load_json(raw.text)) for raw in sample if raw.text and (row := parse(raw, file))}
+    counts = _count_unused_content(rows.values(), prompt_use)
+    if not counts:
+        return
+    first = next(raw for raw in rows if counts.keys() & find_content(*rows[raw], prompt_use))
+    _, instance = rows[first]
+    renamed = rename_columns(instance, file.columns, file.aliases)
+    format_name = detect_prompt_format(renamed) if prompt_use else detect_format(renamed)
+    names = join_names(list(counts))
+    subject = f"the column {names}, which has" if len(counts) == 1 else f"the columns {names}, which have"
+    num_rows = format_count(max(counts.values()), "row")
+    problem = f"the detected format {format_name} does not use {subject} content ({num_rows})."
+    examples = _read_examples(file.dataset) if file.dataset else []
+    setting = _suggest_setting([*examples, instance], file.dataset, prompt_use)
+    purpose = "the prompt" if prompt_use else "training"
+    explicit = f"format: {format_name}"
+    if format_name in ("text2text", "prompt_completion"):  # naming these would also turn off the chat template
+        columns = {key: key for key in FORMATS[format_name].keys if key in renamed}
+        explicit = f"columns: {_format_yaml({**columns, **file.columns})}"
+    ignore = f"If this content is not meant for {purpose}, set `{explicit}` for this dataset."
+    if prompt_use and prompt_use.has_kwargs:
+        ignore += " If only a reward function needs a column, name it as an argument."
+    remedy = f"{setting} {ignore}" if setting else f"{ignore} {_OTHERWISE}"
+    raise DataError(format_position(file.path, first.index, first.line), problem, remedy)
 
 
-class ContentCounter:
-    """Counts how often each unused column in a file has content."""
-
-    def __init__(self, file: SourceFile, prompt_use: PromptUse | None = None) -> None:
-        self._file = file
-        self._prompt_use = prompt_use
-        self._num_with_value: Counter[str] = Counter()
-        self._num_with_content: Counter[str] = Counter()
-        self._first_rows: dict[str, tuple[int, int]] = {}
-
-    def add(self, index: int, line: int, unused_columns: Iterable[str], content_columns: Sequence[str]) -> None:
-        """Counts a row. content_columns: the unused columns that have content."""
-        self._num_with_value.update(unused_columns)
-        self._num_with_content.update(content_columns)
-        for name in content_columns:
-            self._first_rows.setdefault(name, (index, line))
-
-    def find_unused_content(self) -> UnusedContent | None:
-        """Returns the columns that have content in enough rows to stop a run, or None if there are none."""
-        counts = self._num_with_content
-        names = tuple(name for name, count in counts.items() if is_frequent(count, self._num_with_value[name]))
-        if not names:
-            return None
-        index, line = self._first_rows[names[0]]
-        return UnusedContent(self._file, names, index, line, max(counts[name] for name in names), self._prompt_use)
+def _count_unused_content(
+    rows: Collection[tuple[ParsedRow, Mapping[str, Any]]], prompt_use: PromptUse | None
+) -> dict[str, int]:
+    """Returns the number of rows with content for each unused column that often has some."""
+    with_value = Counter(name for row, _ in rows for name in row.ignored_columns)
+    with_content = Counter(name for row, instance in rows for name in find_content(row, instance, prompt_use))
+    return {name: count for name, count in with_content.items() if is_frequent(count, with_value[name])}
 
 
 def add_advice(
@@ -161,12 +135,15 @@ def _suggest_setting(examples: Rows, dataset: SourceConfig | None, prompt_use: P
         del setting["path"]
         return f"{DATASET_ADVICE} `{{'path': YOUR_DATA, {repr(setting).removeprefix('{')}`."
     setting["path"] = _shorten_path(dataset.path)
-    return f"{DATASET_ADVICE} `{_format_yaml(setting)}`. In a shell, quote it: 'data={{…}}'."
+    advice = f"{DATASET_ADVICE} `{_format_yaml(setting)}`. In a shell, quote it: 'data={{…}}'."
+    if format_name != "auto":
+        return advice
+    words = shlex.join(f"columns.{key}={_format_names(names)}" for key, names in columns.items())
+    return f"{advice} Or, for all datasets, add `{words}`."
 
 
 def _uses_all_content(examples: Rows, format_name: str, columns: Columns, prompt_use: PromptUse | None) -> bool:
-    counter = ContentCounter(SourceFile(""))
-    num_valid = 0
+    valid = []
     for example in examples:
         try:
             row = _parse(example, format_name, columns, prompt_use)
@@ -179,10 +156,8 @@ def _uses_all_content(examples: Rows, format_name: str, columns: Columns, prompt
         prompt_columns = [names for key, names in columns.items() if key in ("prompt", "instruction")]
         if any(isinstance(names, tuple) and example.keys().isdisjoint(names) for names in prompt_columns):
             return False  # the dataset mixes layouts, and the rows of this one would have no prompt
-        num_valid += 1
-        needed = [name for name in row.content_columns if not (prompt_use and prompt_use.may_omit(name))]
-        counter.add(0, 0, row.ignored_columns, needed)
-    return num_valid > 0 and 2 * num_valid >= len(examples) and counter.find_unused_content() is None
+        valid.append((row, example))
+    return bool(valid) and 2 * len(valid) >= len(examples) and not _count_unused_content(valid, prompt_use)
 
 
 def _parse(row: Mapping[str, Any], format_name: str, columns: Columns, prompt_use: PromptUse | None) -> ParsedRow:
@@ -190,9 +165,10 @@ def _parse(row: Mapping[str, Any], format_name: str, columns: Columns, prompt_us
     role_map = {
         name: guess_role(name) for name in _collect_role_names(row) - {*ROLES, *ROLE_ALIASES, "function", "tool_call"}
     }
+    aliases = match_spelling([row], columns)
     if prompt_use:
-        return parse_prompt_row(rename_columns(row, columns), format_name, role_map)
-    return parse_row(row, format_name, role_map, columns)
+        return parse_prompt_row(rename_columns(row, columns, aliases), format_name, role_map)
+    return parse_row(row, format_name, role_map, columns, aliases)
 
 
 def _collect_role_names(row: Mapping[str, Any]) -> set[str]:
@@ -239,6 +215,12 @@ def _shorten_path(path: str) -> str:
     if not get_scheme(path) and Path(path).is_relative_to(Path.cwd()):
         return str(Path(path).relative_to(Path.cwd()))
     return format_path(path)
+
+
+def _format_names(names: str | tuple[str, ...]) -> str:
+    """Returns a value of `columns` for the command line, as `a,b` where that's unambiguous."""
+    is_plain_list = isinstance(names, tuple) and len(names) > 1 and all(map(_UNQUOTED.fullmatch, names))
+    return ",".join(names) if is_plain_list else _format_yaml(names)
 
 
 def _format_yaml(value: JsonValue | Mapping[str, Any] | tuple[str, ...]) -> str:

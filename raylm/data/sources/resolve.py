@@ -5,27 +5,33 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from difflib import get_close_matches
-from itertools import islice, pairwise
+from functools import lru_cache
+from itertools import groupby, islice, pairwise
 from typing import Any
 
 from raylm.config.data import SourceConfig
+from raylm.data.formats.columns import guess_roles, list_columns, match_spelling
 from raylm.data.formats.parse import check_format
-from raylm.data.formats.renaming import IMAGE_KEYS, Columns, get_mapped_columns
+from raylm.data.formats.renaming import IMAGE_KEYS, Aliases, Columns, get_mapped_columns, respell_columns
 from raylm.data.schema import parse_if_json
 from raylm.data.sources.copies import reject_incomplete_copy
 from raylm.data.sources.files import check_readable, fingerprint_file
-from raylm.data.sources.readers import ReadOptions, read_rows
+from raylm.data.sources.readers import RawRow, ReadOptions, read_rows
 from raylm.data.sources.selection import select_files
 from raylm.errors import DataError, suggest_name
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.hub_files import HUB_SCHEME
+from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)
 
 NEUTRAL_KEYS = frozenset((*IMAGE_KEYS, "id"))
 """Keys of `columns` that say nothing about the format of the texts."""
 NUM_FIRST_ROWS = 200
-"""Number of rows per file whose columns are checked up front."""
+"""Number of rows per file from which its columns are decided."""
+_MAX_SAMPLE_CHARS = 2**22
+_MAX_REMOTE_SAMPLES = 8
+"""Number of a dataset's remote files that are sampled. Any further shards are read like the last of them."""
 _MAX_SEARCHED_ROWS = 20_000
 """Number of rows of a dataset in which a column of `columns` is searched."""
 
@@ -40,6 +46,7 @@ class SourceFile:
         columns: Its `columns` setting.
         weight: Its `weight` setting.
         dataset: All its settings, for advice; None for rows that are not read from a file.
+        aliases: The columns that `decide_columns` has mapped.
     """
 
     path: str
@@ -49,6 +56,7 @@ class SourceFile:
     weight: float = 1.0
     options: ReadOptions = field(default_factory=ReadOptions)
     dataset: SourceConfig | None = field(default=None, compare=False)
+    aliases: Aliases = field(default_factory=dict)
 
     def is_guessed(self, declared_format: str) -> bool:
         """Returns whether the format of the rows is a guess: neither the user nor the file itself names it."""
@@ -64,7 +72,7 @@ class SourceFile:
 def list_files(
     sources: Sequence[SourceConfig], setting: str = "data.train and data.eval", *, for_training: bool = True
 ) -> list[SourceFile]:
-    """Returns the files of all datasets, in order.
+    """Returns the files of all datasets, in order, with their columns decided.
 
     Args:
         setting: Name of the setting, for messages.
@@ -82,11 +90,64 @@ def list_files(
         for position, (path, options) in enumerate(parts):
             if position == 0 or get_scheme(path) != HUB_SCHEME:  # the Hub grants access to a whole repository
                 check_readable(path)
-            files.append(SourceFile(path, number, source.format, source.columns, source.weight, options, source))
+            file = SourceFile(path, number, source.format, source.columns, source.weight, options, source)
+            if _is_sampled(file, position):
+                files.append(decide_columns(file))
+            else:
+                files.append(replace(files[-1], path=path, options=options))
     _check_no_overlap(files)
     for number, source in enumerate(sources):
         _check_listed_columns(source, [file for file in files if file.source == number])
     return files
+
+
+def decide_columns(file: SourceFile) -> SourceFile:
+    """Returns a file with its column mapping, which depends only on its settings and its first rows.
+
+    Every command therefore reads a file the same way, and so does a resumed run.
+    """
+    sample = read_sample(file.path)
+    rows = [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
+    columns = respell_columns(file.columns, set(list_columns(rows)))
+    roles = guess_roles(rows) if rows and file.is_guessed(sample[0].format) else {}
+    return replace(file, columns=columns, aliases=roles or match_spelling(rows, columns))
+
+
+def read_sample(path: str) -> list[RawRow]:
+    """Returns a file's first rows, whichever slice of it is used. Raises DataError if the disk or network fails."""
+    version = fingerprint_file(path)
+    return _read_sample(path, version) if version else _read_sample.__wrapped__(path, version)
+
+
+@lru_cache(maxsize=2 * _MAX_REMOTE_SAMPLES)
+def _read_sample(path: str, version: str) -> list[RawRow]:
+    sample = []
+    num_chars = 0
+    for raw in islice(read_rows(path), NUM_FIRST_ROWS):
+        if raw.unread:
+            raise DataError(format_path(path), raw.problem)
+        sample.append(raw)
+        num_chars += len(raw.text or "")
+        if num_chars > _MAX_SAMPLE_CHARS:
+            break
+    return sample
+
+
+def select_sampled_files(files: Sequence[SourceFile]) -> list[SourceFile]:
+    """Returns the files whose columns were decided from their own rows."""
+    datasets = groupby(files, lambda file: file.source)
+    return [file for _, group in datasets for position, file in enumerate(group) if _is_sampled(file, position)]
+
+
+def _is_sampled(file: SourceFile, position: int) -> bool:
+    return position < _MAX_REMOTE_SAMPLES or not get_scheme(file.path)
+
+
+def log_aliases(files: Sequence[SourceFile]) -> None:
+    """Shows each mapping that raylm has chosen as a line of the command's header."""
+    mappings = (", ".join(f"{key}: {name.strip()}" for name, key in file.aliases.items()) for file in files)
+    for mapping in filter(None, dict.fromkeys(mappings)):
+        logger.info("%s", format_labeled([("columns", mapping)]))
 
 
 def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
@@ -125,7 +186,9 @@ def _check_no_overlap(files: Sequence[SourceFile]) -> None:
 def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> None:
     """Raises DataError for a wrong name in a list of `columns`. A single row does not show it, because it may lack
     these columns. If the dataset is too large to search, and no column has a similar name, it only warns."""
-    listed = [name for names in source.columns.values() if not isinstance(names, str) for name in names]
+    listed = [
+        name for file in files[:1] for names in file.columns.values() if not isinstance(names, str) for name in names
+    ]
     if not listed:
         return
     present: set[str] = set()

@@ -1,23 +1,23 @@
 """Reads dataset rows one by one, without Ray: for previews, conversions, counts and prompts."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from itertools import groupby, islice
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 from raylm.config.data import SourceConfig
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.formats.labels import find_label_columns
 from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
-from raylm.data.sources.advice import ContentCounter, add_advice
+from raylm.data.sources.advice import add_advice, check_content
 from raylm.data.sources.readers import RawRow, format_position, read_rows
 from raylm.data.sources.resolve import (
     NUM_FIRST_ROWS,
     SourceFile,
     list_files,
     select_first_local_files,
+    select_sampled_files,
 )
 from raylm.data.templates.reasoning import split_reasoning
 from raylm.errors import DataError
@@ -56,21 +56,16 @@ def iterate_rows(sources: Sequence[SourceConfig], role_map: Mapping[str, str]) -
         yield from _iterate_file(file, role_map)
 
 
-def check_unused_content(rows: Iterable[FileRow]) -> Iterator[FileRow]:
-    """Yields the rows. Raises DataError after the last row of a file whose detected format leaves content unused."""
-    for file, rows_of_file in groupby(rows, lambda file_row: file_row.file):
-        counter = ContentCounter(file)
-        for file_row in rows_of_file:
-            if row := file_row.row:
-                counter.add(file_row.index, file_row.line, row.ignored_columns, row.content_columns)
-            yield file_row
-        if unused := counter.find_unused_content():
-            raise unused.to_error()
+def check_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str]) -> None:
+    """Raises DataError if a file's detected format leaves content in its first rows unused."""
+    for file in select_sampled_files(files):
+        check_content(file, lambda raw, file: parse_raw_row(raw, file, role_map).row)
 
 
 def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
     """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
-    return list(check_unused_content(islice(_iterate_file(file, role_map), NUM_FIRST_ROWS)))
+    check_unused_content([file], role_map)
+    return list(islice(_iterate_file(file, role_map), NUM_FIRST_ROWS))
 
 
 def read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:
@@ -107,17 +102,17 @@ def parse_raw_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) ->
 def check_first_rows(
     files: Sequence[SourceFile], role_map: Mapping[str, str], objective: ObjectiveConfig, *, on_bad_row: str
 ) -> None:
-    """Checks the start of each dataset's first local file, to catch unknown formats, unused content and rows meant for
+    """Checks the start of each dataset's files, to catch unknown formats, unused content and rows meant for
     a different objective before the run starts.
 
     Raises:
         DataError: The data can't be read or used.
     """
+    check_unused_content(files, role_map)
     for file in select_first_local_files(files):
-        first_rows = read_first_rows(file, role_map)
-        if not first_rows:
+        first = next(_iterate_file(file, role_map), None)
+        if first is None:
             continue
-        first = first_rows[0]
         if first.row:
             problem = objective.describe_kind_mismatch(classify_row(first.row))
             if problem:
@@ -129,9 +124,7 @@ def check_first_rows(
 
 
 def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapping[str, str]) -> ParsedRow:
-    """Parses the JSON text of a row.
-
-    The result has `content_columns` only if its format is a guess. See `as_row_problem` for its errors.
+    """Parses the JSON text of a row. See `as_row_problem` for its errors.
 
     Args:
         declared_format: Format according to the file itself.
@@ -141,15 +134,9 @@ def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapp
     if format_name == "auto" and not file.columns and isinstance(instance, dict):
         instance = _convert_generated_row(instance)
     try:
-        row = parse_row(instance, format_name, role_map, file.columns)
+        return parse_row(instance, format_name, role_map, file.columns, file.aliases)
     except LayoutProblem as problem:
         raise add_advice(problem, instance, file) from None
-    if row.content_columns and not file.is_guessed(declared_format):
-        return replace(row, content_columns=())
-    if row.kind == "text" and row.ignored_columns and not row.content_columns and file.is_guessed(declared_format):
-        labels = find_label_columns(instance, "text")
-        return replace(row, content_columns=tuple(name for name in row.ignored_columns if name in labels))
-    return row
 
 
 def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:

@@ -63,7 +63,7 @@ class TokenizerSettings:
             include={"max_seq_len", "chunk_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "system"}
         )
         shared = (TOKENS_VERSION, vocabulary, text, date, options)
-        return tuple(compute_key(*shared, file.format, file.columns) for file in self.files)
+        return tuple(compute_key(*shared, file.format, file.columns, file.aliases) for file in self.files)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,10 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import PROMPTS
-from raylm.data.formats.content import NO_REWARDS, PromptUse
+from raylm.data.formats.content import NO_REWARDS, PromptUse, is_messages, parse_container
 from raylm.data.formats.hashes import SplitHashes, hash_conversation
 from raylm.data.formats.parse import describe_column
+from raylm.data.formats.renaming import fold_name
 from raylm.data.prompts import DatasetPrompt, PromptParser
 from raylm.data.schema import Message, RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources.resolve import SourceFile
@@ -94,7 +95,8 @@ class PromptReader:
             ids, reward_arguments = self._encode_prompt(row, prompt)
             system = {"role": "system", "content": parser.system}
             hashes = hash_conversation([turn for turn in _list_messages(prompt) if turn != system], [raw["text"]])
-            columns |= self._find_unused_columns(raw["text"], raw["format"], file)
+            ignored = parser.parse(row, raw["format"]).ignored_columns
+            columns["omitted"] = [describe_column(name) for name in ignored if not self._use.uses(name)]
         except Exception as error:
             row_problem = as_row_problem(error)
             reason = row_problem.reason
@@ -116,23 +118,12 @@ class PromptReader:
             "row": reward_arguments,
         }
 
-    def _find_unused_columns(self, text: str, row_format: str, file: int) -> dict[str, list[str]]:
-        """Returns `omitted` and `content_columns` of a prompt."""
-        parser = self._parsers[file]
-        row = parser.parse(parser.load(text), row_format)
-        ignored = row.ignored_columns
-        unused = [name for name in ignored if not self._use.uses(name, has_content=name in row.content_columns)]
-        content = [name for name in row.content_columns if not self._use.may_omit(name)]
-        return {
-            "omitted": [describe_column(name) for name in unused],
-            "content_columns": content if self._files[file].is_guessed(row_format) else [],
-        }
-
     def _encode_prompt(self, row: Mapping[str, Any], prompt: DatasetPrompt) -> tuple[list[int], str]:
         """Returns the token IDs of a row's prompt, and the arguments of reward functions as JSON text."""
         messages = _list_messages(prompt)
         options = {"tools": list(prompt.tools), "chat_template_kwargs": prompt.chat_template_kwargs}
-        if isinstance(row.get("prompt"), str) and self._encoder.is_rendered(row["prompt"]):
+        texts = [value for name, value in row.items() if fold_name(name) == "prompt" and isinstance(value, str)]
+        if any(map(self._encoder.is_rendered, texts)):
             raise RowProblem("has a prompt with the chat template already applied.", "Write the prompt as messages.")
         if prompt.text is None:
             ids = self._encoder.encode_conversation({"messages": messages, **options})
@@ -160,11 +151,12 @@ def serialize_reward_arguments(
         messages: The input of the model.
         options: `tools` and `chat_template_kwargs`.
     """
-    is_chat = not {"messages", "conversations"}.isdisjoint(row)
-    if row.get("prompt") is not None:
-        is_chat = isinstance(row["prompt"], list)
+    folded = {fold_name(name): value for name, value in row.items()}
+    is_chat = not {"messages", "conversations"}.isdisjoint(folded)
+    if folded.get("prompt") is not None:
+        is_chat = isinstance(folded["prompt"], list) or is_messages(parse_container(folded["prompt"]))
     prompt = messages if is_chat else messages[-1]["content"]
-    columns = {key: value for key, value in row.items() if key != "prompt"}
+    columns = {key: value for key, value in row.items() if fold_name(key) != "prompt"}
     arguments = {"prompt": prompt, "columns": columns}
     prompt_is_whole_input = not any(options.values()) and (is_chat or len(messages) == 1)
     if not prompt_is_whole_input:

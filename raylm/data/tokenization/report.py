@@ -19,10 +19,7 @@ import pyarrow.compute as pc
 
 from raylm.config.data import OnBadRow, SourceConfig
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.formats.content import PromptUse
-from raylm.data.formats.parse import describe_column
 from raylm.data.schema import BLANK
-from raylm.data.sources.advice import ContentCounter, UnusedContent
 from raylm.data.sources.readers import format_position, name_row
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, TOKENS_SCHEMA
@@ -38,8 +35,6 @@ _FIX_LENGTH = "To use longer rows, raise data.max_seq_len or change data.truncat
 _MAX_DROPPED_RATIO = 0.05
 _MIN_JUDGED_ROWS = 100
 """A partly read dataset counts as at least this large, so that one bad row among its first few can't stop a run."""
-CONTENT_COLUMNS = ["file", "index", "line", "omitted", "content_columns"]
-"""The columns of HEAD_SCHEMA that reveal unused content."""
 _STORED_HEAD = ("file", "index", "line", "prefixes", "first", "value", "loss_tokens")
 """The columns of HEAD_SCHEMA that `TokenTable.stored` keeps."""
 _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
@@ -133,7 +128,6 @@ class DataReport:
         for_evaluation: Used rows that `data.eval_ratio` holds out.
         omitted: Parts of used rows that are not trained, such as an unknown key of messages -> number of rows.
         kinds: Used sequences by kind (ROW_KINDS).
-        unused_content: The columns of each file that its detected format does not use.
         uses_fallback_template: Whether a used row is a conversation for a model without a chat template.
     """
 
@@ -147,7 +141,6 @@ class DataReport:
     sources: tuple[SourceReport, ...] = ()
     omitted: Mapping[str, int] = field(default_factory=dict)
     kinds: Mapping[str, int] = field(default_factory=dict)
-    unused_content: tuple[UnusedContent, ...] = ()
     uses_fallback_template: bool = False
 
     @property
@@ -167,8 +160,7 @@ class DataReport:
         )
 
     def add(self, other: "DataReport") -> "DataReport":
-        """Returns this report merged with a later window's. Its size doesn't grow with the row count, and
-        `unused_content` still comes from the first window."""
+        """Returns this report merged with a later window's. Its size doesn't grow with the row count."""
         first_rows: dict[tuple[int, str], RejectedRow] = {}
         for row in (*self.rejected, *other.rejected):
             first_rows.setdefault((row.source, row.reason), row)
@@ -185,13 +177,12 @@ class DataReport:
         )
 
     def check(self, where: str, *, on_bad_row: OnBadRow, max_bad_ratio: float, is_partial: bool = False) -> None:
-        """Raises DataError for unused content, for the first malformed row, if a dataset has too many rejected rows,
+        """Raises DataError for the first malformed row, if a dataset has too many rejected rows,
         or if no row is left. Warns about whatever else isn't trained on.
 
         Args:
             is_partial: Whether the datasets have more rows than were read.
         """
-        self.check_unused_content()
         self.check_malformed(on_bad_row)
         if self.used == 0:
             detail = f" ({self.describe_rejected()})" if self.rejected else ""
@@ -243,11 +234,6 @@ class DataReport:
         for row in self.rejected:
             if row.reason == "malformed" and on_bad_row != "quarantine":
                 raise DataError(row.where, row.problem, remedy)
-
-    def check_unused_content(self) -> None:
-        """Raises DataError if a file's detected format leaves a content column unused."""
-        if self.unused_content:
-            raise self.unused_content[0].to_error()
 
     def check_kind(self, where: str, objective: ObjectiveConfig) -> None:
         """Raises DataError if the objective cannot train on some of the used rows."""
@@ -303,20 +289,12 @@ def _describe_first_bad_row(rejected: Sequence[RejectedRow]) -> str:
 
 
 def make_table(
-    blocks: Sequence[pa.Table],
-    files: Sequence[SourceFile],
-    sources: Sequence[SourceConfig],
-    prompts: PromptUse | None = None,
-    *,
-    whole_blocks: Sequence[pa.Table] = (),
+    blocks: Sequence[pa.Table], files: Sequence[SourceFile], sources: Sequence[SourceConfig]
 ) -> tuple[TokenTable, DataReport]:
     """Returns the datasets' usable sequences and row counts.
 
     Args:
         blocks: Tokenized rows in file order. Counts and estimates need only the columns of HEAD_SCHEMA.
-        prompts: Set if the rows are used as prompts.
-        whole_blocks: The tables of which `blocks` are parts. Unused content is searched in them, because a few rows do
-            not show how often a column has content.
 
     Raises:
         DataError: A file couldn't be read.
@@ -367,7 +345,6 @@ def make_table(
         ),
         omitted=_count_values(pc.list_flatten(rows["omitted"])),
         kinds=_count_values(rows["kind"].filter(used)),
-        unused_content=_find_unused_content(pa.concat_tables(whole_blocks or [rows]), files, prompts),
         uses_fallback_template=bool(pc.any(rows["uses_fallback_template"].filter(used)).as_py()),
     )
     return table, report
@@ -382,21 +359,3 @@ def _build_rejected_row(file: SourceFile, head: Mapping[str, Any]) -> RejectedRo
     if head["index"] < 0:
         raise DataError(format_path(file.path), head["problem"])
     return RejectedRow(file.path, head["index"], head["reason"], head["problem"], head["line"], file.source)
-
-
-def _find_unused_content(
-    rows: pa.Table, files: Sequence[SourceFile], prompts: PromptUse | None
-) -> tuple[UnusedContent, ...]:
-    """Returns the unused content of each file that has some. rows: HEAD_SCHEMA."""
-    names = set(pc.list_flatten(rows["content_columns"]).to_pylist())
-    if not names:
-        return ()
-    counters: dict[int, ContentCounter] = {}
-    for batch in rows.select(CONTENT_COLUMNS).to_batches(max_chunksize=2**16):
-        for row in batch.to_pylist():
-            if row["file"] not in counters:
-                counters[row["file"]] = ContentCounter(files[row["file"]], prompts)
-            content = row["content_columns"] or ()
-            unused = [name for name in names if name in content or describe_column(name) in (row["omitted"] or ())]
-            counters[row["file"]].add(row["index"], row["line"], unused, content)
-    return tuple(filter(None, (counter.find_unused_content() for counter in counters.values())))

@@ -18,7 +18,7 @@ from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
 from raylm.data.prefix_tree import count_tree_tokens
-from raylm.data.schema import IGNORE_INDEX, RowProblem, UnusedRow, as_row_problem
+from raylm.data.schema import BLANK, IGNORE_INDEX, RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.chat import ChatTemplate
@@ -50,7 +50,6 @@ HEAD_SCHEMA = pa.schema(
         ("problem", pa.string()),
         ("cause", pa.string()),
         ("omitted", pa.list_(pa.dictionary(pa.int32(), pa.string()))),
-        ("content_columns", pa.list_(pa.dictionary(pa.int32(), pa.string()))),
     ]
 )
 """Columns of a tokenized sequence without its tokens.
@@ -67,7 +66,6 @@ problem: the reason as a sentence, followed by any remedy.
 cause: the problem without its remedy. Null unless RowTokenizer has rejected the row.
 omitted: parts of the row that are not trained. Set only for the first sequence of a row.
 dropped_tokens: tokens lost by truncating or rejecting the row. Set only for the first sequence of a row.
-content_columns: see ParsedRow. Set only for the first sequence of a row.
 """
 
 OMITTED_TURNS = "assistant turns beyond data.max_seq_len"
@@ -166,9 +164,8 @@ class RowTokenizer:
             row_heads[0]["dropped_tokens"] = max(0, num_tokens - num_kept)  # the chunks of a split text overlap
             if isinstance(rendered, RenderedRow):
                 row_heads[0]["uses_fallback_template"] = self.renderer.uses_fallback(rendered)
-            # A row can be malformed because its completion is in an unused column.
-            if isinstance(parsed, ParsedRow) and not isinstance(problem, UnusedRow):
-                row_heads[0]["content_columns"] = parsed.content_columns or None
+            if isinstance(parsed, ParsedRow) and problem and problem.reason == BLANK:  # its text may be elsewhere
+                row_heads[0]["omitted"] = parsed.omitted or None
             heads += row_heads
             sequences += tokenized.sequences
         return _build_table(heads, sequences)

@@ -9,7 +9,6 @@ Training waits for the first window, so that window tokenizes only its own rows,
 
 import logging
 import tempfile
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -46,7 +45,7 @@ from raylm.data.tokenization.piece_tokenizer import (
     TokenizerSettings,
 )
 from raylm.data.tokenization.progress import ShowProgress, TokenizingProgress
-from raylm.data.tokenization.report import CONTENT_COLUMNS, DataReport, make_table
+from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
@@ -58,20 +57,16 @@ logger = logging.getLogger(__name__)
 
 _SLOW_READ_FACTOR = 32
 """If a window decodes this many times its size, reading it takes a noticeable part of the time."""
-_MIN_CONTENT_ROWS = 100
-"""Fewer rows don't show how often a column has content."""
 
 
 class _PartTokens(NamedTuple):
     """The tokens that a window takes from a piece.
 
     Attributes:
-        content: The CONTENT_COLUMNS of all rows that were tokenized.
-        num_tokenized: The number of those rows.
+        num_tokenized: The number of the piece's rows that were tokenized.
     """
 
     rows: pa.Table
-    content: pa.Table
     num_tokenized: int
 
 
@@ -257,15 +252,9 @@ class WindowReader:
         dataset = self._dataset
         parts = self._read_parts(number, progress)
         blocks = [tokens.rows for tokens in parts]
-        sampled = self._list_sampled_parts(number)  # judged by their own rows, so the cache can't change the verdict
-        whole_blocks = [
-            tokens.rows.select(CONTENT_COLUMNS) if part in sampled else tokens.content
-            for part, tokens in zip(dataset.windows[number], parts, strict=True)
-        ]
         if number:
             blocks = [_reject_kinds(block, self._wrong_kinds) for block in blocks]
-        use = dataset.settings.prompts.use if dataset.settings.prompts else None
-        table, report = make_table(blocks, dataset.settings.files, dataset.sources, use, whole_blocks=whole_blocks)
+        table, report = make_table(blocks, dataset.settings.files, dataset.sources)
         return replace(table, weights=replace(table.weights, rows_before=self._rows_before[number])), report
 
     def _read_extra(self, parts: list[PiecePart]) -> tuple[TokenTable, DataReport]:
@@ -310,29 +299,17 @@ class WindowReader:
         """Yields the tokens for some parts of a window, in any order."""
         source = self._dataset.piece_source
         self.num_tokenized += len(parts)
-        only_parts = self._list_sampled_parts(number)
+        only_parts = number == 0  # training starts sooner without the rest of their pieces
         if self._is_small(parts):
             reads = source.read_pieces([part.piece for part in parts])
             return (
-                self._tokenizer.tokenize(part, read.content, only_part=part in only_parts)
+                self._tokenizer.tokenize(part, read.content, only_part=only_parts)
                 for part, read in zip(parts, reads, strict=True)
             )
         name = f"{self._name}-{number}"
         return read_and_tokenize(
             parts, source, self._settings, name=name, is_background=self._is_background, only_parts=only_parts
         )
-
-    def _list_sampled_parts(self, number: int) -> set[PiecePart]:
-        """Returns the parts that are tokenized without the rest of their piece: the first window's parts, if it has
-        enough rows of their dataset to check for unused content."""
-        if number:
-            return set()
-        files = self._dataset.settings.files
-        parts = self._dataset.windows[0]
-        num_rows = Counter[int]()
-        for part in parts:
-            num_rows[files[part.piece.file].source] += part.num_rows
-        return {part for part in parts if num_rows[files[part.piece.file].source] >= _MIN_CONTENT_ROWS}
 
     def _store(self, tokens: PieceTokens) -> None:
         """Writes tokens to the cache. If the disk is full, the run continues without it."""
@@ -380,8 +357,7 @@ def _reject_kinds(block: pa.Table, problems: Mapping[str, str]) -> pa.Table:
 def _select_part(encoded: bytes, part: PiecePart) -> _PartTokens:
     """Returns a part's sequences from `PieceTokens.encoded`. A row can have several."""
     table = set_file(decode_table(encoded), part.piece.file)
-    content = table.select(CONTENT_COLUMNS)
     indices, row_of_sequence = np.unique(table["index"], return_inverse=True)
     if len(indices) > part.num_rows:
         table = table.filter(np.isin(row_of_sequence, part.list_rows()))
-    return _PartTokens(table, content, len(indices))
+    return _PartTokens(table, len(indices))

@@ -20,7 +20,9 @@ from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
 from raylm.data.convert import format_standalone_rows
+from raylm.data.prompts import check_prompt_content
 from raylm.data.sources.raw_tables import make_row_keys
+from raylm.data.sources.resolve import log_aliases
 from raylm.data.sources.windows import count_rows_before
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.progress import ShowProgress
@@ -165,6 +167,11 @@ def prepare_data(
     """
     config = resolved.config
     data_config = config.data
+    prompts = _get_prompt_options(resolved) if config.objective.is_online else None
+    if prompts:
+        for files in (resolved.train_files, resolved.eval_files):
+            check_prompt_content(files, data_config.role_map, prompts.use)
+    log_aliases(resolved.train_files + resolved.eval_files)
     EventsWriter(folder).write(Phase.TOKENIZING)
     dataset = open_dataset(
         data_config.train,
@@ -172,12 +179,11 @@ def prepare_data(
         data_config,
         resolved.tokenizer,
         scratch=scratch,
-        prompts=_get_prompt_options(resolved) if config.objective.is_online else None,
+        prompts=prompts,
     )
     reader = open_reader(config, dataset, show_progress=partial(_show_progress, folder))
     window, report = reader.read(0)
     report.write_rejected(folder / REJECTED_FILE)
-    report.check_unused_content()
     report.check_malformed(data_config.on_bad_row)
     report.check_kind("data.train", config.objective)
     _check_prompts(config, window)
@@ -238,18 +244,6 @@ def open_reader(
     )
 
 
-def warn_about_unused_content(report: DataReport) -> bool:
-    """Warns if a later window has a column with unused content, and returns whether it does.
-
-    This doesn't stop the run: one window can't show how often the column is filled in the whole file, and a run can't
-    be resumed with different `columns`.
-    """
-    for content in report.unused_content[:1]:
-        error = content.to_error()
-        logger.warning("%s: %s The run continues without this content.", error.where, error.problem)
-    return bool(report.unused_content)
-
-
 def select_training_rows(
     config: TrainConfig, table: TokenTable, report: DataReport, held_out: HeldOutRows | None
 ) -> tuple[TokenTable, DataReport]:
@@ -306,11 +300,9 @@ def _count_windows(data: PreparedData, reader: WindowReader, folder: Path) -> Pr
     report = data.report
     counts = [data.table.count_examples()]
     digests = [data.table.compute_digest()]
-    has_warned = False
     for window, window_report in reader.read_all(first=1):
         window_report.write_rejected(folder / REJECTED_FILE, append=True)
         window_report.check_malformed(data.config.data.on_bad_row)
-        has_warned = has_warned or warn_about_unused_content(window_report)
         table, window_report = select_training_rows(data.config, window, window_report, data.held_out)
         counts.append(table.count_examples())
         digests.append(table.compute_digest())

@@ -28,7 +28,7 @@ from raylm.errors import DataError
 from raylm.runs.run_dir import COUNTS_FILE, REJECTED_FILE, RunDir
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.storage.files import write_atomically
-from raylm.training.data.datasets import PreparedData, open_reader, select_training_rows, warn_about_unused_content
+from raylm.training.data.datasets import PreparedData, open_reader, select_training_rows
 from raylm.training.job import WorkerJob
 from raylm.training.worker.data import WorkerData
 from raylm.utils.formatting import format_count
@@ -84,7 +84,6 @@ class WindowChecker:
         self._reader = open_reader(job.config, job.dataset, is_background=True)
         self._reports = _read_reports(job.run.windows)
         self._reported_parts = set(job.first_report.omitted if job.first_report else ())
-        self._has_reported_content = False
         first_sources = job.first_report.sources if job.first_report else ()
         self._reported_drops = {source.path for source in first_sources if source.drops_many_tokens}
         job.run.windows.mkdir(exist_ok=True)
@@ -109,7 +108,6 @@ class WindowChecker:
         omitted = {part: count for part, count in report.omitted.items() if part not in self._reported_parts}
         self._reported_parts.update(omitted)
         replace(report, omitted=omitted).warn_about_omitted(f"data.train, window {number + 1}")
-        self._has_reported_content = self._has_reported_content or warn_about_unused_content(report)
         malformed = [row for row in report.rejected if row.reason == "malformed"]
         if malformed and self._job.config.data.on_bad_row == "auto" and number not in self._reports:
             logger.warning(

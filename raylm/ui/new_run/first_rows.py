@@ -3,7 +3,6 @@
 import json
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, get_args
 
@@ -16,8 +15,8 @@ from raylm.ui.fine_tuning.request import ColumnKey
 if TYPE_CHECKING:
     from raylm.data.formats.parse import ParsedRow
     from raylm.data.formats.renaming import Columns
+    from raylm.data.sources.resolve import SourceFile
 
-_NUM_EXAMPLES = 100
 _NUM_SHOWN_ROWS = 4
 _MAX_CELL_CHARS = 300
 _MAX_COLUMNS = 100
@@ -56,28 +55,30 @@ def read_upload_start(path: Path) -> FirstRows:
     Raises:
         DataError: The file has too many columns.
     """
-    from raylm.data.formats.columns import suggest_columns
+    from raylm.data.formats.columns import list_columns, suggest_columns
     from raylm.data.formats.content import has_value
     from raylm.data.formats.preference_pairs import classify_row
     from raylm.data.schema import parse_if_json
-    from raylm.data.sources.readers import read_rows
+    from raylm.data.sources.resolve import SourceFile, decide_columns, read_sample
 
-    values = (parse_if_json(raw.text) for raw in islice(read_rows(str(path)), _NUM_EXAMPLES))
+    values = (parse_if_json(raw.text) for raw in read_sample(str(path)))
     rows = [value for value in values if isinstance(value, dict)]
-    names_in_file = list(dict.fromkeys(name for row in rows for name in row))
+    names_in_file = list_columns(rows)
     if len(names_in_file) > _MAX_COLUMNS:  # the time of a suggestion grows with the square of their number
         problem = f"has {len(names_in_file):,} columns, but the web UI can only show {_MAX_COLUMNS}."
         raise DataError(path.name, problem, "Remove the columns you don't need and upload it again.")
-    parsed_rows = _parse_first_rows(path)
+    file = decide_columns(SourceFile(str(path)))
+    parsed_rows = _parse_first_rows(file)
     suggestion = suggest_columns(rows) if rows and not parsed_rows else {}
     roles = {}
     if not parsed_rows:
         roles = {name: _find_suggested_role(name, suggestion) for name in names_in_file}
-    elif path.suffix in (".csv", ".tsv"):
+    elif path.suffix in (".csv", ".tsv") or (file.aliases and all(row.keys() == rows[0].keys() for row in rows)):
         unused = {name for row in parsed_rows for name in row.ignored_columns}
         used = {name for row in rows for name, value in row.items() if has_value(value)} - unused
-        if used <= _ROLES.keys():
-            roles = {name: _ROLES[name] for name in used}
+        keys = {name: file.aliases.get(name, name) for name in used}
+        if set(keys.values()) <= _ROLES.keys():
+            roles = {name: _ROLES[key] for name, key in keys.items()}
     columns = []
     for name in names_in_file:
         key = roles.get(name, "")
@@ -88,13 +89,12 @@ def read_upload_start(path: Path) -> FirstRows:
     return FirstRows(columns, is_automatic=not roles, has_pairs=has_pairs)
 
 
-def _parse_first_rows(path: Path) -> "list[ParsedRow]":
+def _parse_first_rows(file: "SourceFile") -> "list[ParsedRow]":
     """Returns the first valid rows, or none if the file needs `columns`."""
-    from raylm.data.sources.resolve import SourceFile
     from raylm.data.sources.rows import read_first_rows
 
     with suppress(DataError):  # the detected format leaves content unused
-        return [first.row for first in read_first_rows(SourceFile(str(path)), {}) if first.row]
+        return [first.row for first in read_first_rows(file, {}) if first.row]
     return []
 
 

@@ -17,7 +17,7 @@ from raylm.data.formats.renaming import Columns
 from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.sources.rows import check_first_rows, check_unused_content, iterate_rows, parse_text
+from raylm.data.sources.rows import check_first_rows, check_unused_content, parse_text
 from raylm.errors import DataError
 from tests.data.advice_support import (
     ANSWER,
@@ -377,4 +377,4 @@ def test_examples_and_real_datasets_have_no_unused_content() -> None:
     examples = Path(__file__).parents[3] / "examples" / "data"
     patterns = ("llamafactory-demo/*.*", "gsm8k*.json", "eval/gsm8k/*.jsonl")
     paths = [*examples.iterdir(), *(path for pattern in patterns for path in shared.glob(pattern))]
-    assert list(check_unused_content(iterate_rows([SourceConfig(path=str(path)) for path in paths], {})))
+    check_unused_content(list_files([SourceConfig(path=str(path)) for path in paths], for_training=False), {})

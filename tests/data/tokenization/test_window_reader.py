@@ -120,20 +120,6 @@ def test_the_advice_for_a_rejected_row_names_the_current_path(tiny_model_dir: Pa
         assert _read(dataset) == _read_plainly(dataset)
 
 
-@pytest.mark.parametrize(("every", "is_content"), [(4, False), (3, True)])
-def test_unused_content_is_not_judged_by_the_few_rows_of_a_window(
-    tiny_model_dir: Path, tmp_path: Path, every: int, is_content: bool
-) -> None:
-    """A small dataset has only a row or two in each window. A column has content if a third of its values do."""
-    labels = ["This is as long as a sentence." if number % every == 0 else "a" for number in range(12)]
-    file = write_rows(
-        tmp_path / "a.jsonl", [{"text": "Who is it? " * 15, "url": "", "extra": label} for label in labels]
-    )
-    dataset = open_windows(tiny_model_dir, tmp_path, file, window_bytes=256, max_seq_len=512)
-    reader = WindowReader(dataset, "test")
-    assert {bool(reader.read(number)[1].unused_content) for number in range(len(dataset.windows))} == {is_content}
-
-
 def test_equal_pieces_keep_their_own_lines(tiny_model_dir: Path, tmp_path: Path) -> None:
     file = write_rows(tmp_path / "a.jsonl", make_texts([1] * 33))
     dataset = open_windows(tiny_model_dir, tmp_path, file, piece_bytes=275)

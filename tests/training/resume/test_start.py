@@ -296,7 +296,7 @@ def test_unused_content_of_a_later_window_does_not_stop_the_count_of_steps(
         row["context"] = "This is a text that the model should see first."
     (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
     start({"data.piece_bytes": 4000, "data.window_bytes": 4000, "data.shuffle": False})
-    assert caplog.text.count("The run continues without this content") == 1
+    assert caplog.text.count("not used for training: the column context") == 1
 
 
 def test_recorded_rollouts_are_not_replayed_on_other_prompts_of_a_later_window(start: Start, tmp_path: Path) -> None:

@@ -1,0 +1,159 @@
+"""People's own tables train as they are, or stop with advice that works."""
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+from transformers import PreTrainedTokenizerFast as Tokenizer
+
+from raylm.config.data import DataConfig, SourceConfig
+from raylm.config.evaluation import EvaluateConfig
+from raylm.config.generate import GenerateConfig
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.data.convert import format_standalone_rows
+from raylm.data.formats.content import NO_REWARDS, PromptUse
+from raylm.data.sources.raw_tables import read_files
+from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files, log_aliases
+from raylm.data.tokenization.piece_tokenizer import TokenizerSettings
+from raylm.data.tokenization.prompts import PromptReader
+from raylm.data.tokenization.source import TokenizerSource
+from raylm.errors import DataError
+from tests.data.advice_support import ANSWER, CONTEXT, QUESTION, Row, name_of, train_on, write
+from tests.data.support import chat
+from tests.support.tables import save_object
+
+PROMPT = f"user\n{QUESTION}<|im_end|>\n<|im_start|>assistant\n"
+TURN = f"{PROMPT}{ANSWER}<|im_end|>\n"
+
+
+def write_table(folder: Path, header: str, cells: str) -> Path:
+    """Writes three rows. In `cells`, q is the question, a the answer, and n the row's number."""
+    rows = [[{"q": QUESTION, "a": ANSWER, "n": n}.get(cell, cell) for cell in cells.split(",")] for n in range(3)]
+    return write(folder / "a.csv", [dict(zip(header.split(","), row, strict=True)) for row in rows])
+
+
+@pytest.mark.parametrize(
+    ("header", "cells"),
+    [
+        ("Prompt,Completion", "q,a"),
+        (" Question , ANSWER ,Category,URL", "q,a,sea,x"),
+        ("Instruction,Input,Output", "q,,a"),
+        ("source,target", "q,a"),
+        ("question,sql", "q,a"),
+        ("Text,Summary", "q,a"),
+        (",Unnamed: 0,Context,Response", "n,n,q,a"),
+        ("ticket_id,customer_message,agent_reply,notes", "T-1,q,a,"),
+        ("序号,Answer,问题", "n,a,q"),
+    ],
+)
+def test_a_clear_table_is_one_turn(header: str, cells: str, tokenizer: Tokenizer, tmp_path: Path) -> None:
+    path = write_table(tmp_path, header, cells)
+    assert train_on(path, tokenizer)[0].endswith(TURN)
+    assert train_on(path, tokenizer, NO_REWARDS)[0].endswith(PROMPT)
+
+
+@pytest.mark.parametrize(
+    ("header", "cells"),
+    [
+        ("Question", "q"),
+        ("input_text", "q"),
+        ("Frage,Antwort", "q,a"),
+        ("pregunta,año", "q,a"),
+        ("a,b", "q,a"),
+        ("act,prompt", "guide,q"),
+        ("user,tweet", "anna,a"),
+        ("Story,Title", "a,Tides"),
+        ("question,context", "q,a"),
+        ("question,difficulty", "q,easy"),
+        ("source,target,answer_no_hint", "q,a,It is at twelve."),
+        ("Question,Answer,Context", "q,a,x"),
+        ("Prompt,Response,Label", "q,a,false"),
+    ],
+)
+def test_an_unclear_table_stops(header: str, cells: str, tokenizer: Tokenizer, tmp_path: Path) -> None:
+    path = write_table(tmp_path, header, cells)
+    with pytest.raises(DataError) as error:
+        train_on(path, tokenizer)
+    assert error.value.where == f"{path}: row 2"
+
+
+def test_a_lone_column_is_text_or_a_prompt(tokenizer: Tokenizer, tmp_path: Path) -> None:
+    assert train_on(write_table(tmp_path, "ID,Story", "n,a"), tokenizer)[0] == f"{ANSWER}<|im_end|>"
+    assert train_on(write_table(tmp_path, "customer_message", "q"), tokenizer, NO_REWARDS)[0].endswith(PROMPT)
+
+
+@pytest.mark.parametrize("header", ["task,source,target", "Task,Source,Target", "tone,source,target", "Art,Frage,Ziel"])
+def test_the_advice_for_three_columns_uses_all(header: str, tokenizer: Tokenizer, tmp_path: Path) -> None:
+    path = write_table(tmp_path, header, "tides,q,a")
+    with pytest.raises(DataError) as error:
+        train_on(path, tokenizer)
+    (words,) = re.findall(r"`(columns\.[\w.=, ]+)`", str(error.value))
+    (source,) = load_config(TrainConfig, "model", [*shlex.split(words), f"data={path}"]).data.train
+    prompt, _, answer = train_on(source.model_dump_json(), tokenizer)[0].rpartition("assistant\n")
+    assert ("tides" in prompt, QUESTION in prompt, answer) == (True, True, f"{ANSWER}<|im_end|>\n")
+
+
+def test_the_columns_setting_reaches_every_dataset() -> None:
+    words = ["data=a.csv", "columns.prompt=My question", "columns.response=2"]
+    data = load_config(TrainConfig, "model", [*words, "data.eval=b.csv"]).data
+    generated = load_config(GenerateConfig, "model", [*words, "output=c.jsonl"]).data
+    sources = [*data.train, *data.eval, *generated, *load_config(EvaluateConfig, "model", words).data]
+    assert [source.columns for source in sources] == [{"prompt": "My question", "response": "2"}] * 4
+
+
+def test_a_mapping_ignores_case_and_wins_over_the_guess(tokenizer: Tokenizer, tmp_path: Path) -> None:
+    path = write_table(tmp_path, "Source,Target", "a,q")
+    assert train_on({"path": str(path), "columns": {"prompt": "target", "response": "source"}}, tokenizer)[0].endswith(
+        TURN
+    )
+
+
+def test_files_objects_and_rows_can_mix_layouts(tokenizer: Tokenizer, tmp_path: Path) -> None:
+    rows = [chat(QUESTION, ANSWER), {"Question ": QUESTION, "Answer": ANSWER}, {"question": QUESTION, "answer": ANSWER}]
+    copy = save_object([{"customer": QUESTION, "reply": ANSWER}], tmp_path)
+    paths = [write(tmp_path / "b.jsonl", rows), write_table(tmp_path, "source,target", "q,a"), copy]
+    assert [text.endswith(TURN) for text in train_on(list(map(str, paths)), tokenizer)] == [True] * 7
+
+
+@pytest.mark.parametrize(
+    ("row", "late"),
+    [({"source": QUESTION, "target": ANSWER}, {}), ({"text": ANSWER}, {"text": ""})],
+    ids=name_of,
+)
+def test_content_after_the_sample_gets_a_warning(
+    row: Row, late: Row, tokenizer: Tokenizer, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    rows = [*[row] * NUM_FIRST_ROWS, {**row, **late, "passage": CONTEXT}]
+    train_on(write(tmp_path / "a.jsonl", rows), tokenizer)
+    assert "the column passage" in caplog.text
+    with pytest.raises(DataError):
+        train_on(write(tmp_path / "b.jsonl", rows[1:]), tokenizer)
+
+
+@pytest.mark.parametrize("header", ["prompt,solution", "Prompt,Answer"])
+def test_rewards_get_columns_under_their_own_names(header: str, tokenizer: Tokenizer, tmp_path: Path) -> None:
+    config = DataConfig(train=(SourceConfig(path=str(write_table(tmp_path, header, "q,a"))),), template="qwen2_5")
+    files = list_files(config.train)
+    name = header.split(",")[1]
+    use = PromptUse(frozenset([name]), has_rewards=True)
+    reader = PromptReader(files, config, TokenizerSource("m", "m"), tokenizer, max_tokens=999, use=use)
+    row = reader.tokenize(next(read_files([0], files, config))).to_pylist()[0]
+    assert (json.loads(row["row"]), row["omitted"]) == ({"prompt": QUESTION, "columns": {name: ANSWER}}, [])
+
+
+def test_the_mapping_is_in_the_header_the_cache_key_and_held_out_rows(
+    tokenizer: Tokenizer, caplog: pytest.LogCaptureFixture
+) -> None:
+    path = str(Path(__file__).parents[3] / "examples/tickets.csv")
+    config = DataConfig(train=(SourceConfig(path=path),), template="qwen2_5", max_rows=1)
+    files = list_files(config.train)
+    caplog.set_level("INFO", "raylm")
+    log_aliases(files)
+    assert "prompt: customer_message, response: agent_reply" in caplog.text
+    keys = TokenizerSettings((*files, SourceFile(path)), config, TokenizerSource("m", "m")).compute_keys(tokenizer)
+    assert keys[0] != keys[1]
+    held_out = json.loads(format_standalone_rows(next(read_files([0], files, config)), files, {}))
+    assert held_out["answer"].startswith("The wool blanket")
