@@ -17,5 +17,3 @@ training:
   method: lora
   num_epochs: 4
   max_steps: 20
-schedule:
-  name: constant

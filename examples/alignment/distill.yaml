@@ -13,7 +13,6 @@ rollout:
 data:
   train: examples/data/words.json
   eval: examples/data/words_heldout.json
-  max_seq_len: 512
 run:
   output: runs/distill
 training:
@@ -22,5 +21,3 @@ training:
   global_batch_size: 4 # prompts per step; keeps this demo short
 optimizer:
   options: { betas: [0.9, 0.99] }
-schedule:
-  name: constant

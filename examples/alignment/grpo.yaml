@@ -11,14 +11,8 @@ rollout:
 data:
   train: examples/data/words.json # prompts, and the columns that the reward function needs
   eval: examples/data/words_heldout.json
-  max_seq_len: 512
 run:
   output: runs/grpo
 training:
   method: lora
-  num_epochs: 3
   max_steps: 30
-optimizer:
-  options: { betas: [0.9, 0.99] }
-schedule:
-  name: constant

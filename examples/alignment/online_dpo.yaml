@@ -12,7 +12,6 @@ rollout:
 data:
   train: examples/data/words.json
   eval: examples/data/words_heldout.json
-  max_seq_len: 512
 run:
   output: runs/online_dpo
 training:
@@ -20,5 +19,3 @@ training:
   num_epochs: 2
   max_steps: 18
   eval_interval_steps: 6
-schedule:
-  name: constant

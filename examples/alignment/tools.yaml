@@ -22,5 +22,3 @@ training:
   num_epochs: 2
   max_steps: 10
   global_batch_size: 4 # prompts per step; keeps this demo short
-schedule:
-  name: constant

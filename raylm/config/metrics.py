@@ -9,12 +9,14 @@ from raylm.config.base import BaseConfig, OptionalSection
 
 TrackerName = Literal["tensorboard", "wandb", "mlflow"]
 Name = Annotated[str, Field(min_length=1, max_length=128)]
+REWARD_SOURCE_METRIC = re.compile(r"(?:train|eval)/rewards/([^/]+)/mean")
+"""Matches a reward source's mean. Group 1 is the source's name."""
 _MAXIMIZED = ("/accuracy", "/reward", "/rewards/chosen", "/rewards/margins")
 
 
 def infer_metric_mode(metric: str) -> Literal["min", "max"]:
     """Returns whether lower or higher is better for a metric such as `eval/piqa/accuracy`."""
-    return "max" if metric.endswith(_MAXIMIZED) else "min"
+    return "max" if metric.endswith(_MAXIMIZED) or REWARD_SOURCE_METRIC.fullmatch(metric) else "min"
 
 
 class WandbConfig(BaseConfig):

@@ -78,9 +78,8 @@ METRIC_NAMES = (
     *_ONLINE,
 )
 """All metrics that metrics.jsonl can contain. Which ones depends on the objective, device, precision and evaluation.
-With several evaluation sets, there is also `eval/NAME/loss` for each."""
-REWARD_SOURCE_METRIC = re.compile(r"(?:train|eval)/rewards/([^/]+)/mean")
-"""Each reward source has these metrics too. Group 1 is its name."""
+With several evaluation sets, there is also `eval/NAME/loss` for each, and reward sources add
+`train/rewards/NAME/mean` and `eval/rewards/NAME/mean`."""
 
 
 def list_run_metrics(config: TrainConfig) -> list[str]:

@@ -15,12 +15,12 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple, Protocol, TextIO
 
+from raylm.config.metrics import REWARD_SOURCE_METRIC
 from raylm.runs.metrics import (
     ACTIVITY,
     EVENTS_FILE,
     EXPORT_PERCENT,
     METRICS_FILE,
-    REWARD_SOURCE_METRIC,
     JsonLine,
     JsonlTail,
     Phase,

@@ -67,10 +67,14 @@ def roll_out(model: str, gpu_fraction: float, **engine: Any) -> Any:
     from raylm.rollouts.engine import RolloutEngine
 
     rollout = {"rewards": "unused.py:reward", "engine": engine}
-    sections = {"data": {"train": "unused", "template": "chatml"}, "objective": {"name": "grpo"}, "rollout": rollout}
+    sections = {
+        "data": {"train": "unused", "template": "chatml", "max_seq_len": 1024},
+        "objective": {"name": "grpo"},
+        "rollout": rollout,
+    }
     config = TrainConfig.model_validate({"model": {"path": model}, "training": {"method": "full"}, **sections})
-    start = partial(RolloutEngine, config, gpu_fraction=gpu_fraction, run_dir=Path(model))
-    return _intercept("vllm.AsyncLLMEngine.from_engine_args", lambda arguments: arguments, start)
+    actor = RolloutEngine(config, gpu_fraction=gpu_fraction, run_dir=Path(model))
+    return _intercept("vllm.AsyncLLMEngine.from_engine_args", lambda arguments: arguments, lambda: actor._engine)
 
 
 def _intercept(target: str, to_engine_args: Callable[..., Any], start: Callable[[], object]) -> Any:

@@ -5,7 +5,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +18,10 @@ from pyarrow import feather
 import raylm
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
-from raylm.rollouts.engine import PolicyWeights, Prompt, RolloutRequest, start_engines
+from raylm.errors import ModelError
+from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, RolloutRequest, start_engines
 from raylm.runs.metrics import read_metrics
+from raylm.training.launch.failures import find_lasting_error
 from tests.support import in_process
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
@@ -67,7 +69,8 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
     gaps = [line["train/sampling_logp_difference"] for line in lines if "train/sampling_logp_difference" in line]
     assert len(gaps) == 3
     assert max(gaps) < 1e-4  # with the weights of another step: above 0.1
-    assert result.metrics["eval/reward"] == -result.metrics["eval/loss"]
+    assert result.metrics["eval/reward"] == -result.metrics["eval/loss"] == result.metrics["eval/rewards/vowels/mean"]
+    assert "train/rewards/vowels/mean" in (run / "report.html").read_text()
     table = feather.read_table(run / "rollouts/batch-000001.feather")
     assert (table.num_rows, set(table["step"].to_pylist())) == (8, {1})
     assert set(table["weights_steps"].combine_chunks().values.to_pylist()) == {1}
@@ -154,6 +157,32 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
     failed, scored = raylm.explain(tmp_path / "run")
     assert (failed.row, failed.reward) == ("prompts.json:2", None)
     assert scored.reward > 7
+
+
+@pytest.mark.slow
+def test_a_bf16_engine_follows_an_agents_adapter_and_nothing_is_clipped(
+    settings: dict[str, Any], tmp_path: Path
+) -> None:
+    (tmp_path / "agent.py").write_text(AGENT)
+    agent = ["rewards=[]", f"agent={tmp_path}/agent.py:solve", "max_unscored_ratio=1", "max_seq_len=auto"]
+    changed = ["objective=gspo", "method=lora", "rollout.engine.dtype=bfloat16", "data.eval=[]", "max_steps=2"]
+    in_process.train(settings, [*agent, *changed, f"output={tmp_path}/run"])
+    lines = [line for line in read_metrics(tmp_path / "run") if "train/clip_ratio" in line]
+    assert [line["train/clip_ratio"] for line in lines] == [0, 0]
+    assert all(1e-3 < line["train/sampling_logp_difference"] < 0.05 for line in lines)
+
+
+@pytest.mark.slow
+def test_an_engine_that_does_not_fit_fails_with_an_error_that_restarts_nothing(
+    settings: dict[str, Any], tmp_path: Path
+) -> None:
+    config = load_config(TrainConfig, settings, ["rollout.engine.num_gpu_blocks_override=2"])
+    engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path))
+    with closing(engines), pytest.raises(ModelError) as raised:
+        engines.start()
+    assert raised.value.where == "rollout.engine"
+    assert "KV cache" in raised.value.problem
+    assert find_lasting_error([raised.value]) is raised.value
 
 
 @pytest.mark.slow

@@ -29,6 +29,7 @@ VOCABULARY = 6
 WIDTH = 5
 COMPLETIONS = torch.tensor(list(product(range(VOCABULARY), repeat=2)))
 """All completions of two tokens, (36, 2)."""
+ON_POLICY = torch.ones(COMPLETIONS.numel(), dtype=torch.bool)
 POLICIES = [name for name, spec in OBJECTIVES.items() if isinstance(spec.defaults, PolicyGradientSettings)]
 
 
@@ -88,7 +89,7 @@ def test_the_expected_gradient_is_that_of_the_expected_reward(name: str) -> None
     log_probs = policy.log_probs(temperature=0.6)
     probabilities = log_probs.sum(1).exp()
     expected = gradient(-(probabilities * rewards).sum(), policy)
-    samples = RolloutInputs(log_probs.detach().flatten(), per_token(rewards), per_token(probabilities))
+    samples = RolloutInputs(log_probs.detach().flatten(), per_token(rewards), per_token(probabilities), ON_POLICY)
     objective = PolicyGradientObjective(ObjectiveConfig(name=name).settings, temperature=0.6)
     loss = objective(policy, policy.hidden(), batch_of_all(samples))[0]
     torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
@@ -107,7 +108,9 @@ def test_the_gradient_of_the_kl_term_is_that_of_the_divergence_at_each_token() -
     )
     expected = gradient((prefixes * divergences).sum(), policy)
     weights = log_probs.detach().sum(1).exp()
-    samples = RolloutInputs(log_probs.detach().flatten(), torch.zeros(72), per_token(weights), reference.flatten())
+    samples = RolloutInputs(
+        log_probs.detach().flatten(), torch.zeros(72), per_token(weights), ON_POLICY, reference.flatten()
+    )
     objective = PolicyGradientObjective(PolicyGradientSettings(kl_weight=1.0), temperature=1.0)
     loss, *metrics = objective(policy, policy.hidden(), batch_of_all(samples))
     torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-5, atol=1e-6)
@@ -132,13 +135,29 @@ def test_ratios_are_limited_as_in_the_papers(
     head = nn.Linear(1, 2, bias=False)
     head.weight.data = torch.tensor([[math.log(9.0)], [0.0]])  # probability 0.9 of token 0
     causal = SimpleNamespace(config=PreTrainedConfig(), get_output_embeddings=lambda: head)
-    samples = RolloutInputs(*(torch.tensor([value]) for value in (math.log(0.9 / ratio), advantage, 1.0)))
+    samples = RolloutInputs(*(torch.tensor([value]) for value in (math.log(0.9 / ratio), advantage, 1.0, False)))
     labels = torch.tensor([0, IGNORE_INDEX])
     batch = PackedBatch(
         torch.zeros(1, 2, dtype=torch.int64), torch.zeros(1, 2), labels, torch.tensor([2]), 1, rollout_inputs=samples
     )
     objective = PolicyGradientObjective(ObjectiveConfig(**settings).settings, temperature=1.0)
     assert objective(causal, torch.ones(2, 1), batch)[0].item() == pytest.approx(expected, abs=1e-5)
+
+
+@pytest.mark.parametrize("name", POLICIES)
+def test_an_engines_mismatch_is_a_capped_weight_and_clips_nothing(name: str) -> None:
+    policy = TinyPolicy(0)
+    advantages = per_token(torch.randn(len(COMPLETIONS), dtype=torch.float64))
+    mismatch = per_token(torch.tensor([0.5, 1.01, 9.0] * 12))
+    weights = 1 if name == "raft" else per_token(torch.tensor([0.5, 1.01, 3.0] * 12))
+    log_probs = policy.log_probs().flatten()
+    expected = gradient(-(weights * advantages * log_probs).sum(), policy)
+    samples = RolloutInputs(log_probs.detach() - mismatch.log(), advantages, torch.ones(72), ON_POLICY)
+    objective = PolicyGradientObjective(ObjectiveConfig(name=name).settings, temperature=1.0)
+    loss, num_clipped, difference, _ = objective(policy, policy.hidden(), batch_of_all(samples))
+    torch.testing.assert_close(gradient(loss, policy), expected, rtol=1e-4, atol=1e-4)
+    assert num_clipped == 0
+    assert difference.item() == pytest.approx(mismatch.log().abs().sum().item(), rel=1e-4)
 
 
 def make_round(rewards: list[list[float]], *, truncated: tuple[int, int] = (-1, -1)) -> pa.Table:
@@ -187,7 +206,8 @@ NAN = math.nan
     ("name", "expected"),
     [
         ("rloo", [1 / 36] * 6),  # 9 completions of at most 4 tokens
-        ("grpo", [1 / 9, 1 / 18, 1 / 18, 1 / 27, 1 / 27, 1 / 27]),
+        ("gspo", [1 / 9, 1 / 18, 1 / 18, 1 / 27, 1 / 27, 1 / 27]),
+        ("grpo", [1 / 18] * 6),
         ("cispo", [1 / 18] * 6),  # 9 completions with 18 tokens
     ],
 )
@@ -217,7 +237,7 @@ def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
     more = table.slice(2, 1).to_pylist()[0] | {"prompt_ids": [10, 11, 12], "weights_steps": [0, -1, 0]}
     [batch] = build_batches(
         pa.concat_tables([table, pa.Table.from_pylist([more], ROLLOUT_SCHEMA)]),
-        config_of("grpo"),
+        config_of("gspo"),
         shares_prefixes=True,
     )
     assert batch.rollout_inputs is not None

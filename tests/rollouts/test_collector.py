@@ -50,7 +50,7 @@ NAN = np.nan
 ROW = json.dumps({"prompt": "a", "columns": {}})
 
 FUNCTIONS = """
-import logging, os, pathlib, re, signal, time
+import faulthandler, logging, os, pathlib, re, signal, time
 
 HERE = pathlib.Path(__file__).parent
 calls = 0
@@ -91,6 +91,8 @@ def judge(completions):
 
 def warns(completions):
     logging.getLogger("raylm.models").warning("a weight is unused")
+    faulthandler.enable()
+    print("got", completions)
     return [1.0]
 
 def by_tokens(completions, completion_ids, trainer_state):
@@ -185,14 +187,15 @@ def test_a_further_process_that_cannot_be_loaded_costs_no_rollouts(tmp_path: Pat
     assert score(f"{tmp_path}/unloadable.py:rate", *"abc") == [1, 1, 1]
 
 
-def test_warnings_of_a_source_reach_the_driver(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_sources_warnings_and_prints_reach_the_driver(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "raylm")
     with closing(CombinedRewards(RolloutConfig(rewards=f"{functions}:warns"), run_dir=functions.parent)) as rewards:
         rewards.score([RolloutGroup(ROW, ["a"])])
     event = json.loads(functions.with_name("events.jsonl").read_text())
     log = WorkerLog()
     log.show(event)
     log.show({**event, "process": "another one"})
-    assert caplog.messages == [f"{functions}:warns: a weight is unused"]
+    assert caplog.messages == ["got ['a']", f"{functions}:warns: a weight is unused"]
 
 
 def test_the_reward_of_an_agent_is_another_source(functions: Path) -> None:
@@ -413,6 +416,13 @@ def test_distillation_needs_no_reward_of_an_agent(tiny_model_dir: Path, function
     assert values_of(lines, "eval/completions/mean_length") == [2]
 
 
+def test_tied_rollouts_warn_early(tiny_model_dir: Path, functions: Path, caplog: pytest.LogCaptureFixture) -> None:
+    config = online_config(tiny_model_dir, functions.parent, functions, *AGENT)
+    lines = train(config, make_conversations(config, lambda key: AgentOutcome(2.0))[0])
+    assert values_of(lines, "train/rewards/agent/mean") == [2, 2]
+    assert caplog.text.count("100% of the groups") == 1
+
+
 def test_scoring_is_progress(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
     """The callback of the engines reports each change to the heartbeat. The ids of a conversation are those that were
     sampled."""
@@ -469,6 +479,7 @@ def test_a_lost_engine_is_replaced(
             return [Rollout([], str(request.key), False)]
 
     monkeypatch.delattr(RolloutEngine, "_reader")  # the class is pickled by value, and a cached property has a lock
+    monkeypatch.delattr(RolloutEngine, "_engine")
     monkeypatch.setattr("raylm.rollouts.engine.RolloutEngine", Engine)
     config = online_config(tiny_model_dir, tmp_path, functions)
     engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path))

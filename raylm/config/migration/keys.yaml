@@ -132,8 +132,8 @@ TRL:
   use_rslora: "`lora.use_rslora`"
   use_dora: "`lora.use_dora`"
   loss_type: >-
-    `objective.name`: ipo, simpo, cispo, or dpo for sigmoid. With GRPO, grpo is `objective.average=sequences` (the default),
-    dapo (TRL's default) is `objective.average=tokens`, and dr_grpo is `objective.average=constant`
+    `objective.name`: ipo, simpo, cispo, or dpo for sigmoid. With GRPO, grpo is `objective.average=sequences`,
+    dapo (the default in both) is `objective.average=tokens`, and dr_grpo is `objective.average=constant`
   beta: "`objective.beta`; with GRPO and RLOO, `objective.kl_weight`"
   label_smoothing: "`objective.label_smoothing`"
   simpo_gamma: "`objective.margin`"

@@ -9,8 +9,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.json
 
+from raylm.config.metrics import REWARD_SOURCE_METRIC
 from raylm.pages.charts import ChartLine, thin_line
-from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE, REWARD_SOURCE_METRIC, read_metrics
+from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE, read_metrics
 
 _PANELS = {
     "reward": r"(train|eval)/reward",

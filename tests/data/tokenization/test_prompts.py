@@ -1,11 +1,16 @@
 import json
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 from raylm.config.data import DataConfig
+from raylm.data.formats.content import PromptUse
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.source import TokenizerSource
 from tests.data.support import table_of
+from tests.support.tiny_model import build_tokenizer
 
 
 def test_prompts_without_a_system_text_get_that_of_the_settings(tiny_model_dir: Path) -> None:
@@ -18,3 +23,49 @@ def test_prompts_without_a_system_text_get_that_of_the_settings(tiny_model_dir: 
     rendered = "<|im_start|>user\nhi<|im_end|>\n<|im_start|>assistant\n"
     (row,) = reader.tokenize(table_of([json.dumps({"prompt": rendered})])).to_pylist()
     assert row["problem"].startswith("has a prompt with the chat template already applied")
+
+
+def read_rewarded(model: Path, row: dict[str, object], **settings: str) -> dict[str, Any]:
+    """Returns a row as online training reads it, with its prompt decoded as `text`."""
+    source = TokenizerSource(str(model), "tiny")
+    section = DataConfig.model_validate({"train": "a.jsonl", **settings})
+    use = PromptUse(frozenset({"answer"}), has_kwargs=True, has_rewards=True)
+    reader = PromptReader([SourceFile("a.jsonl")], section, source, max_tokens=100, use=use)
+    (prompt,) = reader.tokenize(table_of([json.dumps(row)])).to_pylist()
+    assert not prompt["problem"]
+    return {**prompt, "text": source.load().decode(prompt["input_ids"])}
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"question": "who are you?", "answer": "4"},
+        {"source_prompt": [{"role": "user", "content": "Solve this"}], "solution": "4"},
+        {"messages": [{"role": "user", "content": "other"}, {"role": "assistant", "content": "4"}]},
+        {"instruction": "other", "output": 4, "label": 7, "completion": {"a": 1}, "text": "other"},
+    ],
+)
+@pytest.mark.parametrize("is_chat", [True, False])
+def test_with_rewards_other_columns_never_replace_the_prompt(
+    tiny_model_dir: Path, columns: dict[str, object], is_chat: bool
+) -> None:
+    messages = [{"role": "system", "content": "Use tags."}, {"role": "user", "content": "who are you?"}]
+    prompt = messages if is_chat else "who are you?"
+    row = read_rewarded(tiny_model_dir, {"prompt": prompt, **columns})
+    turns = messages if is_chat else messages[1:]
+    assert row["text"] == build_tokenizer().apply_chat_template(turns, tokenize=False, add_generation_prompt=True)
+    assert json.loads(row["row"]) == {"prompt": prompt, "columns": columns}
+
+
+def test_a_context_that_neither_the_prompt_nor_a_reward_uses_is_reported(tiny_model_dir: Path) -> None:
+    row = {"prompt": "Q: who?", "question": "who?", "answer": "Ann", "context": "Ann opened the shop."}
+    assert read_rewarded(tiny_model_dir, row)["omitted"] == ["the column context"]
+
+
+def test_plain_text_is_continued_unless_there_is_a_system_prompt(tmp_path: Path, tiny_model_dir: Path) -> None:
+    tokenizer = build_tokenizer()
+    tokenizer.chat_template = None
+    tokenizer.save_pretrained(tmp_path)
+    row = read_rewarded(tmp_path, {"text": "The film was"})
+    assert (row["text"], row["uses_fallback_template"]) == ("The film was", False)
+    assert read_rewarded(tiny_model_dir, {"text": "hi"}, system="Be brief.")["text"].endswith("assistant\n")

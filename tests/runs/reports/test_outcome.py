@@ -39,6 +39,12 @@ def test_the_loss_says_where_it_was_measured(lines: list[dict[str, Any]], expect
         (log("eval/loss", 3, 4, 5), "The loss got worse"),
         (log("train/reward", 0, 1) + log("eval/reward", -1, -2), "The reward got worse"),
         (log("train/reward", 0, 0) + log("train/frac_reward_zero_std", 1, 0.9), "In 95% of the groups"),
+        (
+            log("train/reward", 0, 0)
+            + log("train/frac_reward_zero_std", 1, 1)
+            + log("train/completions/clipped_ratio", 1, 1),
+            "100% of the rollouts",
+        ),
     ],
 )
 def test_a_bad_run_gets_a_note_unless_it_was_interrupted(lines: list[dict[str, Any]], start: str) -> None:

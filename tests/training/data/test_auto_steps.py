@@ -86,10 +86,11 @@ def test_every_offline_objective_follows_the_same_rule(name: str) -> None:
     assert get_choice(choose_steps(config, make_length_table([50] * 300))) == (4, epochs, 1024)
 
 
-@pytest.mark.parametrize("scale", [0.1, 1000])
-def test_online_training_takes_eight_prompts_from_any_dataset(scale: float) -> None:
-    config = load("objective.name=grpo rollout.rewards=r.py:f")
-    assert get_choice(choose_steps(config, BANKING, scale=scale)) == (8, 1, 1024)
+@pytest.mark.parametrize(("num_prompts", "num_steps"), [(1, 100), (100, 100), (300, 100), (790, 100), (7473, 935)])
+def test_online_training_takes_eight_prompts_for_at_least_100_steps(num_prompts: int, num_steps: int) -> None:
+    table = make_length_table([50] * num_prompts)
+    order = plan_order(choose_steps(load("objective.name=grpo rollout.rewards=r.py:f"), table), table)
+    assert (order.global_batch_size, order.num_steps) == (8, num_steps)
 
 
 def test_an_epoch_includes_weights_and_unread_windows_but_not_split_turns() -> None:

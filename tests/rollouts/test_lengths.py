@@ -1,0 +1,71 @@
+"""What `auto` chooses for an online run's lengths and schedule."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError
+from raylm.training.checks.run import check_run
+from raylm.training.resume.pins import pin_defaults
+from tests.support.tiny_model import build_thinking_model, build_tiny_model
+from tests.training.support import make_attempt
+
+
+def load(model: Path, *overrides: str, last_prompt: str = "hi") -> TrainConfig:
+    folder = model.parent
+    (folder / "rewards.py").write_text("def rate(completions): ...")
+    (folder / "prompts.json").write_text(json.dumps([{"prompt": text} for text in ("who are you?", last_prompt)]))
+    settings = [f"model={model}", f"data={folder}/prompts.json", f"output={folder}/run", "objective=grpo"]
+    return load_config(TrainConfig, {}, [*settings, f"rewards={folder}/rewards.py:rate", *overrides])
+
+
+def choose_lengths(config: TrainConfig) -> tuple[int, int]:
+    chosen = check_run(config).config
+    assert chosen.rollout is not None
+    return chosen.rollout.completion_tokens, chosen.max_seq_len
+
+
+@pytest.mark.parametrize(
+    ("context", "settings", "expected"),
+    [
+        (32768, [], (1024, 1536)),
+        (32768, ["max_tokens=8000"], (8000, 8512)),
+        (32768, ["max_seq_len=1200"], (688, 1200)),
+        (1024, [], (512, 1024)),
+        (1024, ["max_tokens=900"], (900, 1024)),
+        (256, [], (64, 256)),
+    ],
+)
+def test_lengths_fit_the_context(context: int, settings: list[str], expected: tuple[int, int], tmp_path: Path) -> None:
+    model = build_tiny_model(tmp_path / "model", max_position_embeddings=context)
+    assert choose_lengths(load(model, *settings)) == expected
+
+
+def test_a_long_prompt_gets_room_and_a_resumed_run_keeps_its_lengths(tmp_path: Path) -> None:
+    config = load(build_tiny_model(tmp_path / "model", max_position_embeddings=32768), last_prompt="who " * 5000)
+    max_tokens, max_seq_len = choose_lengths(config)
+    assert max_tokens == 1024
+    assert max_seq_len > 5000 + max_tokens
+    earlier = check_run(load(tmp_path / "model", "max_tokens=100")).config
+    assert choose_lengths(pin_defaults(config, make_attempt(earlier))) == (100, 612)
+
+
+def test_a_thinking_model_gets_longer_completions_unless_thinking_is_off(tmp_path: Path) -> None:
+    model = build_thinking_model(tmp_path / "model", max_position_embeddings=32768)
+    assert choose_lengths(load(model)) == (4096, 4608)
+    assert choose_lengths(load(model, "chat_template_kwargs.enable_thinking=false")) == (1024, 1536)
+
+
+def test_completions_as_long_as_the_context_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError) as raised:
+        check_run(load(build_tiny_model(tmp_path / "model"), "max_tokens=256"))
+    assert raised.value.where == "rollout.max_tokens"
+
+
+def test_the_rate_is_constant_unless_a_schedule_is_set(tmp_path: Path) -> None:
+    model = build_tiny_model(tmp_path / "model")
+    assert check_run(load(model)).config.schedule.name == "constant"
+    assert check_run(load(model, "schedule=cosine")).config.schedule.name == "cosine"
