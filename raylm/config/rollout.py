@@ -30,6 +30,8 @@ class RewardConfig(ActorPlacementConfig):
     path: Annotated[NamesCode[Location], Mark.OWN_CHECK, Mark.PATH, Mark.MODEL] = Field(min_length=1)
     """A reward function (`file.py:name` or `package.module:name`) or a reward model (run, model folder or URI). In
     Python, you can pass the function directly."""
+    label: str | None = None
+    """For a classifier with several labels, the one whose probability is the reward, such as POSITIVE."""
     weight: float = 1.0
     """This source's weight in the total reward."""
     num_gpus: float = Field(default=0.0, ge=0)

@@ -24,6 +24,8 @@ class ScoreConfig(ActorPlacementConfig):
     """Reward model: run directory, exported folder, or Hub ID."""
     revision: str | None = None
     """Branch, tag or commit on the Hub."""
+    label: str | None = None
+    """For a classifier with several labels, the one whose probability is the score, such as POSITIVE."""
     data: Sources = Field(min_length=1)
     """Datasets to score, specified like `data.train`. Output from `raylm generate` works too."""
     output: Location = "scores.jsonl"

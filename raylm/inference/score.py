@@ -1,7 +1,7 @@
 """`raylm score`: adds reward model scores to a dataset's rows.
 
-The forward pass is the same as in training: packed sequences without padding, with the score at the last token. The
-models run in Ray Data actors. Each scored batch is appended to a log, so a killed call can resume (result_log.py).
+The models run in Ray Data actors. Each scored batch is appended to a log, so a killed call can resume
+(result_log.py).
 """
 
 import logging
@@ -9,7 +9,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -28,8 +28,6 @@ from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import get_final_answer
-from raylm.data.templates.resolve import warn_about_unknown_variables
-from raylm.data.tokenization.encoder import TokenSequence
 from raylm.errors import ModelError
 from raylm.inference.batches import (
     READ_CPUS,
@@ -52,6 +50,8 @@ from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
     import ray.data
+
+    from raylm.objectives.roles import ModelUse
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +95,8 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     files = list_files(config.data, "the data setting", for_training=False)
     config = resolve_models(config)
     folder = resolve_model_folder(config.model)
-    max_seq_len = _check_model(config)
+    use = _check_model(config)
+    use = replace(use, config=use.config.model_copy(update={"path": folder}))
     with ResultLog(
         config.output, fingerprint_inference(config, [folder], files), overwrite=config.overwrite
     ) as result_log:
@@ -104,25 +105,23 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
         resumed = totals.rows
         if not result_log.is_finished:
             if result_log.list_unfinished_files(file_numbers):
-                _score_all(config, folder, max_seq_len, files, result_log)
+                _score_all(config, use, files, result_log)
             result_log.finish(file_numbers)
     return ScoreResult(config.output, totals.rows, totals.completions, totals.failed, resumed)
 
 
-def _check_model(config: ScoreConfig) -> int:
-    """Returns the maximum length of a conversation in tokens. Raises ModelError if the model has no score head."""
-    from raylm.models.rope import get_max_positions
-    from raylm.objectives.load import check_model_use
-    from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
+def _check_model(config: ScoreConfig) -> "ModelUse":
+    """Returns how the model is used. Raises ModelError if it has no score head or lacks the label."""
+    from raylm.objectives.load import check_classifier
+    from raylm.objectives.roles import COMMAND_REWARD_MODEL, ModelUse
 
     model_config = ModelConfig(path=config.model, revision=config.revision, trust_remote_code=config.trust_remote_code)
-    hf_config = check_model_use(make_command_model_use(model_config, config.max_seq_len, scores=True))
-    return config.max_seq_len or get_max_positions(hf_config) or MAX_FORWARD_TOKENS
+    use = ModelUse(COMMAND_REWARD_MODEL, model_config, config.max_seq_len, scores=True, label=config.label)
+    check_classifier(use)
+    return use
 
 
-def _score_all(
-    config: ScoreConfig, folder: str, max_seq_len: int, files: Sequence[SourceFile], result_log: ResultLog
-) -> None:
+def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], result_log: ResultLog) -> None:
     totals = result_log.totals
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.prompt_tokens)
     config = config.model_copy(update={"template": make_yaml_absolute(config.template)})
@@ -142,7 +141,7 @@ def _score_all(
             files, result_log, batch_size=config.batch_size, max_rows=config.max_rows
         ).map_batches(
             ScoreStage,
-            fn_constructor_args=(config, folder, max_seq_len, list(files), use_gpu),
+            fn_constructor_args=(config, use, list(files), use_gpu),
             batch_size=1,
             batch_format="pyarrow",
             compute=ray.data.ActorPoolStrategy(size=config.num_replicas),
@@ -159,20 +158,13 @@ def _score_all(
 class ScoreStage:
     """Scores batches of rows in a Ray Data actor."""
 
-    def __init__(
-        self, config: ScoreConfig, folder: str, max_seq_len: int, files: Sequence[SourceFile], use_gpu: bool
-    ) -> None:
+    def __init__(self, config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], use_gpu: bool) -> None:
         import torch
 
-        from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
-        from raylm.objectives.reward_scoring import BoundedEncoder, RewardModel
-        from raylm.objectives.roles import make_command_model_use
+        from raylm.objectives.reward_scoring import RewardModel
 
         if not use_gpu:
             torch.set_num_threads(config.num_cpus)
-        source = TokenizerSource(folder, config.model, config.revision, config.trust_remote_code)
-        tokenizer = source.load()
-        warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
         data_config = DataConfig(
             train=config.data,
             template=config.template,
@@ -181,14 +173,9 @@ class ScoreStage:
         )
         self._files = files
         self._role_map = config.role_map
-        self._row_tokenizer = build_row_tokenizer(
-            files, data_config, source, tokenizer, text_only=True, allow_fallback=False
-        )
-        self._encoder = BoundedEncoder(tokenizer, max_seq_len)
-        model_config = ModelConfig(path=folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
-        use = make_command_model_use(model_config, config.max_seq_len, scores=True)
+        device = torch.device("cuda" if use_gpu else "cpu")
         # Loads on first use, because Ray keeps only the text of an error in a constructor.
-        self._load_model = cache(lambda: RewardModel(use, torch.device("cuda" if use_gpu else "cpu"), config.precision))
+        self._load_model = cache(lambda: RewardModel(use, data_config, files, device, config.precision))
 
     def __call__(self, table: pa.Table) -> pa.Table:
         """Adds scores to batches from `raylm.inference.batches`."""
@@ -225,12 +212,12 @@ class ScoreStage:
             "rows": lines,
             "failed": failed,
             "completions": len(sequences),
-            "prompt_tokens": sum(len(tokens.input_ids) for tokens in sequences),
+            "prompt_tokens": sum(map(len, sequences)),
             "tokens": 0,
             "seconds": time.monotonic() - start_time,
         }
 
-    def _tokenize_row(self, file: int, raw: RawRow) -> tuple[dict[str, Any], list[TokenSequence] | RowProblem]:
+    def _tokenize_row(self, file: int, raw: RawRow) -> tuple[dict[str, Any], list[list[int]] | RowProblem]:
         """Returns the parsed row, and the tokens of each completion or the problem with the row."""
         row: JsonValue = {}
         try:
@@ -244,12 +231,10 @@ class ScoreStage:
             completions = _parse_generated_row(row) or split_completions(
                 parse_text(raw.text, raw.format, self._files[file], self._role_map)
             )
-            sequences = []
-            for completion in map(self._row_tokenizer.renderer.convert_text_pair, completions):
-                (tokens,) = self._encoder.encode([self._row_tokenizer.renderer.render(completion, file).sequences[-1]])
-                if isinstance(tokens, RowProblem):
-                    raise tokens
-                sequences.append(tokens)
+            model = self._load_model()
+            sequences = [model.encode(completion, file) for completion in completions]
+            if (length := max(map(len, sequences), default=0)) > model.max_seq_len:
+                raise RowProblem(f"has {length} tokens, more than max_seq_len={model.max_seq_len}.")
             assert isinstance(row, dict)  # other rows cannot be parsed
             return row, sequences
         except Exception as error:
@@ -287,7 +272,5 @@ def _parse_generated_row(row: Any) -> list[ParsedRow]:
         raise RowProblem(f"has no completion: {row.get('error', 'no reason given')}")
     prompt = row["messages"] if "messages" in row else row["prompt"]
     history = parse_messages([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt, {})
-    return [
-        ParsedRow("conversation", build_conversation([*history, {"role": "assistant", "content": text or ""}], row))
-        for text in texts
-    ]
+    chats = [build_conversation([*history, {"role": "assistant", "content": text or ""}], row) for text in texts]
+    return [ParsedRow("conversation", chat, has_text_prompt=isinstance(prompt, str)) for chat in chats]

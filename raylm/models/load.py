@@ -181,13 +181,14 @@ def load_model(
     Raises:
         ModelError: The model can't be loaded or doesn't fit the settings.
     """
-    hf_config = load_model_config(config)
+    hf_config = _load_reward_model_config(config) if scores else load_model_config(config)
     text_attention = select_attention(config, hf_config, device, precision=precision)
     attention: str | dict[str, str] = text_attention
     if accepts_images(hf_config):  # a vision tower is not causal
         attention = {"": "sdpa", "text_config": text_attention, "vision_config": "sdpa"}
     options = {"dtype": torch.float32, "device_map": {"": device}, "attn_implementation": attention, **options}
-    model = _load_reward_model(config, **options) if scores else _load_language_model(config, hf_config, **options)
+    load = _load_reward_model if scores else _load_language_model
+    model = load(config, hf_config, **options)
     model.config.use_cache = False
     return model
 
@@ -370,6 +371,15 @@ def load_for_generation(config: ModelConfig, device: torch.device, dtype: torch.
     return model
 
 
+def load_classifier(config: ModelConfig, device: torch.device) -> "PreTrainedModel":
+    """Loads a sequence classifier in its stored dtype, with attention for padded batches."""
+    hf_config = load_model_config(config)
+    hf_config.get_text_config().use_cache = False
+    attention = "eager" if "sdpa" in _find_unsupported_attention(hf_config) else None
+    dtype = read_stored_dtype(config)
+    return _load_reward_model(config, hf_config, dtype=dtype, device_map={"": device}, attn_implementation=attention)
+
+
 @contextlib.contextmanager
 def hide_transformers_warnings() -> Iterator[None]:
     """Hides warnings about harmless quirks in a model's files. raylm's loader raises errors for the real problems."""
@@ -409,11 +419,10 @@ def _load_reward_model_config(config: ModelConfig) -> "PreTrainedConfig":
     return hf_config
 
 
-def _load_reward_model(config: ModelConfig, **options: Any) -> "PreTrainedModel":
+def _load_reward_model(config: ModelConfig, hf_config: "PreTrainedConfig", **options: Any) -> "PreTrainedModel":
     """Loads a reward model. If the files have no score head, it is initialized with zeros, so all scores are equal."""
     from transformers import AutoModelForSequenceClassification
 
-    hf_config = _load_reward_model_config(config)
     with hide_transformers_warnings():  # about the replaced head
         model, missing = _from_pretrained(AutoModelForSequenceClassification, config, config=hf_config, **options)
     if missing == {"score.weight"} and not has_score_head(hf_config.architectures):

@@ -68,7 +68,7 @@ def select_weights_kept_as_stored(model: "PreTrainedModel | PeftModel", precisio
     tables = _list_token_tables(unwrapped)
     needs_fp32: set[nn.Parameter] = set()
     if not unwrapped.get_output_embeddings():
-        needs_fp32.update(unwrapped.score.parameters())
+        needs_fp32.update(set(unwrapped.parameters()) - set(unwrapped.base_model.parameters()))
     for module in unwrapped.modules():
         # FSDP replaces the class of a module, but not its forward pass.
         is_plain_input = module in tables and type(module).forward is nn.Embedding.forward

@@ -1,5 +1,5 @@
-"""Checks and loads every model that raylm runs on packed sequences: the policy, a teacher, a reward model, and the
-models of `raylm score` and `raylm evaluate`. The reference model is the policy with its initial weights.
+"""Checks and loads every model that raylm runs on packed sequences: the policy, a teacher, and the model of `raylm
+evaluate`. The reference model is the policy with its initial weights. reward_scoring.py needs only `check_classifier`.
 
 `check_model_use` runs the checks that need no weights. `load_checked` loads the weights, and checks the outputs after
 a strategy has placed them. The roles differ only in their `ModelUse`, so no role can miss a check.
@@ -35,7 +35,7 @@ from raylm.models.precision import choose_precision, convert_weights, overflows_
 from raylm.models.quantized_layers import disable_input_quantization
 from raylm.models.rope import depends_on_batch
 from raylm.objectives.module import LossModule, PackingError, try_prefix_sharing, verify_model_outputs
-from raylm.objectives.roles import POLICY, TEACHER, ModelUse, make_teacher_use
+from raylm.objectives.roles import POLICY, REWARD_MODEL, TEACHER, ModelUse, make_teacher_use
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedModel
@@ -75,20 +75,25 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
         ModelError: The model can't be loaded, or its head, context length or attention doesn't suit its use.
     """
     config = use.config
-    model_config = _load_config(use)
-    check_quantization(model_config, config.path)
-    check_conversion(config)
-    _check_head(use, model_config)
-    if use.max_seq_len:
-        alternative = (
-            f"extend the context with {use.role.rope_setting}" if use.role.rope_setting else "use another model"
-        )
-        check_max_seq_len(config, model_config, use.max_seq_len, use.role.length_setting, alternative)
+    model_config = _check_config(use)
+    check_num_labels(model_config, config.path)
     check_chunked_attention(model_config, use.forward_tokens)
     check_attention_support(config, model_config)
     if not use.scores:
         folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
         check_generation_config(folder, config.revision, config.path)
+    return model_config
+
+
+def check_classifier(use: ModelUse) -> "PretrainedConfig":
+    """Returns a reward model's Transformers config. Raises ModelError if it's unusable or needs another label."""
+    model_config = _check_config(use)
+    path = use.config.path
+    labels = list(model_config.id2label.values())
+    if use.label not in labels and (use.label or len(labels) > 1):
+        problem = f"has no label {use.label}." if use.label else "is a classifier with several labels."
+        setting = f'"rewards={{path: {path}, label: NAME}}"' if use.role is REWARD_MODEL else "label=NAME"
+        raise ModelError(path, problem, f"Set {setting}, where NAME is the label to reward: {', '.join(labels)}.")
     return model_config
 
 
@@ -156,6 +161,20 @@ def locate_tokenizer(config: ModelConfig) -> TokenizerSource:
     return TokenizerSource(folder, config.path, config.revision, config.trust_remote_code)
 
 
+def _check_config(use: ModelUse) -> "PretrainedConfig":
+    config = use.config
+    model_config = _load_config(use)
+    check_quantization(model_config, config.path)
+    check_conversion(config)
+    _check_head(use, model_config)
+    if use.max_seq_len:
+        alternative = (
+            f"extend the context with {use.role.rope_setting}" if use.role.rope_setting else "use another model"
+        )
+        check_max_seq_len(config, model_config, use.max_seq_len, use.role.length_setting, alternative)
+    return model_config
+
+
 def _load_config(use: ModelUse) -> "PretrainedConfig":
     """Calls `load_model_config`. Its errors name the role's settings instead of the `model` section."""
     try:
@@ -176,7 +195,6 @@ def _check_head(use: ModelUse, model_config: "PretrainedConfig") -> None:
     if use.scores and not is_reward_model and use.role is not POLICY:  # training adds the head to a language model
         remedy = "Train one with objective.name=reward, and use its run directory."
         raise ModelError(path, "has no score head, so it is not a reward model.", remedy)
-    check_num_labels(model_config, path)
 
 
 def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:

@@ -1,74 +1,121 @@
-"""Scores conversations with a reward model, in packed sequences without padding as in training."""
+"""Scores conversations with any Transformers sequence classifier, through its own forward pass on padded batches."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
-import numpy as np
 import torch
+from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
 
-from raylm.data.batching.batch import collate
-from raylm.data.batching.packing import pack_best_fit
+from raylm.config.data import DataConfig
+from raylm.data.formats.parse import ParsedRow
 from raylm.data.schema import RowProblem
-from raylm.data.templates.segments import Segment
-from raylm.data.tokenization.encoder import Encoder, TokenSequence
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.templates.resolve import AUTO, warn_about_unknown_variables
+from raylm.data.tokenization.encoder import Encoder
+from raylm.data.tokenization.source import build_row_tokenizer
 from raylm.errors import explain_non_finite
-from raylm.models.load import load_model_config
-from raylm.models.precision import resolve_precision
+from raylm.models.load import load_classifier
+from raylm.models.precision import convert_weights, look_up_in_fp32, resolve_precision
 from raylm.models.rope import get_max_positions
-from raylm.objectives.load import freeze_model, load_checked
-from raylm.objectives.reward_model import compute_sequence_scores
+from raylm.objectives.load import check_classifier, locate_tokenizer
 from raylm.objectives.roles import MAX_FORWARD_TOKENS, ModelUse
 from raylm.utils.device import autocast
 
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
-
-
-class BoundedEncoder(Encoder):
-    """Rejects conversations that are too long for a reward model to score meaningfully."""
-
-    def __init__(self, tokenizer: "PreTrainedTokenizerBase", max_seq_len: int | None) -> None:
-        """max_seq_len: in tokens; None for no limit."""
-        super().__init__(tokenizer)
-        self._max_seq_len = max_seq_len
-
-    def encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
-        """Returns each row's tokens, or a RowProblem if it's too long or can't be encoded."""
-        return [self._check_length(tokens) for tokens in super().encode(rows)]
-
-    def _check_length(self, tokens: TokenSequence | RowProblem) -> TokenSequence | RowProblem:
-        if isinstance(tokens, TokenSequence) and self._max_seq_len and len(tokens.input_ids) > self._max_seq_len:
-            return RowProblem(f"has {len(tokens.input_ids)} tokens, more than max_seq_len={self._max_seq_len}.")
-        return tokens
+_READS_PADDING = ("canine", "convbert", "fnet", "funnel", "nystromformer", "xlnet", "yoso")
+"""Model types whose scores change with padding, despite the attention mask."""
 
 
 class RewardModel:
-    """A loaded reward model. max_seq_len: its context in tokens, or None if it has no limit."""
+    """A loaded reward model with its tokenizer."""
 
-    def __init__(self, use: ModelUse, device: torch.device, precision: str = "auto") -> None:
-        """Loads and checks the model. Raises ModelError."""
+    def __init__(
+        self,
+        use: ModelUse,
+        data: DataConfig,
+        files: Sequence[SourceFile],
+        device: torch.device,
+        precision: str = "auto",
+    ) -> None:
+        hf_config = check_classifier(use)
+        source = locate_tokenizer(use.config)
+        self.tokenizer = source.load()
+        warn_about_unknown_variables(data.template, self.tokenizer, source.name, data.chat_template_kwargs)
+        self.max_seq_len = use.max_seq_len or get_max_positions(hf_config) or MAX_FORWARD_TOKENS
+        self._has_template = data.template != AUTO or bool(self.tokenizer.chat_template)
+        if self._has_template:
+            self._renderer = build_row_tokenizer(files, data, source, self.tokenizer, text_only=True).renderer
+            self._encoder = Encoder(self.tokenizer)
+        else:  # RoBERTa has more positions than it can use
+            self.max_seq_len = min(self.max_seq_len, self.tokenizer.model_max_length)
+        self._label_index = next((index for index, name in hf_config.id2label.items() if name == use.label), 0)
+        self._pad_id = getattr(hf_config.get_text_config(), "pad_token_id", None)
         self._device = device
-        self._precision = resolve_precision(precision, load_model_config(use.config), device)
+        self._precision = resolve_precision(precision, hf_config, device)
+        self._model = load_classifier(use.config, device).requires_grad_(False)
+        convert_weights(self._model, self._precision)
+        look_up_in_fp32(self._model)
+        for layer in set(self._model.modules()) - set(self._model.base_model.modules()):
+            if isinstance(layer, nn.Linear):
+                layer.register_forward_hook(_recompute_in_fp32)
         self.non_finite_error = explain_non_finite(use.config.path, self._precision, use.role.fp32_setting)
         """What to report if a score is NaN or infinite."""
-        frozen = load_checked(use, device, self._precision, lambda model: freeze_model(model, self._precision))
-        self._module = frozen.module
-        self.max_seq_len = get_max_positions(self._module.model.config)
 
-    def score(self, sequences: Sequence[TokenSequence]) -> list[float]:
-        """Returns the score of each sequence. Sequences of similar length are packed into one forward pass."""
-        scores = [0.0] * len(sequences)
-        lengths = np.array([len(tokens.input_ids) for tokens in sequences], np.int64)
-        capacity = max(MAX_FORWARD_TOKENS, int(lengths.max(initial=0)))
-        for members in pack_best_fit(lengths, capacity):
-            parts = [sequences[index] for index in members]
-            batch = collate([part.input_ids for part in parts], [part.loss_mask for part in parts])
-            with (
-                torch.no_grad(),
-                autocast(self._precision, self._device),
-                self._module.override_objective(compute_sequence_scores),
-            ):
-                batch_scores = self._module(batch.to(self._device)).tolist()
-            for index, score in zip(members, batch_scores, strict=True):
-                scores[index] = score
-        return scores
+    def encode(self, row: ParsedRow, file: int = 0) -> list[int]:
+        """Returns the token IDs of a conversation or text, however long it is.
+
+        Raises:
+            RowProblem: The row is empty, or the chat template rejects it.
+        """
+        if not self._has_template:
+            ids: list[int] = self.tokenizer.encode(_join_texts(row), split_special_tokens=True, verbose=False)
+            if not ids:
+                raise RowProblem("has no text to score.")
+            return ids
+        rendering = self._renderer.render(self._renderer.convert_text_pair(row), file)
+        (tokens,) = self._encoder.encode(rendering.sequences[-1:])
+        if isinstance(tokens, RowProblem):
+            raise tokens
+        return list(tokens.input_ids.tolist())
+
+    def score(self, sequences: Sequence[list[int]]) -> list[float]:
+        """Returns each sequence's score: the model's only output, or the label's probability if it has several."""
+        scores: dict[int, float] = {}
+        capacity = 1 if self._model.config.model_type in _READS_PADDING else MAX_FORWARD_TOKENS
+        waiting = sorted(range(len(sequences)), key=lambda index: -len(sequences[index]))
+        while waiting:
+            batch = waiting[: max(1, capacity // len(sequences[waiting[0]]))]
+            scores.update(zip(batch, self._forward([sequences[index] for index in batch]).tolist(), strict=True))
+            waiting = waiting[len(batch) :]
+        return [scores[index] for index in range(len(sequences))]
+
+    def _forward(self, sequences: Sequence[list[int]]) -> Tensor:
+        hf_config = self._model.config
+        pad_id = self._pad_id
+        if pad_id is None or pad_id < 0:  # decoders score the last token that differs from the padding
+            pad_id = min(set(range(len(sequences) + 1)) - {ids[-1] for ids in sequences})
+            hf_config.get_text_config().pad_token_id = pad_id
+        padded = pad_sequence(list(map(torch.tensor, sequences)), batch_first=True, padding_value=-1).to(self._device)
+        mask = padded >= 0
+        with torch.no_grad(), autocast(self._precision, self._device):
+            logits: Tensor = self._model(input_ids=padded.where(mask, pad_id), attention_mask=mask.long()).logits
+        if hf_config.num_labels == 1 or hf_config.problem_type == "regression":
+            return logits[:, self._label_index]
+        is_multi_label = hf_config.problem_type == "multi_label_classification"
+        return (logits.sigmoid() if is_multi_label else logits.softmax(-1))[:, self._label_index]
+
+
+def _recompute_in_fp32(layer: nn.Linear, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+    """A forward hook for the score head. bf16 would round similar scores into ties."""
+    with torch.autocast(output.device.type, enabled=False):
+        return layer.forward(inputs[0].float())
+
+
+def _join_texts(row: ParsedRow) -> str:
+    """Returns a row as plain text. A completion continues a text prompt, and blank lines separate messages."""
+    if row.has_images or row.kind not in ("text", "text2text", "conversation"):
+        raise RowProblem("is not text, so the reward model can't score it.")
+    if row.kind == "text":
+        return row.text
+    if texts := row.find_prompt_and_completion():
+        return "".join(texts)
+    return "\n\n".join(message["content"] for message in row.fields["messages"] if message.get("content"))

@@ -55,11 +55,13 @@ class ModelUse:
     role: Role
     config: ModelConfig
     max_seq_len: int | None = None
-    """Length of the longest sequence in tokens. None: the caller rejects sequences beyond the model's context."""
+    """Length of the longest sequence in tokens. None: the caller handles sequences beyond the model's context."""
     forward_tokens: int = MAX_FORWARD_TOKENS
     """Number of tokens in a forward pass."""
     scores: bool = False
     """Whether the model runs with a score head in place of the output layer."""
+    label: str | None = None
+    """The classifier's label that gives the score."""
     packs_sequences: bool = True
     """Whether examples share a forward pass, if the model can keep them apart."""
     has_pairs: bool = False
@@ -116,14 +118,14 @@ def make_teacher_use(config: TrainConfig) -> ModelUse:
     return replace(make_policy_use(config), role=TEACHER, config=model_config, kept_rows=kept_rows)
 
 
-def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) -> ModelUse:
-    """Returns the ModelUse for a reward model in `rollout.rewards`. max_seq_len: the longest rollout, in tokens."""
+def make_reward_model_use(source: RewardConfig) -> ModelUse:
+    """Returns the ModelUse for a reward model in `rollout.rewards`."""
     model_config = ModelConfig(path=source.path, revision=source.revision, trust_remote_code=source.trust_remote_code)
-    return ModelUse(REWARD_MODEL, model_config, max_seq_len, max(MAX_FORWARD_TOKENS, max_seq_len or 0), scores=True)
+    return ModelUse(REWARD_MODEL, model_config, scores=True, label=source.label)
 
 
 def make_command_model_use(model_config: ModelConfig, max_seq_len: int | None, *, scores: bool) -> ModelUse:
-    """Returns the ModelUse for `raylm score` (scores=True) or `raylm evaluate`."""
+    """Returns the ModelUse for `raylm evaluate`."""
     forward_tokens = max(MAX_FORWARD_TOKENS, max_seq_len or 0)
     role = COMMAND_REWARD_MODEL if scores else COMMAND_MODEL
     return ModelUse(role, model_config, max_seq_len, forward_tokens, scores=scores, shares_prefixes=not scores)

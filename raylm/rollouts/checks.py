@@ -33,7 +33,7 @@ def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> Agent
     Returns:
         What the import of the agent or environment has shown. It takes seconds, so callers do not repeat it.
     """
-    from raylm.objectives.load import check_model_use
+    from raylm.objectives.load import check_classifier
     from raylm.objectives.roles import make_reward_model_use
 
     if config.replay:
@@ -41,12 +41,14 @@ def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> Agent
     if config.replay and not any(Path(config.replay).glob("rollouts/batch-*")):
         raise ConfigError("rollout.replay", f"{config.replay} has no recorded rollouts.", "Use an online run.")
     for source in config.rewards:
+        if source.is_function and source.label:
+            raise ConfigError("rollout.rewards", f"{source.path} is a function, so it has no labels.", "Remove label.")
         if source.is_function:
             load_function(source.path)
         else:
             use = make_reward_model_use(source)
-            locate_model(use.config.path)  # check_model_use accepts a folder without weights
-            check_model_use(use)
+            locate_model(use.config.path)  # check_classifier accepts a folder without weights
+            check_classifier(use)
     agent_info = inspect_agent(config) if config.is_multi_turn else AgentInfo()
     if needs_rewards and agent_info.lacks_reward and not config.rewards:
         problem = "has no get_reward method and rollout.rewards is not set, so rollouts have no reward."

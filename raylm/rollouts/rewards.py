@@ -14,7 +14,6 @@ import inspect
 import itertools
 import json
 import logging
-import math
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
@@ -24,14 +23,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig, RolloutConfig
-from raylm.data.formats.parse import ParsedRow
-from raylm.data.schema import RowProblem
-from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
-from raylm.data.tokenization.encoder import TokenSequence
-from raylm.data.tokenization.source import build_row_tokenizer
 from raylm.errors import RaylmError, first_line
 from raylm.rollouts.agents.runner import AgentOutcome
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
@@ -41,6 +34,8 @@ from raylm.user_code.imports import describe_error, load_function
 if TYPE_CHECKING:
     from ray import ObjectRef
     from ray.actor import ActorHandle
+
+    from raylm.rollouts.model_scorer import ModelScorer
 
 logger = logging.getLogger(__name__)
 
@@ -116,7 +111,7 @@ class FunctionScorer:
         row: Mapping[str, Any] = json.loads(group.row)
         prompt = row["prompt"]
         count = len(group.completions)
-        completions = _to_turns(group.completions) if isinstance(prompt, list) else list(group.completions)
+        completions = to_turns(group.completions) if isinstance(prompt, list) else list(group.completions)
         arguments: dict[str, Any] = {key: [value] * count for key, value in row["columns"].items()}
         arguments |= {"prompts": [prompt] * count, "completions": completions}
         if group.token_ids is not None:
@@ -124,7 +119,7 @@ class FunctionScorer:
         if state is not None:
             arguments["trainer_state"] = state
         if self._names is None or "final_answers" in self._names:
-            last_turns = [_remove_reasoning(turns, self._markers)[-1] for turns in _to_turns(group.completions)]
+            last_turns = [remove_reasoning(turns, self._markers)[-1] for turns in to_turns(group.completions)]
             arguments.setdefault("final_answers", [turn["content"] for turn in last_turns])
         if self._names is not None:
             arguments = {key: value for key, value in arguments.items() if key in self._names}
@@ -132,12 +127,12 @@ class FunctionScorer:
         return self._loop.run(values) if inspect.iscoroutine(values) else values
 
 
-def _to_turns(completions: Completions) -> list[list[dict[str, Any]]]:
+def to_turns(completions: Completions) -> list[list[dict[str, Any]]]:
     """Returns the messages of each completion."""
     return [[{"role": "assistant", "content": item}] if isinstance(item, str) else item for item in completions]
 
 
-def _remove_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[ReasoningMarkers]) -> list[dict[str, Any]]:
+def remove_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[ReasoningMarkers]) -> list[dict[str, Any]]:
     """Returns the messages without the model's thinking."""
     messages = [dict(turn) for turn in turns]
     for message in messages:
@@ -146,57 +141,10 @@ def _remove_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[Reas
     return messages
 
 
-class ModelScorer:
-    """Scores completions with a reward model. Runs in a Ray actor."""
-
-    def __init__(self, config: RewardConfig, markers: Sequence[ReasoningMarkers] = (), *, use_gpu: bool) -> None:
-        import torch
-
-        from raylm.objectives.load import locate_tokenizer
-        from raylm.objectives.reward_scoring import BoundedEncoder, RewardModel
-        from raylm.objectives.roles import make_reward_model_use
-
-        path = config.path
-        use = make_reward_model_use(config)
-        source = locate_tokenizer(use.config)
-        tokenizer = source.load()
-        data = DataConfig(train=(SourceConfig(path=path),))
-        files = [SourceFile(path)]
-        self._rows = build_row_tokenizer(files, data, source, tokenizer, text_only=True, allow_fallback=False)
-        self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
-        self._encoder = BoundedEncoder(tokenizer, self._model.max_seq_len)
-        self._markers = markers
-
-    def score(self, group: RolloutGroup, state: TrainerState | None = None) -> list[Score]:
-        """Returns the score of each completion of a prompt. Fails for those that are too long for the model."""
-        row = json.loads(group.row)
-        prompt = row["prompt"]
-        messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
-        template_input = row.get("template_input", {"messages": messages})
-        encoded: list[TokenSequence | RowProblem] = []
-        for turns in _to_turns(group.completions):
-            conversation = {
-                **template_input,
-                "messages": [*template_input["messages"], *_remove_reasoning(turns, self._markers)],
-            }
-            rendering = self._rows.renderer.render(ParsedRow("conversation", conversation), 0)
-            encoded += self._encoder.encode(rendering.sequences[-1:])
-        rewards = iter(self._model.score([sequence for sequence in encoded if isinstance(sequence, TokenSequence)]))
-        diverged = Score(Status.DIVERGED, problem=str(self._model.non_finite_error).rstrip("."))
-        scores = []
-        for sequence in encoded:
-            if isinstance(sequence, TokenSequence):
-                reward = next(rewards)
-                scores.append(read_score(reward) if math.isfinite(reward) else diverged)
-            else:
-                scores.append(Score(Status.FAILED, problem=str(sequence).rstrip(".")))
-        return scores
-
-
 class _ScorerActor:
     """A scorer in a Ray actor. It is not loaded in `__init__`, because Ray keeps only the text of an error there."""
 
-    _scorer: FunctionScorer | ModelScorer
+    _scorer: "FunctionScorer | ModelScorer"
 
     def load(self, source: RewardConfig, markers: Sequence[ReasoningMarkers], run_dir: Path | None) -> str:
         """Returns why the source cannot be loaded, or an empty text."""
@@ -206,6 +154,8 @@ class _ScorerActor:
             if source.is_function:
                 self._scorer = FunctionScorer(source.path, markers)
             else:
+                from raylm.rollouts.model_scorer import ModelScorer
+
                 self._scorer = ModelScorer(source, markers, use_gpu=source.num_gpus > 0)
         except RaylmError as error:
             return f"failed in its process: {error.problem} {error.remedy}".rstrip(". ")

@@ -9,6 +9,7 @@ import torch
 from transformers import AutoModelForSequenceClassification
 
 import raylm
+from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.serving import ModelArgs
 from raylm.config.shared import ModelConfig
@@ -68,7 +69,10 @@ def run_on_a_t4(rank: int, world_size: int, folder: Path) -> None:
         LocalScorer(config, []).load(config, needs_chat=False)
 
     def score(model: str, precision: str) -> None:
-        RewardModel(make_command_model_use(reward_models[model], None, scores=True), GPU, precision)
+        use = make_command_model_use(reward_models[model], None, scores=True)
+        scorer = RewardModel(use, DataConfig(train="none"), [], GPU, precision)
+        if not torch.tensor(scorer.score([list(range(5, 25))])).isfinite().all():
+            raise scorer.non_finite_error
 
     t4 = mock.patch.multiple(torch.cuda, is_bf16_supported=lambda **_: False, get_device_capability=lambda *_: (7, 5))
     with pretended_gpu(), t4:

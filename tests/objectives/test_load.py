@@ -14,12 +14,13 @@ from raylm.config.rollout import RewardConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.inference.score import ScoreStage, check_scoring
+from raylm.inference.score import ScoreStage, _check_model, check_scoring
 from raylm.models.load import load_model
 from raylm.objectives.build import make_module
 from raylm.objectives.load import freeze_model, load_checked
 from raylm.objectives.roles import make_policy_use
-from raylm.rollouts.rewards import ModelScorer, RolloutGroup
+from raylm.rollouts.model_scorer import ModelScorer
+from raylm.rollouts.rewards import RolloutGroup
 from raylm.training.checks.run import check_run
 from tests.support.conversations import PAIRS, write_conversations
 from tests.support.families import build_family
@@ -82,7 +83,7 @@ def distill(model: Path, teacher: Path | str, run_dir: Path, *settings: str) -> 
     return next(float(line["train/loss"]) for line in lines if "train/loss" in line)
 
 
-@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize("role", ["policy", "teacher"])
 @pytest.mark.parametrize(
     ("entries", "message"),
     [
@@ -109,9 +110,17 @@ def test_the_head_must_fit_the_role(check: Check, tiny_model_dir: Path, tmp_path
         check("teacher", build_model(tmp_path / "scorer", "reward"))
     with pytest.raises(ModelError, match="is not a reward model"):
         check("reward", tiny_model_dir)
-    labels = {"id2label": {0: "good", 1: "bad"}, "label2id": {"good": 0, "bad": 1}}
-    with pytest.raises(ModelError, match="is a classifier with 2 labels"):
-        check("reward", build_model(tmp_path / "classifier", "reward", **labels))
+
+
+def test_a_reward_model_needs_a_label_and_readable_weights_but_no_long_context(check: Check, tmp_path: Path) -> None:
+    model = build_model(tmp_path / "short", "reward", id2label={0: "good", 1: "bad"}, max_position_embeddings=32)
+    check("reward", f"{{path: {model}, label: good}}")
+    for source in (model, f"{{path: {model}, label: god}}"):
+        with pytest.raises(ModelError, match="good, bad") as raised:
+            check("reward", source)
+        assert raised.value.where == str(model)
+    with pytest.raises(ModelError, match="quantized"):
+        check("reward", build_model(tmp_path / "mlx", "reward", quantization={"bits": 4}))
 
 
 def test_unsupported_attention_is_refused_before_the_start(check: Check, tmp_path: Path) -> None:
@@ -163,12 +172,6 @@ def test_pairs_are_refused_if_the_model_cannot_keep_their_sides_apart(tmp_path: 
         run_in_process(config, PairRows())
 
 
-def test_a_reward_model_does_not_rate_conversations_beyond_its_context(tmp_path: Path) -> None:
-    scorer = ModelScorer(RewardConfig(path=str(build_model(tmp_path, "reward"))), use_gpu=False)
-    short, long = scorer.score(RolloutGroup(PROMPT, ["yes", "z" * 300]), None)
-    assert (short.status, long.status) == ("scored", "failed")
-
-
 @pytest.fixture
 def custom_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Path]:
     """Returns a function that saves a model with its own code for a role."""
@@ -214,7 +217,7 @@ def test_evaluate_and_score_run_a_models_code_only_with_permission(
     assert custom == pytest.approx(base)
     config = load_config(ScoreConfig, {"model": str(custom_model("reward")), "data": data, "trust_remote_code": True})
     check_scoring(config)
-    ScoreStage(config, config.model, 64, [], use_gpu=False)._load_model()
+    ScoreStage(config, _check_model(config), [], use_gpu=False)._load_model()
 
 
 def test_teacher_and_reward_model_have_their_own_revisions(

@@ -14,7 +14,7 @@ from raylm.models.rope import build_rope_overrides
 from raylm.models.template_defaults import find_default_system, remove_defaults
 from raylm.objectives.balancing import check_balancing
 from raylm.objectives.load import check_model_use, locate_tokenizer
-from raylm.objectives.roles import make_policy_use, make_reward_model_use, make_teacher_use
+from raylm.objectives.roles import make_policy_use, make_teacher_use
 from raylm.training.checks.end_tokens import find_learned_end_ids, warn_about_untrained_end_tokens
 from raylm.training.checks.method import check_method
 
@@ -30,7 +30,7 @@ def check_models(config: TrainConfig) -> "PretrainedConfig":
     Doesn't read weights or tokenizers.
 
     Raises:
-        RaylmError: The policy or a reward model is incompatible with the run.
+        RaylmError: The policy is incompatible with the run.
     """
     model_config = check_model_use(make_policy_use(config))
     if config.training.sequence_parallel_size > 1:
@@ -38,12 +38,8 @@ def check_models(config: TrainConfig) -> "PretrainedConfig":
     if config.loss.router_aux_loss_coef:
         check_balancing(build_meta_model(config.model, model_config), config.model.path)
     check_method(config, model_config)
-    if config.rollout:
-        if config.model.rope:
-            build_rope_overrides(model_config)  # raises ConfigError if the engines cannot have the same positions
-        for source in config.rollout.rewards:
-            if not source.is_function:
-                check_model_use(make_reward_model_use(source, config.max_seq_len))
+    if config.rollout and config.model.rope:
+        build_rope_overrides(model_config)  # raises ConfigError if the engines cannot have the same positions
     return model_config
 
 

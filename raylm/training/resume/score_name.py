@@ -62,8 +62,8 @@ def _digest_scoring(resolved: ResolvedRun) -> str:
     if config.rollout and _scores_rollouts(config):
         rollout = config.rollout
         code = {setting: digest for setting, digest in resolved.code.items() if setting.startswith("rollout.")}
-        weights = [source.weight for source in rollout.rewards]
-        return compute_key(code, weights, rollout.max_tokens, rollout.max_turns)
+        sources = [(source.weight, source.label) for source in rollout.rewards]
+        return compute_key(code, sources, rollout.max_tokens, rollout.max_turns)
     return resolved.code.get("objective.function", "")
 
 
