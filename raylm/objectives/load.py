@@ -92,8 +92,8 @@ def check_classifier(use: ModelUse) -> "PretrainedConfig":
     labels = list(model_config.id2label.values())
     if use.label not in labels and (use.label or len(labels) > 1):
         problem = f"has no label {use.label}." if use.label else "is a classifier with several labels."
-        setting = f'"rewards={{path: {path}, label: NAME}}"' if use.role is REWARD_MODEL else "label=NAME"
-        raise ModelError(path, problem, f"Set {setting}, where NAME is the label to reward: {', '.join(labels)}.")
+        fix = f"Write it as rewards.path={path} rewards.label=NAME" if use.role is REWARD_MODEL else "Set label=NAME"
+        raise ModelError(path, problem, f"{fix}, where NAME is the label to reward: {', '.join(labels)}.")
     return model_config
 
 
