@@ -26,6 +26,8 @@ class ScoreConfig(ActorPlacementConfig):
     """Branch, tag or commit on the Hub."""
     columns: ColumnNames = {}
     """Column mapping for every dataset in `data`, as in `columns.prompt=NAME`."""
+    label: str | None = None
+    """For a classifier with several labels, the one whose probability is the score, such as POSITIVE."""
     data: Sources = Field(min_length=1)
     """Datasets to score, specified like `data.train`. Output from `raylm generate` works too."""
     output: Location = "scores.jsonl"

@@ -99,9 +99,7 @@ def test_a_failed_stream_can_be_retried_and_shows_no_signature(hub: FakeHub, mon
     hub.commit({"a.parquet": FORMATS["a.parquet"][0]})
     _set_free_bytes(monkeypatch, 0)
     hub.is_cdn_down = True
-    (row,) = read("hf://org/rows")
-    assert row.problem == "cannot be read: the Hub returned 410."
-    assert row.unread
+    assert stopped_by("hf://org/rows") == "hf://org/rows/a.parquet: cannot be read: the Hub returned 410."
     hub.is_cdn_down = False
     hub.failures["cdn"] = 503
     assert values_of(read("hf://org/rows")) == ROWS
@@ -240,7 +238,7 @@ def test_streaming_takes_one_request_per_row_group(
     _set_free_bytes(monkeypatch, len(content))
     source = make_piece_source(tmp_path, "hf://org/rows", piece_bytes=2**18)
     pieces = source.list_pieces()
-    assert hub.requests["cdn"] <= 6
+    assert hub.requests["cdn"] <= 8, "the footer, and the sample that decides the columns"
     hub.requests.clear()
     rows = []
     for piece in pieces:

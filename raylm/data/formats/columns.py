@@ -153,7 +153,8 @@ def _is_turn(prompt: str, response: str, rows: Rows, *, is_in_order: bool) -> bo
         return False
     names_prompt = _read_role(prompt) in (PROMPT, CONTEXT)
     if _read_role(response) in (COMPLETION, REASONING):
-        return names_prompt or (_read_role(prompt) == OTHER and (is_in_order or read_name(response).is_clear))
+        is_clear = read_name(response).is_clear or fold_name(response) in LABEL_COLUMNS
+        return names_prompt or (_read_role(prompt) == OTHER and (is_in_order or is_clear))
     is_unnamed = _read_role(response) == OTHER and not read_name(response).is_short_metadata
     return names_prompt and is_in_order and is_unnamed and _has_content(prompt, rows) and _is_words(values[response])
 
@@ -184,7 +185,7 @@ def _suggest_classification(rows: Rows, values: Mapping[str, Any]) -> dict[str, 
 def _find_longest_values(rows: Rows) -> dict[str, Any]:
     """Returns the longest value of each column, apart from images, with JSON texts of messages parsed."""
     values: dict[str, Any] = {}
-    for name in dict.fromkeys(name for row in rows for name in row if fold_name(name) not in IMAGE_KEYS):
+    for name in (name for name in list_columns(rows) if fold_name(name) not in IMAGE_KEYS):
         longest = max(_collect_values(name, rows), key=lambda value: len(str(value)), default="")
         container = parse_container(longest)
         if is_messages(container) or read_name(name).part == HISTORY:

@@ -140,6 +140,8 @@ def select_sampled_files(files: Sequence[SourceFile]) -> list[SourceFile]:
 
 
 def _is_sampled(file: SourceFile, position: int) -> bool:
+    if get_scheme(file.path) == HUB_SCHEME:  # a split's shards share their columns, and reading one downloads it
+        return position == 0
     return position < _MAX_REMOTE_SAMPLES or not get_scheme(file.path)
 
 

@@ -95,8 +95,8 @@ def test_only_an_environment_with_reset_gets_columns(tokenizer: Any, tmp_path: P
 @pytest.mark.parametrize(
     "row",
     [
-        {"user": QUESTION, "model": ANSWER},
-        {"question": QUESTION, "answer_key": ANSWER},
+        {"user": QUESTION, "model": ANSWER, "hint": HINT},
+        {"question": QUESTION, "answer_key": ANSWER, "hint": HINT},
         {**PAIR, "patient_info": LONG},
         {**PAIR, "web_page": LONG},
         {**PAIR, "page_content": CONTEXT},

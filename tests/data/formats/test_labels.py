@@ -14,8 +14,7 @@ OPTIONS = ["lead", "granite", "cork", "gold"]
     ("row", "label"),
     [
         ({"text": QUESTION, "category": "card_arrival"}, "card_arrival"),
-        ({"text": QUESTION, "label": "tide"}, "tide"),
-        ({"label": 0, "text": "Hi"}, "0"),
+        ({"class": 0, "text": "Hi"}, "0"),
         ({"Abteilung": "Hafen", "text": QUESTION}, "Hafen"),
         ({"text": QUESTION, "is_spam": 1}, "1"),
         ({"text": QUESTION, "score": 4}, "4"),

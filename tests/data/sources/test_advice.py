@@ -134,9 +134,9 @@ def test_advice_brings_all_content_and_no_metadata_to_the_model(row: Row, tokeni
 
 
 def test_advice_for_a_python_object_is_python_and_does_not_name_its_copy(tokenizer: Any, tmp_path: Path) -> None:
-    copy = str(save_object([{"customer": QUESTION, "reply": ANSWER}], tmp_path))
+    copy = str(save_object([{"frage": QUESTION, "antwort": ANSWER}], tmp_path))
     advice = advice_for({"path": copy, "weight": 2}, tokenizer)
-    assert advice == "{'path': YOUR_DATA, 'weight': 2.0, 'columns': {'prompt': 'customer', 'response': 'reply'}}"
+    assert advice == "{'path': YOUR_DATA, 'weight': 2.0, 'columns': {'prompt': 'frage', 'response': 'antwort'}}"
 
 
 @pytest.mark.parametrize(
@@ -265,7 +265,7 @@ def test_metadata_and_copies_do_not_stop_a_run(row: Row, tokenizer: Any, tmp_pat
     [
         {"instruction": "Translate.", "source": "tide", "target": "Flut"},
         {"user": "wet?", "context": "It rains.", "assistant": "surely"},
-        {"sum": "17+4", "target": "21"},
+        {"sum": "17+4", "target": "21", "instruction": "Add."},
         {"question": "Sum?", "chain_of_thought": "17 + 4 = 21", "answer": 21},
     ],
     ids=name_of,
@@ -283,14 +283,14 @@ def test_a_few_long_values_are_not_content(tokenizer: Any, tmp_path: Path) -> No
 
 
 def test_text_without_spaces_is_content(tokenizer: Any, tmp_path: Path) -> None:
-    path = write(tmp_path / "a.jsonl", [{"text": "满潮是几点", "label": "今天的满潮在中午十二点左右"}])
-    assert advice_for(path, tokenizer).endswith("columns: {prompt: text, response: label}}")
+    path = write(tmp_path / "a.jsonl", [{"text": "满潮是几点", "回答": "今天的满潮在中午十二点左右"}])
+    assert advice_for(path, tokenizer).endswith("columns: {prompt: text, response: 回答}}")
 
 
 @pytest.mark.parametrize("setting", ["format: text", "columns: {text: text}"])
 def test_the_user_can_decide_to_ignore_a_column(setting: str, tokenizer: Any, tmp_path: Path) -> None:
-    path = write(tmp_path / "a.jsonl", [{"text": QUESTION, "label": ANSWER}])
-    with pytest.raises(DataError, match=r"line 1: .* does not use the column label, .* set `format: text`"):
+    path = write(tmp_path / "a.jsonl", [{"text": QUESTION, "antwort": ANSWER}])
+    with pytest.raises(DataError, match=r"line 1: .* does not use the column antwort, .* set `format: text`"):
         train_on(path, tokenizer)
     assert texts_of(train_on(f"{{path: {path}, {setting}}}", tokenizer)) == {QUESTION}
 
@@ -330,15 +330,15 @@ def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> No
 
     code = "def named(completions, rubric): ...\ndef every(completions, **columns): ...\ndef plain(completions): ...\n"
     (tmp_path / "column_rewards.py").write_text(code)
-    path = write(tmp_path / "a.jsonl", [{"prompt": QUESTION, "rubric": THOUGHT, "solution": ANSWER}])
+    path = write(tmp_path / "a.jsonl", [{"question": QUESTION, "rubric": THOUGHT, "solution": ANSWER}])
 
     def use_of(function: str) -> PromptUse:
         return find_prompt_use(RolloutConfig.model_validate({"rewards": f"{tmp_path}/column_rewards.py:{function}"}))
 
     assert train_on(path, tokenizer, use_of("named")) == train_on(path, tokenizer, use_of("every"))
-    with pytest.raises(DataError, match="format prompt_response does not use the column rubric,"):
+    with pytest.raises(DataError, match="format question_answer does not use the column rubric,"):
         train_on(path, tokenizer, use_of("plain"))
-    assert train_on(f"{{path: {path}, format: prompt_response}}", tokenizer, NO_REWARDS)
+    assert train_on(f"{{path: {path}, format: question_answer}}", tokenizer, NO_REWARDS)
 
 
 def test_the_first_rows_stop_a_run_before_it_starts(tmp_path: Path) -> None:
@@ -353,7 +353,7 @@ def test_the_first_rows_stop_a_run_before_it_starts(tmp_path: Path) -> None:
 def test_data_commands_stop_and_accept_their_advice(
     command: str, tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    path = write(tmp_path / "a.jsonl", [{"text": QUESTION, "label": ANSWER}])
+    path = write(tmp_path / "a.jsonl", [{"text": QUESTION, "antwort": ANSWER}])
     argument = str(tmp_path / "b.jsonl") if command == "convert" else f"model={tiny_model_dir}"
     option = [] if command == "convert" else ["--data"]
     assert main(["data", command, *option, str(path), argument]) == 2

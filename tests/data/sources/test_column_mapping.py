@@ -44,6 +44,7 @@ def write_table(folder: Path, header: str, cells: str) -> Path:
         ("source,target", "q,a"),
         ("question,sql", "q,a"),
         ("Text,Summary", "q,a"),
+        ("label,text", "a,q"),
         (",Unnamed: 0,Context,Response", "n,n,q,a"),
         ("ticket_id,customer_message,agent_reply,notes", "T-1,q,a,"),
         ("序号,Answer,问题", "n,a,q"),

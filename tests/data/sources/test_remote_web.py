@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raylm.data.sources.files import fingerprint_file
+from raylm.data.sources.readers import read_rows
 from raylm.errors import DataError
 from tests.data.remote_support import FORMATS, LINES, ROWS, SECRET, read, stopped_by, values_of
 from tests.data.support import make_piece_source
@@ -84,7 +85,8 @@ def test_a_server_that_cuts_off_is_an_error(web: Any, name: str) -> None:
     address, handler = web
     handler.files[name] = FORMATS[name][0]
     handler.cut.add(name)
-    rows = read(f"{address}/{name}")
+    assert stopped_by(f"{address}/{name}").startswith(f"{address}/{name}: ")
+    rows = list(read_rows(f"{address}/{name}"))
     assert rows[-1].index == -1
     assert rows[-1].problem == "cannot be read: the server closed the connection in the middle of the file."
 
@@ -108,8 +110,8 @@ def test_what_could_not_be_read_is_not_cached(web: Any, tmp_path: Path) -> None:
     address, handler = web
     handler.files["a.jsonl"] = b"{\n" + LINES
     handler.headers_of["a.jsonl"] = {"ETag": "1"}
-    handler.cut.add("a.jsonl")
     source = make_piece_source(tmp_path, f"{address}/a.jsonl?token={SECRET}", on_bad_row="quarantine")
+    handler.cut.add("a.jsonl")
     with pytest.raises(DataError, match=r"a\.jsonl: cannot be read: the server closed the connection"):
         source.list_pieces()
     assert not source.is_quick()

@@ -51,7 +51,7 @@ def test_columns_and_objective_are_suggested(api: Api) -> None:
 
 @pytest.mark.parametrize(
     ("header", "roles"),
-    [("text,label", ["prompt", "response"]), ("question,answer", ["prompt", "response"]), ("text,source", ["text"])],
+    [("text,label", ["prompt", "response"]), ("Question, Answer", ["prompt", "response"]), ("text,source", ["text"])],
 )
 def test_a_table_shows_the_roles_of_its_columns(api: Api, header: str, roles: list[str]) -> None:
     file_id = api.upload(f"{header},,\nI lost my key.,Repair,,\n,,,\n", "a.csv")
@@ -63,7 +63,7 @@ def test_a_table_shows_the_roles_of_its_columns(api: Api, header: str, roles: li
 @pytest.mark.parametrize(
     ("table", "advice"),
     [
-        ("text,label\nI lost my key.,Repair\n", "the role you choose"),
+        ("text,category\nI lost my key.,Repair\n", "the role you choose"),
         ("prompt,response\na\n", "Only the command line can set data.on_bad_row"),
     ],
 )
