@@ -148,6 +148,29 @@ class Demand:
         return {name: amount for name, amount in {**self.resources, **self.placement.resources}.items() if amount}
 
 
+@dataclass(frozen=True, slots=True)
+class GpuAddress:
+    """One GPU in a cluster. device: its entry in CUDA_VISIBLE_DEVICES."""
+
+    node_id: str
+    device: str
+
+    def to_options(self, variables: Mapping[str, str]) -> dict[str, Any]:
+        """Returns the options for an actor with these environment variables that uses the GPU without reserving it."""
+        visible = {"CUDA_VISIBLE_DEVICES": self.device, "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES": "1"}
+        return {
+            "label_selector": {"ray.io/node-id": self.node_id},
+            "runtime_env": {"env_vars": {**variables, **visible}},
+        }
+
+
+def locate_own_gpu() -> GpuAddress:
+    """Returns the GPU that Ray has assigned to this actor."""
+    import ray
+
+    return GpuAddress(ray.get_runtime_context().get_node_id(), str(ray.get_gpu_ids()[0]))
+
+
 def list_nodes() -> list[Node]:
     """Returns the connected cluster's live nodes."""
     import ray

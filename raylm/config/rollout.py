@@ -2,7 +2,7 @@
 
 import os
 import shlex
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, field_validator
 
@@ -100,8 +100,9 @@ class RolloutConfig(ActorPlacementConfig):
     max_staleness: int = Field(default=0, ge=0)
     """Number of batches to generate ahead while earlier ones train. This saves time when engines and workers have
     separate GPUs, but makes rollouts off-policy by that many batches, which only policy gradients correct for."""
-    num_engines: int = Field(default=1, ge=1)
-    """Number of vLLM engines."""
+    num_engines: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
+    """Number of vLLM engines. `auto`: one on each worker's GPU, or a single engine on CPUs or if it needs its own GPUs
+    (docs/online-training.md). With a number, the engines get their own GPUs if there are enough."""
     engine: Annotated[dict[str, Any], Mark.ENGINE, Mark.ALLOWS_CODE] = {}
     """Extra vLLM engine arguments, such as {tensor_parallel_size: 2}."""
     reward_timeout_s: float = Field(default=60.0, gt=0)
@@ -113,6 +114,11 @@ class RolloutConfig(ActorPlacementConfig):
     replay: Annotated[LocalPath | None, Mark.PATH] = None
     """Train on the rollouts recorded in this run directory instead of generating new ones. No engine starts unless
     `data.eval` needs one."""
+
+    @property
+    def min_engines(self) -> int:
+        """Number of engines, unless `auto` starts one for each worker."""
+        return 1 if self.num_engines == "auto" else self.num_engines
 
     @property
     def is_multi_turn(self) -> bool:

@@ -21,9 +21,11 @@ from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import count_rows
 from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.tokenization.piece_tokenizer import PromptOptions, choose_row_tokenizer
+from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset
 from raylm.storage.filesystem import WEB_SCHEMES, get_scheme
@@ -93,12 +95,18 @@ class _FileSample:
 
 
 def estimate_dataset(
-    sources: Sequence[SourceConfig], config: DataConfig, tokenizer_source: TokenizerSource, *, where: str
+    sources: Sequence[SourceConfig],
+    config: DataConfig,
+    tokenizer_source: TokenizerSource,
+    *,
+    where: str,
+    prompts: PromptOptions | None = None,
 ) -> DatasetEstimate:
     """Estimates datasets, and rejects the same rows as a run.
 
     Args:
         where: `data.train` or `data.eval`, for messages.
+        prompts: Reads the rows as prompts.
 
     Raises:
         DataError: The data can't be read or used.
@@ -111,12 +119,19 @@ def estimate_dataset(
         scratch = Path(folder)
         if PieceSource(tuple(files), config, scratch).is_quick():
             dataset = open_dataset(
-                sources, files, config, tokenizer_source, scratch=scratch, in_one_window=where == "data.eval"
+                sources,
+                files,
+                config,
+                tokenizer_source,
+                scratch=scratch,
+                in_one_window=where == "data.eval",
+                prompts=prompts,
             )
             reader = WindowReader(dataset, "raylm-plan")
             if reader.is_quick(0):
                 return _estimate_from_window(reader, dataset, config, where=where)
-    sample = _sample_files(files, config, build_row_tokenizer(files, config, tokenizer_source))
+    row_tokenizer = choose_row_tokenizer(files, config, tokenizer_source, tokenizer_source.load(), prompts)
+    sample = _sample_files(files, config, row_tokenizer)
     return _estimate_from_sample(sample, sources, files, config, where=where)
 
 
@@ -186,7 +201,9 @@ def _thin_out(table: TokenTable, counts: np.ndarray) -> TokenTable:
     return table.take(draws * counts.max(initial=0) < counts)
 
 
-def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer: RowTokenizer) -> _FileSample:
+def _sample_files(
+    files: Sequence[SourceFile], config: DataConfig, row_tokenizer: RowTokenizer | PromptReader
+) -> _FileSample:
     """Tokenizes the first rows of each file, and estimates how much larger the file is."""
     sample_rows = max(8, min(SAMPLE_ROWS, 32 * SAMPLE_ROWS // len(files)))
     source_of_file = np.array([file.source for file in files])

@@ -29,6 +29,8 @@ GPU_ENVIRONMENT = {
 }
 VLLM_GPU_SHARE = 0.92
 """vLLM's default for `gpu_memory_utilization`."""
+ROLLOUT_GPU_SHARE = 0.9
+"""How much of its part of a GPU an engine takes in online training."""
 CUDA_BYTES = 2**30
 """Room for the CUDA context and NCCL's buffers, which an engine creates before it checks the free memory."""
 

@@ -5,8 +5,8 @@ It's only an estimate, so a model that seems too large gets a warning, and vLLM 
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, Self
 
 from raylm.cluster.hardware import Hardware
 from raylm.config.engine import PARALLEL_SIZES, spans_nodes
@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 _SIZES = (1, 2, 4, 8, 16, 32, 64)
 """vLLM pads the vocabulary to a multiple of 64, so other sizes rarely divide it."""
-_ACTIVATION_SHARE = 0.05
+ACTIVATION_SHARE = 0.05
 """Share of a GPU for activations and CUDA graphs. vLLM's default batches grow with the GPU."""
 
 
@@ -30,6 +30,11 @@ class EngineNeeds:
     models: tuple[ModelFootprint, ...]
     gpu_memory_utilization: float = VLLM_GPU_SHARE
     kv_cache_memory_bytes: int = 0
+
+    def apply_limits(self, arguments: Mapping[str, Any]) -> Self:
+        """Returns a copy with the limits in an engine's arguments. Text, such as `4G`, is left to vLLM's parser."""
+        keys = ("gpu_memory_utilization", "kv_cache_memory_bytes")
+        return replace(self, **{key: arguments[key] for key in keys if isinstance(arguments.get(key), int | float)})
 
     def can_split(self, size: int) -> bool:
         """Returns whether vLLM accepts this size, which a draft model shares with its target."""
@@ -88,7 +93,7 @@ def plan_split(
         return Split(1, needs)
     nodes = [sum(hardware.total_gpus)] if spans_nodes(arguments) else hardware.total_gpus
     sizes = _list_sizes(needs, nodes, 1 if hardware.can_grow else num_replicas, max_gpus)
-    share = needs.gpu_memory_utilization - _ACTIVATION_SHARE
+    share = needs.gpu_memory_utilization - ACTIVATION_SHARE
     room = max(0, hardware.gpu.memory_bytes * share - CUDA_BYTES)
     # If another program has filled one GPU, taking more of them only makes it likelier to get that one.
     limits = (room, hardware.gpu.idle_bytes * share - CUDA_BYTES)
@@ -120,7 +125,4 @@ def _read_needs(folder: str, arguments: Mapping[str, Any], *, has_bf16: bool) ->
     if isinstance(speculation, Mapping) and speculation.get("model"):
         shared = {key: arguments.get(key) for key in ("dtype", "kv_cache_dtype", "max_model_len")}
         draft = read_footprint(speculation["model"], {**shared, **speculation}, has_bf16=has_bf16)
-    # Values that are text, such as `4G`, are left to vLLM's parser.
-    keys = ("gpu_memory_utilization", "kv_cache_memory_bytes")
-    limits = {key: arguments[key] for key in keys if isinstance(arguments.get(key), int | float)}
-    return EngineNeeds((target, draft) if draft else (target,), **limits)
+    return EngineNeeds((target, draft) if draft else (target,)).apply_limits(arguments)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
 from raylm.cluster.connection import get_results, uses_local_ray
+from raylm.cluster.placement import GpuAddress
 from raylm.config.engine import count_engine_gpus
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
@@ -19,7 +20,7 @@ from raylm.data.sources.readers import format_position
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompts import collect_end_token_ids
-from raylm.engines.defaults import fit_gpu_share
+from raylm.engines.defaults import ROLLOUT_GPU_SHARE, fit_gpu_share
 from raylm.engines.generation.protocol import derive_seed
 from raylm.engines.vllm_engine import (
     check_vllm,
@@ -45,7 +46,6 @@ logger = logging.getLogger(__name__)
 _CPU_CACHE_GIB = 1.0
 _MAX_CONCURRENCY = 100_000
 """Maximum number of concurrent requests to an engine. vLLM queues them."""
-_GPU_MEMORY = 0.9
 _CPU_BLOCK_SIZE = 32
 """Tokens per block of the prefix cache. vLLM's default on CPUs is 128, so shorter prompts would not be shared."""
 
@@ -108,12 +108,16 @@ class RolloutRequest(NamedTuple):
     num_generations: int
 
 
-def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path) -> "list[ActorHandle]":
+def start_engines(
+    config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path, worker_gpus: Sequence[GpuAddress] = ()
+) -> "list[ActorHandle]":
     """Starts the run's engines as Ray actors that exit with this process.
 
     Args:
         gpu_fraction: Fraction of a GPU for each engine; below 1 if it is colocated with a worker.
         run_dir: Gets their warnings.
+        worker_gpus: The GPUs that they share with workers. Each engine is pinned to one and reserves nothing, because
+            Ray could assign a fraction of any GPU, such as another engine's or another run's.
     """
     import ray
 
@@ -126,7 +130,7 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
         environment["OMP_WAIT_POLICY"] = "PASSIVE"
     actor = ray.remote(
         num_cpus=0,
-        num_gpus=count_engine_gpus(options) * gpu_fraction if use_gpu else 0,
+        num_gpus=count_engine_gpus(options) if use_gpu and not worker_gpus else 0,
         max_restarts=config.cluster.max_failures,
         max_task_retries=config.cluster.max_failures,
         max_concurrency=_MAX_CONCURRENCY,
@@ -135,7 +139,11 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
         **config.rollout.inherit_nodes(config.cluster).placement.to_options(),
     )(RolloutEngine)
     fraction = gpu_fraction if use_gpu else None
-    return [actor.remote(config, gpu_fraction=fraction, run_dir=run_dir) for _ in range(config.rollout.num_engines)]
+    actors = [actor.options(**gpu.to_options(environment)) for gpu in worker_gpus]
+    if config.rollout.num_engines != "auto":
+        actors = actors[: config.rollout.num_engines]
+    actors = actors or [actor] * config.rollout.min_engines
+    return [each.remote(config, gpu_fraction=fraction, run_dir=run_dir) for each in actors]
 
 
 class EnginePool:
@@ -202,7 +210,7 @@ class RolloutEngine:
         device_options: dict[str, float | bool] = {"block_size": _CPU_BLOCK_SIZE}
         if gpu_fraction:
             device_options = {
-                "gpu_memory_utilization": fit_gpu_share(gpu_fraction * _GPU_MEMORY, self._rollout_config.engine),
+                "gpu_memory_utilization": fit_gpu_share(gpu_fraction * ROLLOUT_GPU_SHARE, self._rollout_config.engine),
                 "enable_sleep_mode": self._can_sleep,
             }
         else:

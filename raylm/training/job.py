@@ -29,7 +29,7 @@ class Resources:
     gpus_per_worker: float = 1.0
     """GPUs of each worker if use_gpu is set. A fraction lets several runs share a GPU."""
     engine_gpu_share: float = 1.0
-    """Fraction of a GPU for each engine of online training. Below 1, it shares the GPU with a worker."""
+    """Fraction of a GPU for each engine of online training. Below 1, it's a part of what a worker reserves."""
     threads: int | None = None
     """CPU threads per worker, such as the user's OMP_NUM_THREADS. Defaults to an equal share of the node's CPUs."""
     shares_nodes: bool = False

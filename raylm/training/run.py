@@ -83,6 +83,8 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
         from raylm.training.planning.shortage import advise_when_out_of_memory, check_disks, fit_run  # imports PyTorch
 
         fit = fit_run(config, data.workload, find_machines(config, resources), resumes=bool(resume_point.step))
+        if fit and not fit.engine.is_shared:
+            resources = replace(resources, engine_gpu_share=1.0)
         if fit and not replay:
             check_disks(replace(fit, config=data.resolve_auto(fit.config)), run, data.order.num_steps)
         job = begin_attempt(resolved, run, resume_point, data, resources, fit.config if fit else None)

@@ -23,7 +23,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
 from raylm.optim.registry import get_optimizer_spec
 from raylm.training.job import Resources
-from raylm.training.launch.nodes import list_rollout_demands
+from raylm.training.launch.nodes import divide_gpus, list_rollout_demands
 from raylm.utils.cores import count_cores, read_requested_threads
 from raylm.utils.formatting import format_count
 
@@ -87,7 +87,9 @@ def plan_resources(
         gpus = float(use_gpu)
     threads = read_requested_threads() or cpus
     resources = Resources(workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=threads)
-    find_trial_shortage = partial(_find_trial_shortage, max(configs, key=_count_engine_gpus), resources, nodes)
+    largest = max(configs, key=lambda config: (_count_engine_gpus(config), config.cluster.max_workers))
+    resources = divide_gpus(largest, resources, nodes, prefers_sharing=False)  # the trials' memory isn't known yet
+    find_trial_shortage = partial(_find_trial_shortage, largest, resources, nodes)
     shortage = find_trial_shortage(1)
     counts = range(1, int(sum_resource(nodes, "CPU")) + 1)
     max_trials = max(1, bisect_left(counts, True, key=lambda count: find_trial_shortage(count) is not None))
@@ -127,11 +129,9 @@ def _find_trial_shortage(
 
 
 def _count_engine_gpus(config: TrainConfig) -> int:
-    """Returns the GPUs that the engines of a trial need if it uses GPUs. Recorded rollouts need no engine."""
+    """Returns the GPUs that the engines of a trial need if it uses GPUs."""
     rollout = config.rollout
-    if rollout is None or (rollout.replay and not config.data.has_evaluation):
-        return 0
-    return rollout.num_engines * count_engine_gpus(rollout.engine)
+    return rollout.min_engines * count_engine_gpus(rollout.engine) if rollout and config.needs_engines else 0
 
 
 def _find_largest_trial(configs: Sequence[TrainConfig]) -> tuple[int, int]:

@@ -1,6 +1,7 @@
 """The recipes of examples/recipes: planned with the sizes of their models."""
 
 import re
+import runpy
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -8,6 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raylm.cli import parse
+from raylm.cluster.hardware import Gpu
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.config.shared import ModelConfig
@@ -16,7 +18,7 @@ from raylm.models.load import build_meta_model
 from raylm.runs.run_dir import RunDir
 from raylm.training.planning.fit import choose_fit
 from raylm.weights.quantization.int4_int8_fp8 import find_linear_layers
-from tests.support.machines import H100, describe_machines, describe_workload
+from tests.support.machines import H100, describe_machines, describe_online_machines, describe_workload
 from tests.support.model_sizes import CONFIGS, GIB, plan_memory, write_config
 
 if TYPE_CHECKING:
@@ -120,9 +122,23 @@ def test_the_recipe_of_qwen_3_moe_names_the_host_memory_for_its_experts() -> Non
 def test_the_comment_of_a_recipe_has_the_numbers_of_the_planner(name: str, tmp_path: Path) -> None:
     config = load_config(TrainConfig, FOLDER / f"{name}.yaml")
     folder = write_config(config.model.path, tmp_path)
-    memory = plan_memory(load_config(TrainConfig, config, {"model.path": str(folder)}))
-    _, weights, peak = map(float, _read_comment(name))
-    assert (memory.weights / GIB, memory.peak / GIB) == pytest.approx((weights, peak), abs=0.06)
+    config = load_config(TrainConfig, config, {"model.path": str(folder)})
+    gpu, weights, peak = map(float, _read_comment(name))
+    memory = plan_memory(config)
+    peak_bytes = memory.peak
+    if config.rollout:
+        machines = describe_online_machines(config, Gpu("GPU", round(GPU_GIB[int(gpu)] * GIB)), 1)
+        fit = choose_fit(config, describe_workload(config), machines)
+        assert fit.has_room()
+        peak_bytes = fit.peak_bytes
+    assert (memory.weights / GIB, peak_bytes / GIB) == pytest.approx((weights, peak), abs=0.06)
+
+
+def test_the_gsm8k_rewards_read_the_last_boxed_number() -> None:
+    rewards = runpy.run_path(str(FOLDER / "gsm8k_rewards.py"))
+    texts = [r"\boxed{1200}", r"\boxed{3}, no, \boxed{\$1,200.00}", r"\boxed{-1200}", r"\boxed{many}", "1200"]
+    assert rewards["correct_answer"](texts, ["600 * 2 = 1200\n#### 1,200"] * 5) == [1, 1, 0, 0, 0]
+    assert rewards["boxed_number"](texts) == [1, 1, 1, 0, 0]
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """Popular models, machines and a typical dataset, described without having any of them."""
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import cache
 from pathlib import Path
 
@@ -10,6 +10,7 @@ import pyarrow as pa
 import torch
 
 from raylm.cluster.hardware import Gpu
+from raylm.cluster.placement import Node
 from raylm.config.data import SourceConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
@@ -22,8 +23,9 @@ from raylm.storage.safetensors_header import encode_header
 from raylm.training.data.auto_steps import choose_steps
 from raylm.training.data.run_length import plan_order
 from raylm.training.data.workload import Workload
+from raylm.training.launch.nodes import plan_resources
 from raylm.training.planning.fit import Fit
-from raylm.training.planning.hardware import Machines
+from raylm.training.planning.hardware import Machines, select_machines
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
 from tests.support.model_sizes import CONFIGS, GIB, Settings, describe_text
 
@@ -52,6 +54,13 @@ _SAMPLE_ROWS = 1000
 def describe_machines(gpu: Gpu, *gpus_by_node: int, host_gib: float = 1024) -> Machines:
     """Returns idle nodes with this many GPUs each."""
     return Machines(gpu, gpus_by_node, gpus_by_node, round(host_gib * GIB))
+
+
+def describe_online_machines(config: TrainConfig, gpu: Gpu, *gpus_by_node: int) -> Machines:
+    """Returns idle nodes as a run with engines sees them. Raises ClusterError if Ray couldn't schedule it."""
+    nodes = [Node({"CPU": 64, "GPU": count}) for count in gpus_by_node]
+    machines = select_machines(config, describe_machines(gpu, *gpus_by_node), nodes, use_gpu=True)
+    return replace(machines, engine_gpu_share=plan_resources(config, nodes).engine_gpu_share)
 
 
 def describe_run(model: Settings, folder: Path, *overrides: str) -> TrainConfig:

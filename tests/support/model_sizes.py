@@ -50,6 +50,11 @@ def _describe_gemma_4(text: Settings, *, audio_config: Settings | None = None, *
 
 CONFIGS = {
     "meta-llama/Llama-3.1-8B-Instruct": {"model_type": "llama", **describe_text(128256, 4096, 14336, 32, 32, 8, 128)},
+    "Qwen/Qwen2.5-1.5B-Instruct": {
+        "model_type": "qwen2",
+        **describe_text(151936, 1536, 8960, 28, 12, 2, 128),
+        "tie_word_embeddings": True,
+    },
     "Qwen/Qwen3-30B-A3B": {
         "model_type": "qwen3_moe",
         **describe_text(151936, 2048, 6144, 48, 32, 4, 128),

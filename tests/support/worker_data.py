@@ -45,5 +45,5 @@ class GivenData(WorkerData):
     def read_evaluation(self, run: Run) -> Iterable[PackedBatch]:
         return self.evaluation_batches()
 
-    def start_collector(self, run: Run) -> object:
+    def start_collector(self, run: Run, worker_gpus: object = ()) -> object:
         return self.rollouts()

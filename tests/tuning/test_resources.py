@@ -59,6 +59,13 @@ def test_trials_count_only_the_matching_nodes() -> None:
         plan_resources([config(), config(label_selector={"team": "a"})], ResourcesConfig(), "auto", nodes)
 
 
+@pytest.mark.parametrize(("num_gpus", "share"), [(1, 0.5), (2, 1)])
+def test_a_trial_shares_its_gpu_with_its_engine_if_there_is_no_other(num_gpus: int, share: float) -> None:
+    online = load_config(TrainConfig, config(), {"objective.name": "grpo", "rollout.rewards": "r.py:f"})
+    resources, num_trials = plan_resources([online], ResourcesConfig(), "auto", [Node({"CPU": 8, "GPU": num_gpus})])
+    assert (resources.engine_gpu_share, num_trials) == (share, 1)
+
+
 def test_trials_leave_gpus_for_their_engines() -> None:
     online = load_config(TrainConfig, config(), {"objective.name": "grpo", "rollout.rewards": "r.py:f"})
     assert plan_resources([online], ResourcesConfig(), "auto", [Node({"CPU": 32, "GPU": 5})])[1] == 2

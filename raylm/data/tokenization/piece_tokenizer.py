@@ -1,5 +1,6 @@
 """Tokenizes a piece, either in this process or in a Ray Data task (data/pipeline.py)."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -83,17 +84,26 @@ class PieceTokens:
     may_cache: bool
 
 
+def choose_row_tokenizer(
+    files: Sequence[SourceFile],
+    config: DataConfig,
+    source: TokenizerSource,
+    tokenizer: "PreTrainedTokenizerBase",
+    prompts: PromptOptions | None,
+) -> RowTokenizer | PromptReader:
+    """Returns what tokenizes these files' rows, as prompts or as training examples."""
+    if prompts:
+        return PromptReader(files, config, source, tokenizer, max_tokens=prompts.max_tokens, use=prompts.use)
+    return build_row_tokenizer(files, config, source, tokenizer)
+
+
 class PieceTokenizer:
     """Tokenizes pieces in this process."""
 
     def __init__(self, settings: TokenizerSettings) -> None:
         """Raises DataError and ModelError if a template is not supported."""
         arguments = (settings.files, settings.config, settings.source, settings.tokenizer)
-        self._rows: RowTokenizer | PromptReader
-        if settings.prompts:
-            self._rows = PromptReader(*arguments, max_tokens=settings.prompts.max_tokens, use=settings.prompts.use)
-        else:
-            self._rows = build_row_tokenizer(*arguments)
+        self._rows = choose_row_tokenizer(*arguments, settings.prompts)
 
     def tokenize(self, part: PiecePart, content: bytes, *, only_part: bool = False) -> PieceTokens:
         """Returns the tokens of a piece's rows, and the reasons why rows cannot be used.

@@ -172,7 +172,7 @@ def prepare_data(
         data_config,
         resolved.tokenizer,
         scratch=scratch,
-        prompts=_get_prompt_options(resolved) if config.objective.is_online else None,
+        prompts=make_prompt_options(resolved) if config.objective.is_online else None,
     )
     reader = open_reader(config, dataset, show_progress=partial(_show_progress, folder))
     window, report = reader.read(0)
@@ -342,7 +342,8 @@ def _compute_counts_key(data: PreparedData) -> str:
     return compute_key(fingerprint_data(data.dataset, data.table), settings)
 
 
-def _get_prompt_options(resolved: ResolvedRun) -> PromptOptions:
+def make_prompt_options(resolved: ResolvedRun) -> PromptOptions:
+    """Returns how a run with a `rollout` section reads its prompts."""
     from raylm.rollouts.checks import find_prompt_use
 
     config = resolved.config
@@ -366,7 +367,7 @@ def _tokenize_evaluation(resolved: ResolvedRun, folder: Path, *, as_prompts: boo
         config.data,
         resolved.tokenizer,
         files=resolved.eval_files,
-        prompts=_get_prompt_options(resolved) if as_prompts else None,
+        prompts=make_prompt_options(resolved) if as_prompts else None,
         show_progress=partial(_show_progress, folder),
     )
     _check_prompts(config, table)

@@ -1,6 +1,5 @@
 """Finds room for the workers on the Ray cluster, and checks that they can reach each other."""
 
-import logging
 import math
 import os
 import socket
@@ -13,7 +12,6 @@ from raylm.cluster.placement import (
     Demand,
     Node,
     Placement,
-    can_grow,
     find_shortage,
     list_nodes,
     raise_or_wait,
@@ -30,10 +28,6 @@ from raylm.training.job import Resources
 from raylm.utils.cores import count_cores, read_requested_threads
 from raylm.utils.formatting import format_count, join_names
 
-logger = logging.getLogger(__name__)
-
-_WORKER_GPU_FRACTION = 0.55
-"""GPUs of a worker that shares its GPU with an engine."""
 _CONNECT_S = 20
 _SHARED_FOLDER_DELAY_S = 90.0
 """Maximum time until a file of another node appears: network file systems cache the content of folders."""
@@ -55,10 +49,6 @@ def find_resources(config: TrainConfig) -> Resources:
     if uses_local_ray() and config.cluster.cpus_per_worker is None:
         # Its threads still use all cores. A worker that reserved them would make a concurrent run wait.
         resources = replace(resources, cpus_per_worker=1)
-    gpus = resources.gpus_per_worker if resources.use_gpu else 0
-    if gpus and config.rollout:
-        owner = "dedicated GPUs" if gpus == 1 else f"{resources.engine_gpu_share:g} of a worker's GPU each"
-        logger.info("%s get %s", format_count(config.rollout.num_engines, "engine"), owner)
     return resources
 
 
@@ -77,14 +67,8 @@ def plan_resources(config: TrainConfig, nodes: Sequence[Node], free_nodes: Seque
     use_gpu = resolve_use_gpu(cluster, nodes)
     per_worker = cluster.cpus_per_worker or (1 if use_gpu else _divide_cpus(cluster, free_nodes or nodes))
     num_workers = (cluster.min_workers, cluster.max_workers) if cluster.is_elastic else cluster.max_workers
-    resources = Resources(num_workers, per_worker, use_gpu)
+    resources = divide_gpus(config, Resources(num_workers, per_worker, use_gpu), nodes)
     shortage = _find_worker_shortage(cluster, resources, nodes)
-    if use_gpu and config.rollout:
-        try:
-            worker_gpus, engine_fraction = _divide_gpus(config, resources, nodes)
-            resources = replace(resources, gpus_per_worker=worker_gpus, engine_gpu_share=engine_fraction)
-        except ClusterError as error:
-            shortage = shortage or error
     demands = [_make_worker_demand(cluster, resources), *list_rollout_demands(config, resources)]
     raise_or_wait(shortage or find_shortage(demands, nodes), nodes)
     return resources
@@ -97,14 +81,50 @@ def resolve_use_gpu(cluster: ClusterConfig, nodes: Sequence[Node]) -> bool:
     return cluster.use_gpu
 
 
+def divide_gpus(
+    config: TrainConfig, resources: Resources, nodes: Sequence[Node], *, prefers_sharing: bool = True
+) -> Resources:
+    """Returns the resources with half of each worker's GPU for an engine, or unchanged if the engines get their own.
+
+    Args:
+        prefers_sharing: Whether `num_engines=auto` shares even if there are spare GPUs. If memory then turns out to
+            be short, planning/fit.py moves the engine to one of them.
+    """
+    rollout = config.rollout
+    if not (rollout and config.needs_engines and resources.use_gpu):
+        return resources
+    cluster = config.cluster
+    engines, *rewards = list_rollout_demands(config, resources)
+    gpu_nodes = [node for node in nodes if node.resources.get("GPU")]
+    worker_nodes = set(cluster.placement.select(gpu_nodes))
+    engine_nodes = set(engines.placement.select(gpu_nodes))
+    # If the nodes have not started yet, only the options show whether they will be the same.
+    selects_alike = engines.placement.describe() == replace(cluster.placement, resources={}).describe()
+    follows_workers = selects_alike or (worker_nodes and worker_nodes <= engine_nodes)
+    if not follows_workers or count_engine_gpus(rollout.engine) > 1 or engines.count > cluster.max_workers:
+        return resources
+    rivals = [reward for reward in rewards if engine_nodes.issuperset(reward.placement.select(gpu_nodes))]
+    reward_gpus = sum(rival.resources["GPU"] for rival in rivals)
+    num_gpus = sum_resource(engine_nodes, "GPU")
+    has_spare_gpus = (
+        num_gpus >= math.ceil(cluster.max_workers * resources.gpus_per_worker + reward_gpus) + engines.count
+    )
+    takes_turns = config.objective.is_online and not rollout.max_staleness
+    if has_spare_gpus and not (prefers_sharing and selects_alike and takes_turns and rollout.num_engines == "auto"):
+        return resources
+    if num_gpus == cluster.max_workers == 1 and reward_gpus < 1:
+        resources = replace(resources, gpus_per_worker=min(resources.gpus_per_worker, 1 - reward_gpus))
+    return replace(resources, engine_gpu_share=resources.gpus_per_worker / 2)
+
+
 def list_rollout_demands(config: TrainConfig, resources: Resources) -> list[Demand]:
     """Returns the resource demands of the engines, then each reward source. Empty without a `rollout` section."""
     if config.rollout is None:
         return []
     rollout = config.rollout.inherit_nodes(config.cluster)
-    gpus = count_engine_gpus(rollout.engine) * resources.engine_gpu_share if resources.use_gpu else 0
+    gpus = count_engine_gpus(rollout.engine) if resources.use_gpu and resources.engine_gpu_share == 1 else 0
     remedy = "Use fewer or smaller engines, or select other nodes."
-    engines = Demand("engine", rollout.num_engines, {"GPU": gpus}, rollout.placement, "rollout.num_engines", remedy)
+    engines = Demand("engine", rollout.min_engines, {"GPU": gpus}, rollout.placement, "rollout.num_engines", remedy)
     return [engines, *(source.make_demand("rollout.rewards") for source in rollout.rewards)]
 
 
@@ -154,55 +174,6 @@ def _find_worker_shortage(cluster: ClusterConfig, resources: Resources, nodes: S
         f"one CPU for data loading need {needed} CPUs, but the cluster has {total:g}.",
         "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster. "
         f"On a single machine, ray start --head --num-cpus {needed} also works with fewer cores.",
-    )
-
-
-def _divide_gpus(config: TrainConfig, resources: Resources, nodes: Sequence[Node]) -> tuple[float, float]:
-    """Returns the GPUs of a worker, and the fraction of a GPU for each engine that generates rollouts.
-
-    Both are 1 if there are enough GPUs. Otherwise each worker shares its GPU with an engine. A worker then has more
-    than half of it, because Ray would place two halves on the same GPU, which NCCL refuses. Engines and reward models
-    on other nodes than the workers do not count.
-
-    Raises:
-        ClusterError: There are too few GPUs.
-    """
-    assert config.rollout is not None
-    worker_nodes = set(config.cluster.placement.select(nodes))
-    engine_demand, *reward_demands = list_rollout_demands(config, resources)
-    shared_nodes = set(engine_demand.placement.select(nodes))
-    # If the nodes have not started yet, only the options show whether they will be the same.
-    selects_alike = engine_demand.placement.describe() == replace(config.cluster.placement, resources={}).describe()
-    if shared_nodes.isdisjoint(worker_nodes) and not selects_alike:
-        return 1.0, 1.0
-    shared_nodes |= worker_nodes
-    gpus = int(sum_resource(shared_nodes, "GPU"))
-    workers = config.cluster.max_workers
-    ranks = count_engine_gpus(config.rollout.engine)
-    engines = config.rollout.num_engines
-    rewards = sum(
-        demand.resources["GPU"]
-        for demand in reward_demands
-        if all(node in shared_nodes for node in demand.placement.select(nodes) if node.resources.get("GPU"))
-    )
-    if can_grow(nodes) and gpus < workers:  # the workers will make the autoscaler add nodes, which may be all it has
-        gpus = workers + math.ceil(rewards)
-    if gpus >= workers + engines * ranks + math.ceil(rewards):
-        return 1.0, 1.0
-    if gpus == workers == engines == ranks == 1 and rewards < 1:
-        return (1 - rewards) / 2, (1 - rewards) / 2
-    if ranks == 1 and engines <= workers and gpus >= workers + math.ceil(rewards):
-        return _WORKER_GPU_FRACTION, round(1 - _WORKER_GPU_FRACTION, 2)
-    needed = [
-        format_count(workers, "worker"),
-        f"{format_count(engines, 'engine')} with {format_count(ranks, 'GPU')} each",
-    ]
-    if rewards:
-        needed.append(f"reward models with {rewards:g}")
-    raise ClusterError(
-        "cluster.num_workers",
-        f"{join_names(needed)} do not fit on {format_count(gpus, 'GPU')}.",
-        "Use fewer workers, or single-GPU engines, which can share a worker's GPU.",
     )
 
 

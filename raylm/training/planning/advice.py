@@ -2,11 +2,13 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import product
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MIN_AUTO_PASS_TOKENS
 from raylm.errors import RaylmError
+from raylm.models.load import load_model_config
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import get_optimizer_spec
 from raylm.training.data.workload import Workload
@@ -53,6 +55,8 @@ def advise_after_failure(config: TrainConfig, workload: Workload, failed: Fit, *
     if not found:
         return {}
     settings, fit = found
+    if config.rollout and failed.engine.is_shared and not fit.engine.is_shared:
+        settings["rollout.num_engines"] = str(config.rollout.min_engines)
     # Left at `auto`, these would be chosen for the memory that the machines claim to have.
     return settings | {
         "cluster.num_workers": str(fit.memory.workers),
@@ -67,7 +71,8 @@ def list_overrides(settings: Settings) -> list[str]:
 
 
 def _list_fitting(config: TrainConfig, workload: Workload, machines: Machines) -> Iterator[tuple[Settings, Fit]]:
-    for settings in _list_alternatives(config, workload, machines):
+    for change, split in product(_list_alternatives(config, workload, machines), _list_engine_splits(config, machines)):
+        settings = change | split
         try:
             changed = load_config(TrainConfig, config, list_overrides(settings))
             check_optimizer_use(changed)
@@ -76,6 +81,17 @@ def _list_fitting(config: TrainConfig, workload: Workload, machines: Machines) -
             continue
         if fit.has_room(share=1):
             yield settings, fit
+
+
+def _list_engine_splits(config: TrainConfig, machines: Machines) -> Iterator[Settings]:
+    """Yields no change, and then each tensor parallelism that leaves a GPU for a worker."""
+    yield {}
+    if config.rollout and machines.engine_gpu_bytes:
+        num_heads = getattr(load_model_config(config.model).get_text_config(), "num_attention_heads", 1)
+        for size in (2, 4, 8):
+            has_gpus = config.rollout.min_engines * size < sum(machines.total_gpus) and size <= machines.total_gpus[0]
+            if has_gpus and num_heads % size == 0:
+                yield {"rollout.engine.tensor_parallel_size": str(size)}
 
 
 def _list_alternatives(config: TrainConfig, workload: Workload, machines: Machines) -> Iterator[Settings]:
@@ -94,7 +110,7 @@ def _list_alternatives(config: TrainConfig, workload: Workload, machines: Machin
     methods = list(_list_leaner_methods(config))
     yield from (freed | method | saving for method in methods for saving in savings)
     seq_len = workload.find_longest(config) // config.sequences_per_example // 2
-    lengths = workload.table.lengths
+    lengths = workload.table.lengths + (config.rollout.max_tokens if config.rollout else 0)
     while seq_len >= _MIN_SEQ_LEN and (lengths > seq_len).mean() <= _MAX_DROPPED_SHARE:
         yield from (freed | method | savings[-1] | {"data.max_seq_len": str(seq_len)} for method in ({}, *methods))
         seq_len //= 2

@@ -15,10 +15,11 @@ from raylm.models.nf4 import count_original_elements
 from raylm.models.structure import unwrap_model
 from raylm.training.checks.cluster import check_device
 from raylm.training.data.auto_steps import choose_steps, describe_choice
-from raylm.training.data.datasets import check_validation_sets
+from raylm.training.data.datasets import check_validation_sets, make_prompt_options
 from raylm.training.data.run_length import plan_order, warn_about_run_length
 from raylm.training.data.workload import Workload
 from raylm.training.passes import (
+    PassEstimate,
     estimate_passes,
     find_obstacle,
     make_pass_options,
@@ -55,22 +56,17 @@ def plan_training(
     _check_options(tokens_per_second, memory_gib)
     config = resolved.config
     source = resolved.tokenizer
-    if config.objective.is_online:
-        raise ConfigError(
-            "objective.name",
-            f"{config.objective.name} cannot be planned, because completion lengths aren't known in advance.",
-            "Measure a few steps instead: raylm train FILE training.max_steps=3.",
-        )
+    prompts = make_prompt_options(resolved) if config.objective.is_online else None
     machines = find_planned_machines(config, memory_gib)
     on_gpu = machines.use_gpu
     device = torch.device("cuda", 0) if on_gpu else torch.device("cpu")
     check_device(config, on_gpu=on_gpu)
-    data = estimate_dataset(config.data.train, config.data, source, where="data.train")
+    data = estimate_dataset(config.data.train, config.data, source, where="data.train", prompts=prompts)
     data.report.check_kind("data.train", config.objective)
     requested = config
     config = choose_steps(requested, data.table, scale=data.scale)
     if config.data.eval:
-        evaluated = estimate_dataset(config.data.eval, config.data, source, where="data.eval")
+        evaluated = estimate_dataset(config.data.eval, config.data, source, where="data.eval", prompts=prompts)
         if evaluated.exact:
             check_validation_sets(config, evaluated.table)
     order = plan_order(config, data.table, scale=data.scale)
@@ -82,17 +78,21 @@ def plan_training(
     precision = fit.footprint.precision
     module = fit.footprint.module
     obstacle = find_obstacle(config, unwrap_model(module.model))
-    warn_about_split_turns(config, data.tokenized, obstacle)
-    options = make_pass_options(config, module.model.config, shares_prefixes=not obstacle)
-    passes = estimate_passes(data.tokenized, order, options)
-    warn_about_small_passes(data.tokenized, order, options)
+    if prompts:  # the rollouts aren't known yet
+        passes = PassEstimate(computed_ratio=1.0, max_tree_labels=0, idle_ratio=0.0)
+        tokens_per_step = workload.count_step_tokens(config)
+    else:
+        warn_about_split_turns(config, data.tokenized, obstacle)
+        options = make_pass_options(config, module.model.config, shares_prefixes=not obstacle)
+        passes = estimate_passes(data.tokenized, order, options)
+        warn_about_small_passes(data.tokenized, order, options)
+        tokens_per_step = data.scale * data.table.sum_weighted(data.table.lengths) / max(1, order.steps_per_epoch[0])
     steps = order.num_steps
     if data.source != "beginning":  # else the number of steps is unknown
         warn_about_run_length(config, steps)
         warn_about_idle_workers(config, data.tokenized, order)
-    tokens_per_step = data.scale * data.table.sum_weighted(data.table.lengths) / max(1, order.steps_per_epoch[0])
     tokens = round(tokens_per_step * steps)
-    flops = module.count_flops(tokens=passes.computed_ratio, loss_tokens=data.loss_token_ratio)
+    flops = module.count_flops(tokens=passes.computed_ratio, loss_tokens=1 if prompts else data.loss_token_ratio)
     if tokens_per_second is None:
         extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=passes.computed_ratio)
         paid_flops = (flops + extra_flops) * tokens / (1 - passes.idle_ratio)
@@ -116,7 +116,10 @@ def plan_training(
         variant_module, _ = build_meta_module(variant, precision)
         return estimate_memory(variant_module, variant, alternatives=())[0]
 
-    memory = estimate_memory(module, config)
+    memory = tuple(
+        replace(each, fits=each.fits and fit.engine.compute_worker_peak(each) <= limit)
+        for each in estimate_memory(module, config)
+    )
     chosen = next(estimate for estimate in memory if estimate.chosen)
     advice = advise_checkpointing(
         config, unwrap_model(module.model), chosen, estimate_with_checkpointing, on_gpu=on_gpu, limit_bytes=limit
@@ -155,6 +158,8 @@ def plan_training(
         limit_bytes=limit,
         limit_source=_describe_limit(machines, workers, is_given=memory_gib is not None),
         memory=memory,
+        engine=fit.engine,
+        is_online=config.objective.is_online,
         node_workers=machines.count_node_workers(workers),
         node_bytes=max(fit.node_bytes, chosen.exporting),
         node_limit_bytes=0 if memory_gib else machines.host_bytes,

@@ -7,11 +7,12 @@ shapes, but not its weights. `raylm train`, `raylm plan`, sweeps and the web UI 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from itertools import accumulate
 
 import torch
 
+from raylm.config.engine import count_engine_gpus
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
@@ -24,6 +25,7 @@ from raylm.optim.checks import check_optimizer_use
 from raylm.training.data.auto_steps import choose_pass_tokens
 from raylm.training.data.workload import Workload
 from raylm.training.passes import MAX_QUIET_IDLING, estimate_passes, make_pass_options
+from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
 from raylm.training.planning.footprint import Footprint, load_footprint
 from raylm.training.planning.gradient_checkpointing import MARGIN
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
@@ -47,6 +49,7 @@ class Fit:
         config: With the chosen values.
         memory: One worker's. It has no activations if `is_impossible`, or if they weren't to be traced.
         required_bytes: The weights, gradients and optimizer state that must be in the memory of a worker's device.
+            An engine on the same GPU counts too.
     """
 
     config: TrainConfig
@@ -54,6 +57,7 @@ class Fit:
     footprint: Footprint
     memory: Memory
     required_bytes: int
+    engine: EngineMemory
 
     @property
     def limit_bytes(self) -> int:
@@ -63,12 +67,12 @@ class Fit:
     @property
     def peak_bytes(self) -> int:
         """The planned peak on a worker's device."""
-        return self.memory.peak + (0 if self.machines.use_gpu else self.memory.host)
+        return self.engine.compute_worker_peak(self.memory) + (0 if self.machines.use_gpu else self.memory.host)
 
     @property
     def node_bytes(self) -> int:
         """The host memory of the workers that share a node."""
-        rank_bytes = PROCESS_BYTES + (self.memory.host if self.machines.use_gpu else self.peak_bytes)
+        rank_bytes = PROCESS_BYTES + (self.memory.host + self.engine.host if self.machines.use_gpu else self.peak_bytes)
         return self.machines.count_node_workers(self.memory.workers) * rank_bytes
 
     @property
@@ -78,13 +82,16 @@ class Fit:
 
     @property
     def is_impossible(self) -> bool:
-        """Whether weights, gradients and optimizer state alone are too large."""
+        """Whether weights, gradients and optimizer state alone are too large, or an engine can't start."""
+        if self.engine.required > self.engine.limit:
+            return True
         offloads_activations = self.memory.activations and self.config.training.gradient_checkpointing == "offload"
         return self.required_bytes > self.limit_bytes or (self.fills_host and not offloads_activations)
 
     def has_room(self, share: float = 1 - MARGIN) -> bool:
         """Returns whether the planned peak is within a share of the device's memory."""
-        return self.peak_bytes <= share * self.limit_bytes and not self.fills_host
+        engine_fits = self.engine.peak <= self.engine.limit
+        return self.peak_bytes <= share * self.limit_bytes and engine_fits and not self.fills_host
 
 
 def choose_fit(
@@ -93,6 +100,7 @@ def choose_fit(
     """Returns the fastest choice that leaves some memory free, or else the one that needs the least.
 
     GPUs that Ray has given to others count only if the run doesn't fit without them. It then waits for the fewest.
+    Engines that would share the workers' GPUs get their own if memory is short and there are enough.
 
     Args:
         config: Explicit values are kept.
@@ -103,8 +111,17 @@ def choose_fit(
     Raises:
         ModelError: The model can't be built from its configuration.
     """
+    dedicated = machines.dedicate_gpus(config)
+    can_share = config.rollout and machines.engine_gpu_share < 1 and count_engine_gpus(config.rollout.engine) == 1
+    fit_workers = partial(_fit_workers, config, workload, fewest=fewest, traces=machines.use_gpu or traces_cpu)
+    fit = fit_workers(machines if can_share else dedicated)
+    if can_share and not fit.has_room(share=1) and sum(dedicated.total_gpus) >= config.cluster.max_workers:
+        fit = min(fit_workers(dedicated), fit, key=lambda fit: fit.is_impossible)
+    return replace(fit, machines=machines)
+
+
+def _fit_workers(config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool, traces: bool) -> Fit:
     search = _Search(config, workload, machines)
-    traces = machines.use_gpu or traces_cpu
     fit = _choose_among(search, search.list_worker_counts(machines.free_gpus, fewest=fewest), traces=traces)
     if fit.has_room(share=1):
         return fit
@@ -154,6 +171,7 @@ class _Search:
         precision = choose_training_precision(config, on_gpu=machines.use_gpu, has_bf16=has_bf16)
         self._planned = resolve_checkpointing(self._config, torch.device("cuda") if machines.use_gpu else _CPU)
         self._footprint = load_footprint(self._planned, precision)
+        self._engine = estimate_engine_memory(config, self._footprint.module, machines)
 
     def list_worker_counts(self, gpus_by_node: Sequence[int], *, fewest: bool) -> list[Sequence[int]]:
         """Returns tiers of ascending counts, in order of preference: one node's GPUs, then whole further nodes."""
@@ -177,9 +195,8 @@ class _Search:
     def list_larger_passes(self, fit: Fit) -> Iterator[int]:
         """Yields the pass sizes to try, the largest first. There are none if the plan wouldn't cover their memory."""
         config = self._config
-        shares_gpu = config.rollout and fit.memory.workers > sum(self._machines.total_gpus)
         has_images = not config.objective.is_online and self._workload.table.views.has_images.any()
-        if not (self._has_auto_passes and self._machines.use_gpu) or shares_gpu or has_images:
+        if not (self._has_auto_passes and self._machines.use_gpu) or has_images:
             return
         attention: str = config.model.attention
         if attention == "auto":  # a model that needs a mask needs it on every device
@@ -201,13 +218,15 @@ class _Search:
             on_gpu=use_gpu,
         )
         required_bytes = memory.required
+        if self._engine.is_shared:  # the gradients may be freed while it generates
+            required_bytes += max(0, self._engine.required - memory.gradients)
         if not use_gpu:
             required_bytes += memory.host - self._footprint.count_mapped_bytes(planned)
         requested = self._config.cluster.num_workers
         chosen = self._config.replace_layout(
             num_workers if use_gpu and requested == "auto" else requested, strategy, pass_tokens
         )
-        return Fit(chosen, self._machines, self._footprint, memory, required_bytes)
+        return Fit(chosen, self._machines, self._footprint, memory, required_bytes, self._engine)
 
     def _count_busy_workers(self, num_gpus: int) -> int:
         """Returns how many of a node's GPUs the steps have enough work for."""

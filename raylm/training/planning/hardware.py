@@ -10,10 +10,11 @@ from raylm.cluster.discovery import LOCAL
 from raylm.cluster.hardware import Gpu, Hardware, find_hardware
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import Node, sum_resource
+from raylm.config.engine import count_engine_gpus
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.training.job import Resources
-from raylm.training.launch.nodes import list_rollout_demands, resolve_use_gpu
+from raylm.training.launch.nodes import divide_gpus, list_rollout_demands, resolve_use_gpu
 
 PROCESS_BYTES = 600 * 2**20
 """Host memory of a worker before it loads the model: Python, PyTorch, Transformers and Ray."""
@@ -21,14 +22,27 @@ PROCESS_BYTES = 600 * 2**20
 
 @dataclass(frozen=True, slots=True)
 class Machines(Hardware):
-    """The hardware that's left for a run's workers once its engines and reward models have their GPUs.
+    """The hardware that's left for a run's workers and engines once its reward models have their GPUs.
 
     Attributes:
         num_nodes: The number of nodes that CPU workers are spread over.
+        engine_gpu_bytes: The VRAM of an engine's whole GPU. 0 unless the engines run on these GPUs.
+        engine_gpu_share: See Resources.
     """
 
     use_gpu: bool = True
     num_nodes: int = 1
+    engine_gpu_bytes: int = 0
+    engine_gpu_share: float = 1.0
+
+    def dedicate_gpus(self, config: TrainConfig) -> "Machines":
+        """Returns what's left for the workers if the engines get their own GPUs."""
+        if not (config.rollout and self.engine_gpu_bytes):
+            return self
+        count = config.rollout.min_engines * count_engine_gpus(config.rollout.engine)
+        free_gpus = _take_gpus(self.free_gpus, sum(self.free_gpus) - count)
+        total_gpus = _take_gpus(self.total_gpus, sum(self.total_gpus) - count)
+        return replace(self, free_gpus=free_gpus, total_gpus=total_gpus, engine_gpu_share=1.0)
 
     def count_node_workers(self, num_workers: int) -> int:
         """Returns how many of a run's workers share a node."""
@@ -51,11 +65,13 @@ class Machines(Hardware):
 def find_machines(config: TrainConfig, resources: Resources) -> Machines:
     """Asks the connected cluster, or this machine if Ray isn't running. A worker may get only a share of its GPU."""
     hardware = find_hardware(config.cluster.placement, use_gpu=resources.use_gpu)
-    takes_turns = resources.engine_gpu_share < 1 and config.rollout and not config.rollout.max_staleness
-    if hardware.gpu and not takes_turns:
-        num_bytes = round(hardware.gpu.memory_bytes * resources.gpus_per_worker)
-        hardware = replace(hardware, gpu=replace(hardware.gpu, memory_bytes=num_bytes))
-    return select_machines(config, hardware, find_nodes(None if is_connected() else LOCAL), use_gpu=resources.use_gpu)
+    machines = select_machines(
+        config, hardware, find_nodes(None if is_connected() else LOCAL), use_gpu=resources.use_gpu
+    )
+    if machines.gpu:
+        num_bytes = round(machines.gpu.memory_bytes * resources.gpus_per_worker)
+        machines = replace(machines, gpu=replace(machines.gpu, memory_bytes=num_bytes))
+    return replace(machines, engine_gpu_share=resources.engine_gpu_share)
 
 
 def select_machines(config: TrainConfig, hardware: Hardware, nodes: Sequence[Node], *, use_gpu: bool) -> Machines:
@@ -64,7 +80,8 @@ def select_machines(config: TrainConfig, hardware: Hardware, nodes: Sequence[Nod
     hosts = [node for node in placement.select(nodes) if node.resources.get("CPU")]
     resources = Resources(cpus_per_worker=config.cluster.cpus_per_worker or 1, use_gpu=use_gpu)
     rivals = [demand for demand in list_rollout_demands(config, resources) if demand.placement.select(hosts)]
-    reserved = math.ceil(sum(demand.count * demand.resources.get("GPU", 0) for demand in rivals))
+    has_engines = config.needs_engines and any(demand.noun == "engine" for demand in rivals)
+    reserved = math.ceil(sum(demand.resources["GPU"] for demand in rivals if demand.noun != "engine"))
     cpu_slots = int(sum_resource(nodes, "CPU") - 1) // resources.cpus_per_worker  # one CPU loads the data
     counts = range(min(cpu_slots, sum(hardware.total_gpus)), 0, -1)
     max_workers = next((count for count in counts if placement.count_groups(nodes, resources.per_worker, count)), 1)
@@ -76,6 +93,7 @@ def select_machines(config: TrainConfig, hardware: Hardware, nodes: Sequence[Nod
         can_grow=hardware.can_grow,
         use_gpu=use_gpu,
         num_nodes=max(1, len(hosts)),
+        engine_gpu_bytes=hardware.gpu.memory_bytes if hardware.gpu and has_engines else 0,
     )
 
 
@@ -91,7 +109,8 @@ def find_planned_machines(config: TrainConfig, memory_gib: float | None) -> Mach
     """
     cluster = config.cluster
     with nullcontext() if is_local(cluster.address) else connect_to_ray(cluster.address):
-        machines = find_machines(config, Resources(use_gpu=resolve_use_gpu(cluster, find_nodes(cluster.address))))
+        nodes = find_nodes(cluster.address)
+        machines = find_machines(config, divide_gpus(config, Resources(use_gpu=resolve_use_gpu(cluster, nodes)), nodes))
     if memory_gib is None:
         if not machines.has_known_size:
             problem = (
@@ -102,6 +121,8 @@ def find_planned_machines(config: TrainConfig, memory_gib: float | None) -> Mach
         return machines
     num_bytes = round(memory_gib * 2**30)
     if machines.use_gpu:
+        if config.rollout and config.needs_engines and not config.rollout.placement.selects_nodes:
+            machines = replace(machines, engine_gpu_bytes=num_bytes)
         if not machines.total_gpus:
             machines = replace(machines, free_gpus=(cluster.max_workers,), total_gpus=(cluster.max_workers,))
         return replace(machines, gpu=replace(machines.gpu or Gpu("GPU", 0), memory_bytes=num_bytes), host_bytes=0)

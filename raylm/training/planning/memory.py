@@ -66,7 +66,7 @@ class Memory:
         required: The weights, gradients and optimizer state that must be on the device.
         loading: Maximum while the model loads.
         peak: Maximum on the device at any time.
-        host: Offloaded tensors, and the exact values of parked blocks.
+        host: Offloaded tensors, the exact values of parked blocks, and online training's reference weights.
         exporting: Host memory of the export, which runs after the workers have ended.
     """
 
@@ -266,6 +266,9 @@ def estimate_memory(
     device_state = 0 if offloads_state else optimizer
     host = (weights - device_weights) + (gradients - device_gradients) + (optimizer - device_state)
     host += count_parked_bytes(module, config, precision) // shards
+    if config.objective.compares_online:  # the reference weights, and the current ones while those are swapped in
+        swapped = _count_bytes(parameter for _, parameter in module.named_trainable_parameters())
+        host += 2 * swapped // (shards if shards_weights else 1)
     is_paged = on_gpu and get_optimizer_spec(config.optimizer.name).paged
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
     buffers = _estimate_buffers(config, module, blocks, zero_settings, precision, FP32 // 2 if converted else None)

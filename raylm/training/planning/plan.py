@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from raylm.training.planning.duration import Duration
+from raylm.training.planning.engines import EngineMemory
 from raylm.training.planning.memory import Memory
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_gib
@@ -36,6 +37,8 @@ class Plan(ReadableResult):
         checkpointing_advice: A recommendation for a faster or leaner value, or an empty string.
         limit_bytes: Memory available for tensors on each rank.
         memory: Per-rank memory for each strategy.
+        engine: The memory of each vLLM engine that generates rollouts on a GPU.
+        is_online: Whether the sequences are prompts. Rollouts are assumed to use half of `rollout.max_tokens`.
         node_bytes: Maximum host memory that the workers or the export need on one node.
         node_limit_bytes: A node's host memory; 0 if `memory_gib` is set.
         fitting_settings: If memory is short or tight, command-line overrides that need less.
@@ -76,6 +79,8 @@ class Plan(ReadableResult):
     limit_bytes: int
     limit_source: str
     memory: tuple[Memory, ...]
+    engine: EngineMemory
+    is_online: bool
     node_workers: int
     node_bytes: int
     node_limit_bytes: int
@@ -89,7 +94,8 @@ class Plan(ReadableResult):
     @property
     def fits(self) -> bool:
         """Whether the configured strategy fits in both per-rank and per-node memory."""
-        return self.chosen.fits and self.node_bytes <= (self.node_limit_bytes or self.node_bytes)
+        engine_fits = self.engine.peak <= self.engine.limit
+        return self.chosen.fits and engine_fits and self.node_bytes <= (self.node_limit_bytes or self.node_bytes)
 
     def __str__(self) -> str:
         return "\n".join(format_plan(self))
@@ -97,9 +103,11 @@ class Plan(ReadableResult):
 
 def format_plan(plan: Plan) -> list[str]:
     """Returns the output of `raylm plan`."""
-    sequences = format_count(plan.sequences, "sequence")
+    data = f"{format_count(plan.sequences, 'sequence')}, {plan.loss_token_ratio:.0%} of tokens used in the loss"
+    if plan.is_online:
+        data = f"{format_count(plan.sequences, 'prompt')}, assuming that rollouts use half of rollout.max_tokens"
     step_size = format_count(plan.global_batch_size, "example")
-    idling = f"; workers are idle {plan.idle_ratio:.0%} of the time" if plan.workers > 1 else ""
+    idling = f"; workers are idle {plan.idle_ratio:.0%} of the time" if plan.workers > 1 and not plan.is_online else ""
     percent = 100 * plan.trainable_parameters / plan.parameters
     qualifier, source = {
         "cache": ("", "from the tokenization cache"),
@@ -116,7 +124,7 @@ def format_plan(plan: Plan) -> list[str]:
         f"method          {plan.method}",
         f"trains          {plan.trainable_parameters:,} of {plan.parameters:,} parameters ({percent:.2f}%)",
         f"run             {plan.strategy}, workers: {plan.workers}, {plan.device}, {plan.precision}",
-        f"data            {sequences}, {100 * plan.loss_token_ratio:.0f}% of tokens used in the loss ({source})",
+        f"data            {data} ({source})",
     ]
     if rejected:
         lines.append(f"rejected rows   {rejected}, among the rows read")
@@ -142,6 +150,11 @@ def format_plan(plan: Plan) -> list[str]:
         *_format_parts(plan.chosen),
         node,
     ]
+    if plan.engine.limit:
+        peak = format_gib(plan.engine.compute_worker_peak(plan.chosen))
+        lines.append(f"{plan.engine.describe()}, so a worker's GPU peaks at {peak} GiB")
+    if plan.is_online:
+        lines.append("The time leaves out generation and rewards, which usually take longer than training.")
     if not plan.fits:
         lines.append(f"{plan.strategy} does not fit.")
     if plan.fitting_settings:
@@ -155,7 +168,7 @@ def _describe_sharing(plan: Plan) -> str:
     if plan.sharing_obstacle:
         return f"not possible with {plan.sharing_obstacle}"
     if plan.computed_tokens == plan.tokens:
-        return "saves nothing on this data"
+        return "depends on the rollouts" if plan.is_online else "saves nothing on this data"
     return f"saves {1 - plan.computed_tokens / plan.tokens:.0%} of the tokens, so {plan.computed_tokens:,} are computed"
 
 

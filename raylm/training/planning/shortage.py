@@ -95,11 +95,10 @@ def describe_memory(fit: Fit) -> str:
     if fit.fills_host:
         return f"{format_gib(fit.node_bytes)} of {format_gib(fit.machines.host_bytes)} GiB of host memory planned"
     amounts = f"{format_gib(fit.peak_bytes)} of {format_gib(fit.limit_bytes)} GiB planned"
-    return (
-        f"{amounts} per GPU, on {format_count(fit.memory.workers, 'GPU')}"
-        if fit.machines.use_gpu
-        else f"{amounts} per worker, without activations"
-    )
+    if not fit.machines.use_gpu:
+        return f"{amounts} per worker, without activations"
+    engine = f"; {fit.engine.describe()}" if fit.engine.limit else ""
+    return f"{amounts} per GPU, on {format_count(fit.memory.workers, 'GPU')}{engine}"
 
 
 @contextmanager
@@ -127,14 +126,19 @@ def _make_refusal(config: TrainConfig, workload: Workload, fit: Fit, *, resumes:
     place = f"on each {device}"
     needed = fit.required_bytes
     available = fit.limit_bytes
-    if needed <= available:
+    parts = "its weights, gradients and optimizer state" + (", plus vLLM's copy," if fit.engine.is_shared else " alone")
+    if fit.engine.required > fit.engine.limit:
+        parts = f"vLLM's weights and its KV cache for data.max_seq_len={config.max_seq_len}"
+        place = f"in its share of each {device}"
+        needed = fit.engine.required
+        available = fit.engine.limit
+    elif needed <= available:
         place = "in a node's host memory"
         needed = fit.node_bytes
         available = machines.host_bytes
     problem = (
         f"doesn't fit with training.method={config.training.method} on {format_count(fit.memory.workers, 'worker')}: "
-        f"its weights, gradients and optimizer state alone need {format_gib(needed)} GiB {place}, where "
-        f"{format_gib(available)} GiB are available."
+        f"{parts} need {format_gib(needed)} GiB {place}, where {format_gib(available)} GiB are available."
     )
     settings: Settings = {}
     with suppress(Exception):  # as in `fit_run`

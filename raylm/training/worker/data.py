@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from raylm.cluster.placement import GpuAddress
 from raylm.data.batching.passes import EMPTY_PASS, Pass, plan_passes
 from raylm.data.batching.reader import FetchWindow, StepReader, StepRows, split_by_tokens
 from raylm.data.batching.sampler import BatchOrder
@@ -66,7 +67,7 @@ class WorkerData:
         )
         return chain.from_iterable(self._read_own(run, chain(training, evaluation)))
 
-    def start_collector(self, run: Run) -> "RolloutCollector":
+    def start_collector(self, run: Run, worker_gpus: Sequence[GpuAddress] = ()) -> "RolloutCollector":
         """Starts the vLLM engines. Rank 0 calls it once the model is on its GPU, because vLLM measures free memory."""
         from raylm.rollouts.collector import RolloutCollector
         from raylm.rollouts.engine import start_engines
@@ -80,6 +81,7 @@ class WorkerData:
                 use_gpu=job.resources.use_gpu,
                 gpu_fraction=job.resources.engine_gpu_share,
                 run_dir=job.run.path,
+                worker_gpus=worker_gpus,
             )
         steps = self.open_steps(run)
         return RolloutCollector(job.config, job.run.rollouts, steps, engines, self.prompts, attempt=job.attempt_number)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from raylm.cluster.placement import locate_own_gpu
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import LateDataError, UnscoredError
@@ -155,7 +156,8 @@ def build_callbacks(
     if config.rollout:  # early, so that a step whose rewards fail has changed nothing
         from raylm.training.callbacks.rollouts import RolloutEvaluation, Rollouts
 
-        start_collector = partial(data.start_collector, run) if run.strategy.rank == 0 else None
+        worker_gpus = run.strategy.gather(locate_own_gpu()) if run.job.resources.engine_gpu_share < 1 else []
+        start_collector = partial(data.start_collector, run, worker_gpus) if run.strategy.rank == 0 else None
         rollouts: RolloutEvaluation
         if config.objective.is_online:
             rollouts = Rollouts(config.rollout, start_collector)

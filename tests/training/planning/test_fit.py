@@ -19,10 +19,20 @@ from raylm.training.planning.advice import advise_after_failure, list_overrides
 from raylm.training.planning.fit import Fit, choose_fit
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.shortage import fit_run
-from tests.support.machines import H100, MODELS, T4, describe_machines, describe_run, describe_workload, trace_exactly
+from tests.support.machines import (
+    H100,
+    MODELS,
+    T4,
+    describe_machines,
+    describe_online_machines,
+    describe_run,
+    describe_workload,
+    trace_exactly,
+)
 from tests.support.model_sizes import GIB
 
 FULL = "method=full"
+GRPO = ("objective=grpo", "rewards=r.py:f", "rollout.max_tokens=512", "max_seq_len=1024")
 Describe = Callable[..., TrainConfig]
 
 
@@ -57,8 +67,6 @@ def describe(tmp_path_factory: pytest.TempPathFactory) -> Describe:
         (["strategy=single"], cards(79, 8), 50_000, (1, "single", 8192)),
         (["strategy=fsdp"], cards(79, 8), 50_000, (8, "fsdp", 8192)),
         (["attention=eager"], cards(79, 1), 50_000, (1, "single", 1024)),
-        (["objective=grpo", "rewards=r.py:f"], cards(79, 7), 1000, (7, "ddp", 8192)),
-        (["objective=grpo", "rewards=r.py:f"], cards(79), 1000, (1, "single", 1024)),
         ([FULL], cards(79, 8), 50_000, (8, "ddp", 8192)),
     ],
 )
@@ -232,3 +240,66 @@ def test_real_sizes_on_eight_h100s(tmp_path: Path, model: str, method: str, stra
     config = describe_run(MODELS[model], tmp_path, f"method={method}")
     fit = fit_run(config, describe_workload(config), describe_machines(H100, 8))
     assert (*get_choice(fit)[:2], fit.has_room()) == (8, strategy, has_room)
+
+
+def fit_online(config: TrainConfig, gib: float, *gpus_by_node: int) -> Fit:
+    machines = describe_online_machines(config, Gpu("card", round(gib * GIB)), *gpus_by_node)
+    fit = fit_run(config, describe_workload(config), machines)
+    assert fit
+    return fit
+
+
+@pytest.mark.parametrize(
+    ("settings", "gib", "gpus", "num_workers", "is_shared"),
+    [
+        ([], 24, [1], 1, True),
+        ([], 24, [8], 8, True),
+        ([], 24, [8, 8], 8, True),
+        (["num_workers=2"], 24, [8], 2, True),
+        ([], 4, [8], 7, False),
+        (["num_engines=2"], 24, [8], 6, False),
+        (["max_staleness=1"], 24, [8], 7, False),
+        (["max_staleness=1"], 24, [1], 1, True),
+        (["rollout.engine.tensor_parallel_size=2"], 24, [8], 6, False),
+        (["rollout.replay=runs/a"], 4, [8], 8, False),
+    ],
+)
+def test_every_gpu_generates_unless_the_engines_need_their_own(
+    describe: Describe, settings: list[str], gib: float, gpus: list[int], num_workers: int, is_shared: bool
+) -> None:
+    fit = fit_online(describe(*GRPO, *settings), gib, *gpus)
+    assert (fit.memory.workers, fit.engine.is_shared, fit.has_room()) == (num_workers, is_shared, True)
+
+
+def test_an_online_run_counts_its_engine_and_reference_weights(describe: Describe) -> None:
+    asleep = fit_online(describe(*GRPO), 24, 1)
+    assert asleep.engine.host == pytest.approx(1.7 * GIB, rel=0.01)
+    assert asleep.engine.required - asleep.engine.host == 4 * 8 * 128 * 2 * 2 * 1024
+    assert asleep.peak_bytes - asleep.memory.required == pytest.approx((0.45 * 24 + 1) * GIB)
+    awake = fit_online(describe(*GRPO, "max_staleness=1", "kl_weight=0.1"), 24, 1)
+    assert awake.peak_bytes - awake.memory.peak == pytest.approx((0.45 * 24 + 1) * GIB)
+    assert (asleep.memory.host, awake.memory.host) == (0, 8 * awake.footprint.num_trainable)
+
+
+@pytest.mark.parametrize(
+    ("settings", "gib", "num_gpus", "advice"),
+    [
+        ([], 3.6, 1, ""),
+        (["num_workers=2"], 3.6, 2, "cluster.num_workers=auto"),
+        ([FULL], 12, 1, "training.method=lora"),
+        (["rollout.engine.dtype=float32"], 3.6, 4, "rollout.engine.tensor_parallel_size=2"),
+    ],
+)
+def test_an_online_refusal_has_advice_that_fits(
+    describe: Describe, settings: list[str], gib: float, num_gpus: int, advice: str
+) -> None:
+    with pytest.raises(DoesNotFitError) as caught:
+        fit_online(describe(*GRPO, *settings), gib, num_gpus)
+    assert list(caught.value.overrides) == advice.split()
+    assert not advice or fit_online(describe(*GRPO, *settings, advice), gib, num_gpus).has_room()
+
+
+def test_after_running_out_of_memory_the_engine_gets_its_own_gpu(describe: Describe) -> None:
+    config = describe(*GRPO, "micro_batch_tokens=1024")
+    advice = advise_after_failure(config, describe_workload(config), fit_online(config, 24, 2), on_host=False)
+    assert not fit_online(describe(*GRPO, *list_overrides(advice)), 24, 2).engine.is_shared

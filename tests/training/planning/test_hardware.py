@@ -32,7 +32,7 @@ def test_workers_get_the_gpus_that_they_can_be_scheduled_on(
     settings: list[str], free_gpus: tuple[int, ...], total_gpus: tuple[int, ...]
 ) -> None:
     config = make_config(Path("m"), Path("r"), *settings)
-    machines = select_machines(config, Hardware(H100, (2, 8), (8, 8)), NODES, use_gpu=True)
+    machines = select_machines(config, Hardware(H100, (2, 8), (8, 8)), NODES, use_gpu=True).dedicate_gpus(config)
     assert (machines.free_gpus, machines.total_gpus) == (free_gpus, total_gpus)
 
 

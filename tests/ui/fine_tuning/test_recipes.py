@@ -12,7 +12,7 @@ def test_the_table_has_the_models_and_settings_of_the_examples() -> None:
     examples = [
         load_config(TrainConfig, path) for path in (Path(__file__).parents[3] / "examples/recipes").glob("*.yaml")
     ]
-    examples = [example for example in examples if example.cluster.max_workers == 1]
+    examples = [example for example in examples if example.cluster.max_workers == 1 and not example.rollout]
     assert {example.model.path for example in examples} == MODEL_RECIPES.keys()
     for example in examples:
         of_the_job = {"model.path": example.model.path, "data.train": example.data.train[0].path, "run": example.run}

@@ -1,0 +1,63 @@
+"""Estimates the VRAM of the vLLM engines that generate a run's rollouts, and what they add to a worker's."""
+
+from dataclasses import dataclass
+
+from raylm.config.engine import count_engine_gpus
+from raylm.config.train import TrainConfig
+from raylm.engines.defaults import CUDA_BYTES, ROLLOUT_GPU_SHARE
+from raylm.engines.footprint import estimate_footprint
+from raylm.engines.tensor_parallel import ACTIVATION_SHARE, EngineNeeds
+from raylm.objectives.module import LossModule
+from raylm.training.planning.hardware import Machines
+from raylm.training.planning.memory import Memory
+from raylm.utils.formatting import format_gib
+
+
+@dataclass(frozen=True, slots=True)
+class EngineMemory:
+    """An engine's memory on each of its GPUs, in bytes. The defaults stand for no engine, or for unknown GPUs.
+
+    Attributes:
+        required: The weights, and the KV cache for one sequence of `data.max_seq_len`.
+        peak: The same, with activations and CUDA's overhead.
+        limit: What vLLM takes while it's awake. It fills the rest with more KV cache.
+        host: The weights that it moves to host memory while the worker trains. 0 if it never sleeps.
+        is_shared: Whether it runs on a worker's GPU.
+    """
+
+    required: int = 0
+    peak: int = 0
+    limit: int = 0
+    host: int = 0
+    is_shared: bool = False
+
+    def compute_worker_peak(self, worker: Memory) -> int:
+        """Returns the peak on a worker's GPU, whether it's training or the engine is generating."""
+        if not self.is_shared:
+            return worker.peak
+        if self.host:
+            return max(worker.peak, worker.required + self.limit) + CUDA_BYTES
+        return worker.peak + self.limit + CUDA_BYTES
+
+    def describe(self) -> str:
+        """Describes the needed and the available memory."""
+        place = "a worker's GPU" if self.is_shared else "a dedicated GPU"
+        return f"vLLM needs {format_gib(self.peak)} of the {format_gib(self.limit)} GiB that it gets on {place}"
+
+
+def estimate_engine_memory(config: TrainConfig, module: LossModule, machines: Machines) -> EngineMemory:
+    """Returns the memory of a run's engines. module: the trained model, which needs no weights."""
+    if not (config.rollout and machines.engine_gpu_bytes):
+        return EngineMemory()
+    arguments = {**config.rollout.engine, "max_model_len": config.max_seq_len}
+    unquantized = module.model.config.to_dict() | {"dtype": "bfloat16", "quantization_config": {}}
+    model = estimate_footprint(unquantized, 2 * sum(weight.numel() for weight in module.parameters()), arguments)
+    needs = EngineNeeds((model,), machines.engine_gpu_share * ROLLOUT_GPU_SHARE).apply_limits(arguments)
+    required = round(needs.count_gpu_bytes(count_engine_gpus(arguments)) - arguments.get("cpu_offload_gb", 0) * 2**30)
+    peak = required + round(ACTIVATION_SHARE * machines.engine_gpu_bytes) + CUDA_BYTES
+    limit = round(needs.gpu_memory_utilization * machines.engine_gpu_bytes)
+    if needs.kv_cache_memory_bytes:  # vLLM then ignores its share
+        limit = min(peak, machines.engine_gpu_bytes)
+    is_shared = machines.engine_gpu_share < 1
+    host = model.weight_bytes if is_shared and not config.rollout.max_staleness else 0
+    return EngineMemory(required, peak, limit, host, is_shared)
