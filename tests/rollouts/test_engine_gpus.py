@@ -39,4 +39,4 @@ for count, shared, expected in [("auto", gpus, [first, second]), (1, gpus[::-1],
 def test_each_engine_sees_only_its_workers_gpu_or_else_a_spare_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     with head_node(num_cpus=1, num_gpus=3) as head:
-        subprocess.run([sys.executable, "-c", PROGRAM, head.address], check=True, timeout=120)
+        subprocess.run([sys.executable, "-c", PROGRAM, head.address], env=head.environment, check=True, timeout=120)

@@ -110,7 +110,7 @@ def _list_alternatives(config: TrainConfig, workload: Workload, machines: Machin
     methods = list(_list_leaner_methods(config))
     yield from (freed | method | saving for method in methods for saving in savings)
     seq_len = workload.find_longest(config) // config.sequences_per_example // 2
-    lengths = workload.table.lengths + (config.rollout.max_tokens if config.rollout else 0)
+    lengths = workload.table.lengths + (config.rollout.completion_tokens if config.rollout else 0)
     while seq_len >= _MIN_SEQ_LEN and (lengths > seq_len).mean() <= _MAX_DROPPED_SHARE:
         yield from (freed | method | savings[-1] | {"data.max_seq_len": str(seq_len)} for method in ({}, *methods))
         seq_len //= 2
