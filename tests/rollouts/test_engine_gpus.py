@@ -5,10 +5,8 @@ import sys
 
 import pytest
 
-from tests.support.ray_head import head_node
-
 PROGRAM = """
-import os, pathlib, sys, ray
+import os, pathlib, ray
 from raylm.cluster.placement import locate_own_gpu
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
@@ -19,10 +17,10 @@ class Process:
         pass
     def locate(self):
         return locate_own_gpu()
-    def read_devices(self):
+    async def read_devices(self):  # for a synchronous actor, Ray would start max_concurrency threads
         return os.environ["CUDA_VISIBLE_DEVICES"]
 
-ray.init(sys.argv[1])
+ray.init("local", num_cpus=1, num_gpus=3, include_dashboard=False, object_store_memory=10**8)
 engine.RolloutEngine = Process
 workers = [ray.remote(num_cpus=0, num_gpus=1)(Process).remote() for _ in range(2)]
 gpus = ray.get([worker.locate.remote() for worker in workers])
@@ -38,5 +36,4 @@ for count, shared, expected in [("auto", gpus, [first, second]), (1, gpus[::-1],
 @pytest.mark.slow
 def test_each_engine_sees_only_its_workers_gpu_or_else_a_spare_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    with head_node(num_cpus=1, num_gpus=3) as head:
-        subprocess.run([sys.executable, "-c", PROGRAM, head.address], env=head.environment, check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=120)
