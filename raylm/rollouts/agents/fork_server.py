@@ -1,7 +1,7 @@
 """Loads and runs agents and environments from a fork server. See runner.py for the contract.
 
-The server never imports the agent. A test import in a child process finds the installed packages it needs, and the
-server preloads them, so each conversation only has to execute the user's own files.
+The server preloads only a few common packages. Each conversation imports the agent and its other packages itself,
+because any of them may read OPENAI_BASE_URL on import.
 """
 
 import gc
@@ -18,10 +18,8 @@ import threading
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from types import FrameType, ModuleType
+from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from raylm.config.rollout import RolloutConfig
@@ -30,8 +28,7 @@ from raylm.rollouts.agents.runner import AgentInfo, AgentOutcome, Assignment, Se
 from raylm.rollouts.agents.supervisor import AgentContext, AgentFailure, supervise
 from raylm.rollouts.scores import Status, read_score
 from raylm.storage.urls import bypass_proxy
-from raylm.user_code.code_files import is_user_file
-from raylm.user_code.imports import is_object_name, load_function
+from raylm.user_code.imports import load_function
 
 if TYPE_CHECKING:
     from raylm.rollouts.agents.environments import Environment
@@ -40,7 +37,7 @@ _URL_VARIABLES = ("OPENAI_BASE_URL", "OPENAI_API_BASE")
 """Environment variables with the URL of the model. LangChain and LiteLLM also read the second one."""
 _OPENAI_URL = "https://api.openai.com/v1"
 _PACKAGES_IMPORT_S = 120.0
-"""Time that a trial import has in addition to `rollout.timeout_s`, because it also imports installed packages."""
+"""Time that a trial import has in addition to `rollout.timeout_s`, because nothing is preloaded for it."""
 _LAZY_MODULES = ("numpy.random", "torch", "openai.resources.chat", "openai.types.chat", "ray.cloudpickle")
 """Modules that most conversations would otherwise import themselves."""
 
@@ -55,7 +52,10 @@ def main(function: Callable[[RolloutConfig, socket.socket], None]) -> NoReturn:
 
 def send_agent_info(config: RolloutConfig, caller: socket.socket) -> None:
     """Sends the result of a trial import: an AgentInfo or a ConfigError."""
-    caller.sendall(pickle.dumps(_load_in_child(config, caller)))
+    limits = config.model_copy(update={"timeout_s": config.timeout_s + _PACKAGES_IMPORT_S})
+    result = supervise(lambda _: _try_import(config), limits, caller)
+    setting = "rollout.agent" if config.agent else "rollout.environment"
+    caller.sendall(pickle.dumps(result.value or ConfigError(setting, f"cannot be loaded: it {result.failure}.")))
 
 
 def serve_forks(config: RolloutConfig, connection: socket.socket) -> None:
@@ -139,16 +139,11 @@ def _run_command(config: RolloutConfig, assignment: Assignment) -> None:
 
 
 def _preload(config: RolloutConfig) -> None:
-    """Imports the packages that a Python agent needs."""
+    """Imports the packages that most Python agents need."""
     for name in _LAZY_MODULES:
         importlib.import_module(name)
     if config.environment:
         importlib.import_module("raylm.rollouts.agents.environments")
-    info = _load_in_child(config, None)
-    if isinstance(info, AgentInfo):  # otherwise the conversations report the error
-        for name in info.libraries:
-            with suppress(Exception):
-                importlib.import_module(name)
 
 
 def _run_python(config: RolloutConfig, assignment: Assignment, context: AgentContext) -> float | None:
@@ -181,13 +176,6 @@ def _load(config: RolloutConfig) -> "Callable[..., float | None] | Environment":
     return load_environment(config)
 
 
-def _load_in_child(config: RolloutConfig, caller: socket.socket | None) -> AgentInfo | ConfigError:
-    limits = config.model_copy(update={"timeout_s": config.timeout_s + _PACKAGES_IMPORT_S})
-    result = supervise(lambda _: _try_import(config), limits, caller)
-    setting = "rollout.agent" if config.agent else "rollout.environment"
-    return result.value or ConfigError(setting, f"cannot be loaded: it {result.failure}.")
-
-
 class _ModelWasCalled(KeyboardInterrupt):
     """Ends a trial import."""
 
@@ -207,7 +195,6 @@ def _try_import(config: RolloutConfig) -> AgentInfo | ConfigError:
 
     signal.signal(signal.SIGURG, end_import)
     threading.Thread(target=wait_for_call, daemon=True).start()
-    recorder = _LibraryRecorder(config)
     _set_variables(config, base_url, Seeds(0, 0))
     _redirect_clients(base_url)
     info = AgentInfo()
@@ -222,61 +209,4 @@ def _try_import(config: RolloutConfig) -> AgentInfo | ConfigError:
         pass
     finally:
         signal.signal(signal.SIGURG, signal.SIG_IGN)
-    return replace(info, libraries=recorder.list_modules())
-
-
-class _LibraryRecorder:
-    """Records the installed modules that are imported from now on, and that all conversations can share.
-
-    The record ends at a package whose import reads a variable that raylm or the agent has set, because it may create
-    a client with it. The fork server does not have these variables.
-    """
-
-    def __init__(self, config: RolloutConfig) -> None:
-        self._initial_modules = set(sys.modules)
-        self._changed_variables: set[str] = set()
-        self._modules: dict[str, ModuleType] | None = None
-        self._excluded = {_parse_package_name(path) for path in config.code_paths}
-        recorder = self
-
-        class RecordedVariables(os._Environ):  # type: ignore[type-arg]
-            def __setitem__(self, name: str, value: str) -> None:
-                recorder._note_change(name)
-                super().__setitem__(name, value)
-
-            def __getitem__(self, name: str) -> str:
-                recorder._note_read(name)
-                return super().__getitem__(name)
-
-        os.environ.__class__ = RecordedVariables
-
-    def list_modules(self) -> tuple[str, ...]:
-        """Returns the names of the modules in the order of their import."""
-        modules = self._modules or dict(sys.modules)
-        return tuple(
-            name
-            for name, module in modules.items()
-            if name not in self._initial_modules
-            and name.partition(".")[0] not in self._excluded
-            and not is_user_file(getattr(module, "__dict__", {}).get("__file__") or "")
-        )
-
-    def _note_change(self, name: str) -> None:
-        if not self._find_importing_packages():
-            self._changed_variables.add(name)
-
-    def _note_read(self, name: str) -> None:
-        if self._modules is None and name in self._changed_variables and self._find_importing_packages():
-            self._modules = dict(sys.modules)
-            self._excluded |= self._find_importing_packages()
-
-    def _find_importing_packages(self) -> set[str]:
-        frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code.co_name == "<module>"]
-        names = [frame.f_globals.get("__name__", "") for frame in frames if not is_user_file(frame.f_code.co_filename)]
-        return {name.partition(".")[0] for name in names} - self._excluded
-
-
-def _parse_package_name(path: str) -> str:
-    """Returns the top-level name of `file.py:name`, `package.module:name` or the module of an object."""
-    module = path.removeprefix("python:") if is_object_name(path) else path.rpartition(":")[0]
-    return Path(module).stem if module.endswith(".py") else module.partition(".")[0]
+    return info

@@ -13,8 +13,8 @@ The contract with the user's code (docs/online-training.md, "What agents and env
 
     engine: AgentRunner --socket--> fork server --fork--> supervisor --fork--> conversation --> its child processes
 
-The fork server preloads the installed packages that the agent needs. Importing the agent itself there would be
-faster, but all conversations would share its clients and random generators.
+The fork server preloads PyTorch, NumPy and the OpenAI client. Importing the agent itself there would be faster, but all
+conversations would share its clients and random generators.
 """
 
 import asyncio
@@ -80,8 +80,6 @@ class AgentInfo:
     """The environment's tool schemas."""
     lacks_reward: bool = False
     """Whether it is an environment class without `get_reward`."""
-    libraries: tuple[str, ...] = ()
-    """Modules that the fork server can import in advance."""
     ignores_columns: bool = False
     """Whether it is an environment without `reset`, the only method that gets the columns of a row."""
 

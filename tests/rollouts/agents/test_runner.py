@@ -109,8 +109,8 @@ def test_only_the_global_generators_get_the_conversations_seed(agent: AgentRun, 
 
 
 @pytest.mark.integration
-def test_an_installed_package_is_imported_only_once(agent: AgentRun) -> None:
-    assert agent.read_notes("first")["importer"] == agent.read_notes("second")["importer"]
+def test_an_installed_package_is_imported_by_each_conversation(agent: AgentRun) -> None:
+    assert agent.read_notes("first")["importer"] != agent.read_notes("second")["importer"]
 
 
 @pytest.mark.integration
