@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.errors import ConfigError
 from raylm.sdk.calls import api_function
-from raylm.sdk.keywords import DEFAULT, Data, Model, Source, drop_defaults
+from raylm.sdk.keywords import DEFAULT, Data, Model, Reward, Source, drop_defaults
 from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
@@ -186,6 +186,7 @@ def evaluate(
     data: Data = DEFAULT,
     tasks: str | Sequence[str] = DEFAULT,
     metrics: str | Sequence[str] = DEFAULT,
+    rewards: Reward | Sequence[Reward] = DEFAULT,
     output: str | Path = DEFAULT,
     system: str | None = DEFAULT,
     max_tokens: int = DEFAULT,
@@ -205,9 +206,10 @@ def evaluate(
         data: Test sets, as in `train`. Default for a run without `tasks`: its validation set.
         tasks: Built-in tasks, YAML files, or `lm_eval:NAME`.
         metrics: Such as `exact_match` or `chrf`. Default: accuracy for tasks, and the loss for data.
+        rewards: Functions or reward models that score generated answers to `data`, as in `train`.
         output: Folder for the results. Default: runs/evals.
         system: System prompt for conversations that have none. Default: the one from training.
-        max_tokens: Maximum tokens per generated answer. Default: 256.
+        max_tokens: Maximum tokens per generated answer. Default: an online run's own limit, otherwise 256.
         max_rows: Maximum rows per task or dataset.
         num_replicas: Number of model copies, one per GPU. Default: 1.
         settings: Any other setting (docs/configuration.md#raylm-evaluate).
@@ -236,6 +238,7 @@ def evaluate(
         data=data,
         tasks=tasks,
         metrics=metrics,
+        rewards=rewards,
         output=output,
         system=system,
         max_tokens=max_tokens,

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from raylm.sdk.calls import api_function
-from raylm.sdk.keywords import DEFAULT, Auto, Data, Model, Source, drop_defaults
+from raylm.sdk.keywords import DEFAULT, Auto, Data, Model, Reward, Source, drop_defaults
 from raylm.utils.cores import count_cores
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ def train(
     output: str | Path = DEFAULT,
     method: Literal["lora", "qlora", "lisa", "full", "trainable_tokens"] = DEFAULT,
     objective: str | Mapping[str, Any] = DEFAULT,
+    rewards: Reward | Sequence[Reward] = DEFAULT,
     num_epochs: float | Auto | None = DEFAULT,
     max_steps: int | None = DEFAULT,
     learning_rate: float | Auto = DEFAULT,
@@ -68,6 +69,7 @@ def train(
         output: The run's folder. Default: a new one in runs/, named after the model and data.
         method: What to train. Default: `lora`.
         objective: `sft` (the default), `dpo`, `kto`, `reward`, `grpo` and so on, or the whole section.
+        rewards: For online RL, a function, `file.py:name`, reward model or list of them, like TRL's `reward_funcs`.
         num_epochs: Passes over the data. Default: 1 to 5, depending on its size.
         max_steps: Number of optimizer steps, instead of epochs.
         learning_rate: Peak learning rate. Default: chosen for the method, objective and model.
@@ -106,6 +108,7 @@ def train(
         output=output,
         method=method,
         objective=objective,
+        rewards=rewards,
         num_epochs=num_epochs,
         max_steps=max_steps,
         learning_rate=learning_rate,
