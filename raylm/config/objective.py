@@ -336,7 +336,9 @@ class ObjectiveConfig(BaseConfig):
                     raise ValueError(f"{key} needs objective.teacher. Set it, or remove {key}")
             elif key != "name" and getattr(self, key) is not None and key not in self.spec.setting_names:
                 used = ", ".join(self.spec.setting_names)
-                raise ValueError(f"{key} is not used by objective.name={self.name}, which uses {used}. Remove it")
+                is_kl_weight = key == "beta" and "kl_weight" in self.spec.setting_names  # TRL's name
+                remedy = f"Set kl_weight={self.beta:g} instead" if is_kl_weight else "Remove it"
+                raise ValueError(f"{key} is not used by objective.name={self.name}, which uses {used}. {remedy}")
         return self
 
     @model_validator(mode="after")

@@ -128,8 +128,8 @@ class TrainerConfig(BaseConfig):
     early_stopping_patience: Annotated[int, Field(ge=1)] | None = None
     """Stop after this many evaluations without improvement. Needs `data.eval` or `data.eval_ratio`."""
     max_time_s: Annotated[float, Field(gt=0)] | None = None
-    """Stop after this many seconds, then checkpoint and export. The clock starts at launch, so it includes data
-    loading."""
+    """Stop after this many seconds, then validate (unless early stopping is on), checkpoint and export. The clock
+    starts at launch, so it includes data loading."""
     callbacks: tuple[NamesCode[LocalPath], ...] = ()
     """Custom callback classes: `file.py:Name` or `package.module:Name` (docs/training.md). In Python, you can pass
     classes or instances directly."""

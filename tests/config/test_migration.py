@@ -106,3 +106,11 @@ def test_the_guides_tables_match_the_message(request: pytest.FixtureRequest) -> 
         page.write_text(TABLE.sub(lambda _: next(remaining), page.read_text(encoding="utf-8")), encoding="utf-8")
     tables = [match[0] for match in TABLE.finditer(page.read_text(encoding="utf-8"))]
     assert tables == expected, "run: pytest tests/config/test_migration.py --write-docs"
+
+
+@pytest.mark.parametrize(
+    ("setting", "advice"), [("beta=0.04", "kl_weight=0.04"), ("log_completions=true", "raylm explain")]
+)
+def test_trls_grpo_arguments_get_their_counterpart(setting: str, advice: str) -> None:
+    with pytest.raises(ConfigError, match=advice):
+        load_config(TrainConfig, None, ["model=m", "data=d.json", "objective=grpo", "rewards=r.py:f", setting])

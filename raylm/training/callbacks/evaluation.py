@@ -40,7 +40,7 @@ class Evaluation(Callback):
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Evaluates at the end of an interval and after the last step. An urgent checkpoint is written first."""
-        if self._interval.is_due(run, result) or run.step == run.num_steps or _is_trial_out_of_time(run):
+        if self._interval.is_due(run, result) or run.step == run.num_steps or _is_due_at_time_limit(run):
             urgent = torch.tensor(int(run.is_urgent), device=run.strategy.device)
             self._is_delayed = bool(run.strategy.sum_over_ranks(urgent))
             if not self._is_delayed:
@@ -80,9 +80,10 @@ def _evaluates_on_start(run: Run) -> bool:
     return run.config.data.has_evaluation and not run.job.is_trial
 
 
-def _is_trial_out_of_time(run: Run) -> bool:
-    """A sweep's trial ends for good at its time limit, so it needs a score there."""
-    return bool(run.job.is_trial and run.job.deadline and run.strategy.broadcast(run.requested_stop == TIME_LIMIT))
+def _is_due_at_time_limit(run: Run) -> bool:
+    """The exported model needs a score. But a run that may resume mustn't lose patience to an extra evaluation."""
+    needs_score = run.job.is_trial or not run.config.training.early_stopping_patience
+    return bool(needs_score and run.job.deadline and run.strategy.broadcast(run.requested_stop == TIME_LIMIT))
 
 
 def _has_evaluated(run: Run) -> bool:

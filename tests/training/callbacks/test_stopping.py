@@ -354,3 +354,13 @@ def test_the_log_names_the_time_limit_of_a_job(
     with stop_on_signals(tmp_path):
         assert limit in describe_stop_limit()
     assert ("Set RAY_JOB_STOP_WAIT_TIME_S=600" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(("patience", "evaluated"), [("null", [1]), ("1", [])])
+def test_a_time_limit_validates_unless_that_would_cost_patience(
+    tiny_model_dir: Path, tmp_path: Path, patience: str, evaluated: list[int]
+) -> None:
+    settings = ["data.eval=unused.json", "eval_interval_steps=3", "eval_on_start=false", "max_time_s=0.001"]
+    config = make_config(tiny_model_dir, tmp_path, *settings, f"early_stopping_patience={patience}")
+    lines = run_in_process(config, ROWS, evaluation=lambda: [HELD_OUT.batch(range(2))])
+    assert [line["step"] for line in lines if "eval/loss" in line] == evaluated
