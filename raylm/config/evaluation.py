@@ -122,7 +122,7 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Reward functions (`file.py:name`) or reward models. If set, the model generates completions for `data` and is
     scored by mean reward instead of loss. In Python, you can pass the functions directly."""
     max_tokens: int = Field(default=256, ge=1)
-    """Maximum tokens per completion generated for `data`."""
+    """Maximum tokens per completion generated for `data`. An online run defaults to its `rollout.max_tokens`."""
     system: str | None = None
     """System prompt for conversations and chat tasks that don't have one, applied to both models. Default: the
     `data.system` exported with `model`. For a server, that's only known for losses and multiple-choice tasks."""

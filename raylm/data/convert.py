@@ -12,6 +12,8 @@ from raylm.config.objective import PAIRS
 from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
+from raylm.data.formats.renaming import rename_columns
+from raylm.data.schema import load_json
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_unused_content, iterate_rows, parse_text
 from raylm.errors import DataError
@@ -61,6 +63,12 @@ def format_standalone_rows(rows: pa.Table, files: Sequence[SourceFile], role_map
         row = parse_text(raw["text"], raw["format"], file, role_map)
         lines.append(json.dumps(_to_standalone_object(row, file.path), ensure_ascii=False) + "\n")
     return "".join(lines)
+
+
+def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile]) -> str:
+    """Returns RAW_SCHEMA rows as JSON Lines with `columns` applied. They keep their other columns for the rewards."""
+    renamed = (rename_columns(load_json(raw["text"]), files[raw["file"]].columns) for raw in rows.to_pylist())
+    return "".join(json.dumps(row) + "\n" for row in renamed)
 
 
 def _to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:

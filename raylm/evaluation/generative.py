@@ -4,11 +4,13 @@ Completions are graded anew each time, so a changed pattern or metric needs no n
 """
 
 import json
+import math
 import re
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from decimal import Decimal, InvalidOperation
+from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
 
@@ -18,7 +20,7 @@ from raylm.config.base import Mark
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig
 from raylm.config.names import map_marked
-from raylm.config.rollout import RolloutConfig
+from raylm.config.rollout import RolloutConfig, name_reward_sources
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.data.templates.written_tokens import strip_markup_ends
@@ -30,9 +32,12 @@ from raylm.evaluation.cache import CacheEntry
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.results import RowResult
 from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages
-from raylm.rollouts.scores import Score, Status, find_most_common_problem
+from raylm.rollouts.scores import Status, find_most_common_problem
 from raylm.runs.fingerprint import digest_rewards
 from raylm.storage.absolute_paths import make_path_absolute
+
+if TYPE_CHECKING:
+    from raylm.rollouts.rewards import CombinedScore
 
 _UNSCORED = {
     Status.NO_OPINION: "without a reward",
@@ -51,7 +56,7 @@ def build_requests(config: EvaluateConfig, job: Job) -> dict[int, Request]:
     requests = {}
     for question in job.rows:
         (prompt,) = question.prompts
-        if task.chat and config.template != PLAIN:
+        if task.chat and config.template != PLAIN and not job.source_rows:  # a dataset's text is continued
             prompt = build_messages(prompt, None)
         requests[question.id] = Request(prompt, make_row_sampling(sampling, question.id), **question.options)
     return requests
@@ -79,7 +84,7 @@ def grade_job(
         return lines
     if task.rewards:
         scores = _score_with_rewards(config, model, task, answered)
-        lines += [_grade_reward(question, completion, scores[question.id]) for question, completion in answered]
+        lines += [_grade_reward(task, question, completion, scores[question.id]) for question, completion in answered]
     elif task.prompt == DATASET_PROMPT:
         lines += [grade_answer(task, *pair) for pair in answered]
     else:
@@ -150,9 +155,9 @@ def _apply_stop_strings(completion: Completion, stop: Sequence[str]) -> Completi
 
 def _score_with_rewards(
     config: EvaluateConfig, model: InferenceConfig, task: TaskConfig, answered: Sequence[tuple[Question, Completion]]
-) -> dict[int, Score]:
+) -> dict[int, "CombinedScore"]:
     """Returns each row's reward. A failed one isn't cached, so the next evaluation tries it again."""
-    from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
+    from raylm.rollouts.rewards import CombinedRewards, CombinedScore, RolloutGroup
 
     groups = {}
     for question, completion in answered:
@@ -160,7 +165,7 @@ def _score_with_rewards(
         groups[question.id] = RolloutGroup(question.row, [completion.parsed.text], ids)
     markers = _load_reasoning_markers(model)
     key = (groups, markers, task.rewards, digest_rewards(task.rewards, "all"))
-    cache = CacheEntry(config.output, TypeAdapter(Score), *key)
+    cache = CacheEntry(config.output, TypeAdapter(CombinedScore), *key)
     scores = dict(cache.rows)
     if missing := [row for row in groups if row not in scores]:
         require_ray()
@@ -169,11 +174,12 @@ def _score_with_rewards(
         raise_or_wait(find_shortage([source.make_demand("rewards") for source in rollout.rewards], nodes), nodes)
         with closing(CombinedRewards(rollout, markers)) as rewards:
             ratings = rewards.score([groups[row] for row in missing])
-        scores |= {row: rating.score for row, (rating,) in zip(missing, ratings, strict=True)}
-    if all(score.status != Status.SCORED for score in scores.values()):
-        problem = f"no completion has a reward. {find_most_common_problem(list(scores.values()))}."
+        scores |= {row: rating for row, (rating,) in zip(missing, ratings, strict=True)}
+    totals = [rating.score for rating in scores.values()]
+    if all(score.status != Status.SCORED for score in totals):
+        problem = f"no completion has a reward. {find_most_common_problem(totals)}."
         raise ConfigError("rewards", problem, "Fix this, and run the same command again.")
-    cache.add({row: scores[row] for row in missing if not scores[row].is_error})
+    cache.add({row: scores[row] for row in missing if not scores[row].score.is_error})
     return scores
 
 
@@ -185,16 +191,19 @@ def _load_reasoning_markers(model: InferenceConfig) -> tuple[ReasoningMarkers, .
     return find_reasoning_markers(model.template, tokenizer, model.model, model.chat_template_kwargs)
 
 
-def _grade_reward(question: Question, completion: Completion, score: Score) -> RowResult:
+def _grade_reward(task: TaskConfig, question: Question, completion: Completion, rating: "CombinedScore") -> RowResult:
+    score = rating.score
     if score.status != Status.SCORED:
         return {"id": question.id, "error": f"{score.problem}.", "error_kind": _UNSCORED[score.status]}
     prompt = question.prompts[0]
+    by_source = zip(name_reward_sources(task.rewards), rating.by_source, strict=True)
     return {
         "id": question.id,
         "question": prompt if isinstance(prompt, str) else prompt[-1]["content"],
         "expected": question.choices[0],
         "answer": completion.parsed.text,
         "reward": score.reward,
+        "rewards": {name: reward for name, reward in by_source if len(task.rewards) > 1 and not math.isnan(reward)},
         "notes": ["truncated"] if completion.finish_reason == "length" else [],
     }
 

@@ -44,7 +44,7 @@ class TaskResult:
         scores: Model -> value, the new model last.
         chance: The accuracy of guessing.
         difference: New minus old; None for one model, except that a reward model is compared with chance.
-        verdict: `better`, `worse`, `within noise` or `cannot tell`; empty without a difference.
+        verdict: `better`, `worse`, `within noise` or `cannot tell`; empty without a difference, or for `rewards/NAME`.
         problem: Why the two scores can't be compared; empty if they can.
         trained: Number of rows that were left out of a comparison because a model was trained on them.
         gained: Ids of the rows that only the new model answers correctly.
@@ -183,6 +183,21 @@ def _summarize_task(
             lost = [row for row, before, after in rows if before[metric.value] and not after[metric.value]]
             result = replace(result, gained=gained, lost=lost)
         results.append(result)
+    return results + _summarize_sources(results[0], aligned)
+
+
+def _summarize_sources(total: TaskResult, aligned: Sequence[Sequence[RowResult]]) -> list[TaskResult]:
+    """Returns each reward source's mean over the rows that it scored for all models. Only the total gets a verdict."""
+    metric = METRICS["reward"]
+    results = []
+    for name in dict.fromkeys(name for line in aligned[-1] for name in line.get("rewards", {})):
+        rows = [row for row in zip(*aligned, strict=True) if all(name in line.get("rewards", {}) for line in row)]
+        if not rows:
+            continue
+        rewards = [[RowResult(reward=line["rewards"][name]) for line in lines] for lines in zip(*rows, strict=True)]
+        scores = {model: estimate_metric(metric, lines) for model, lines in zip(total.scores, rewards, strict=True)}
+        difference = compare_paired(metric, *rewards) if total.difference else None
+        results.append(replace(total, metric=f"rewards/{name}", rows=len(rows), scores=scores, difference=difference))
     return results
 
 
@@ -290,7 +305,7 @@ def build_results_table(results: Sequence[TaskResult]) -> list[list[str]]:
             last_cells = [
                 format_metric(result.metric, change.value, sign="+"),
                 _format_interval(result.metric, change, sign="+"),
-                f"{result.verdict} ({p_value})",
+                f"{result.verdict} ({p_value})" if result.verdict else "",
             ]
         else:
             (score,) = result.scores.values()
@@ -306,7 +321,7 @@ def _format_interval(metric: str, estimate: Estimate, *, sign: str = "") -> str:
 
 def format_metric(metric: str, value: float, *, sign: str = "") -> str:
     """Formats the value of a metric. sign: `+` to show the sign of positive values too."""
-    if METRICS[metric].is_accuracy:
+    if metric in METRICS and METRICS[metric].is_accuracy:
         return f"{value:{sign}.1%}"
     return f"{value:{sign}.4g}"
 

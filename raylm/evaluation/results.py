@@ -33,6 +33,7 @@ class RowResult(TypedDict, total=False):
     finished: bool
     chrf: float
     reward: float
+    rewards: dict[str, float]  # unweighted, by source, if there are several
     margin: float
     nats: float
     log_likelihoods: Sequence[float]

@@ -1,13 +1,17 @@
 """The defaults that an evaluation takes from its models: a run's validation set and data settings, and the exported
 system prompt."""
 
+import json
 import logging
-from collections.abc import Sequence
+import shlex
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raylm.cluster.ray_jobs import warn_about_job_files
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
+from raylm.config.rollout import RewardSources
+from raylm.config.train import TrainConfig
 from raylm.data.formats.parse import FORMATS
 from raylm.data.formats.renaming import get_mapped_columns
 from raylm.data.schema import parse_if_json
@@ -18,30 +22,27 @@ from raylm.models.resolved import ResolvedModel
 from raylm.models.template_defaults import read_default_system
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.storage import open_existing_run
+from raylm.user_code.imports import is_object_name
 
 logger = logging.getLogger(__name__)
 
 
 def add_run_defaults(config: EvaluateConfig, model: ResolvedModel | None) -> EvaluateConfig:
-    """Adds the run's data settings, and its validation set if there's nothing else to evaluate.
+    """Adds the run's data settings and completion length, and its validation set if there's nothing else to evaluate.
+
+    Its rewards are never added, because a run directory may come from anyone and they can name any code.
 
     Raises:
-        ConfigError: There's nothing to evaluate.
+        ConfigError: There's nothing to evaluate, or an online run has neither rewards nor metrics.
     """
-    if config.data:
-        return _add_run_columns(config, model)
-    if config.tasks or config.suite:
+    if not config.data and (config.tasks or config.suite):
         return config
-    data_config = _read_run_data(model)
-    if data_config is None or not data_config.eval:
-        remedy = "Pass test rows with data=FILE, or train with data.eval_ratio=0.1 to hold some out. Or set tasks."
-        if data_config and data_config.eval_ratio:  # only conversations, text and pairs are saved
-            remedy = "Pass test rows with data=FILE, or set tasks."
-        raise ConfigError("raylm evaluate", "has nothing to measure.", remedy)
-    warn_about_job_files(source.path for source in data_config.eval)
-    run_settings = {"data": data_config.eval, **get_row_settings(data_config)}
-    update = {key: value for key, value in run_settings.items() if key not in config.model_fields_set}
-    return config.model_copy(update=update)
+    run = _read_run_config(model, is_needed=not config.data)
+    if run and run.objective.is_online:
+        config = _add_online_settings(config, run)
+    if not config.data:
+        return _add_validation_set(config, run)
+    return _add_run_columns(config, run.data) if run else config
 
 
 def add_exported_system(config: EvaluateConfig, tokenizer_folder: str | None) -> EvaluateConfig:
@@ -57,33 +58,61 @@ def get_row_settings(data_config: DataConfig) -> dict[str, Any]:
     return {**settings, "chat_template_kwargs": data_config.template_options}
 
 
-def _add_run_columns(config: EvaluateConfig, model: ResolvedModel | None) -> EvaluateConfig:
+def _add_defaults(config: EvaluateConfig, defaults: Mapping[str, object]) -> EvaluateConfig:
+    return config.model_copy(update={key: defaults[key] for key in defaults.keys() - config.model_fields_set})
+
+
+def _add_online_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateConfig:
+    if not config.rewards and not config.metrics:
+        remedy = f"{_suggest_rewards(run.rollout.rewards)} or set metrics, such as exact_match or nll."
+        raise ConfigError("rewards", "must be set to evaluate an online run.", remedy)
+    if run.rollout.is_multi_turn:
+        logger.warning("Evaluating single replies, without the run's agent or environment.")
+    return _add_defaults(config, {"max_tokens": run.rollout.max_tokens, **get_row_settings(run.data)})
+
+
+def _suggest_rewards(sources: RewardSources) -> str:
+    if not sources or any(is_object_name(source.path) for source in sources):
+        return "Add rewards=file.py:name (in Python, the functions themselves)"
+    sections = [source.model_dump(mode="json", exclude_defaults=True) for source in sources]
+    value = json.dumps([section if len(section) > 1 else section["path"] for section in sections])
+    return f"If you trust the run's own, add rewards={shlex.quote(value)}"
+
+
+def _add_validation_set(config: EvaluateConfig, run: TrainConfig | None) -> EvaluateConfig:
+    if run is None or not run.data.eval:
+        remedy = "Pass test rows with data=FILE, or train with data.eval_ratio=0.1 to hold some out. Or set tasks."
+        if run and run.data.eval_ratio:  # labeled completions aren't saved
+            remedy = "Pass test rows with data=FILE, or set tasks."
+        raise ConfigError("raylm evaluate", "has nothing to measure.", remedy)
+    warn_about_job_files(source.path for source in run.data.eval)
+    return _add_defaults(config, {"data": run.data.eval, **get_row_settings(run.data)})
+
+
+def _add_run_columns(config: EvaluateConfig, data_config: DataConfig) -> EvaluateConfig:
     """Gives test files with a run's training columns its mapping and prompt settings. Explicit settings win."""
-    try:
-        data_config = _read_run_data(model)
-    except ConfigError as error:  # the model is still usable
-        logger.warning("Evaluating without the run's data settings. %s", error)
-        return config
-    if data_config is None:
-        return config
     sources = []
     settings: dict[str, Any] = {}
     for source in config.data:
         if trained := _find_matching_source(source, data_config.train):
-            settings = data_config.model_dump(
-                include={"system", "role_map", "chat_template_kwargs"} - config.model_fields_set
-            )
+            settings = data_config.model_dump(include={"system", "role_map", "chat_template_kwargs"})
             if not source.columns and source.format == "auto":
                 source = source.model_copy(update={"columns": trained.columns, "format": trained.format})
         sources.append(source)
-    return config.model_copy(update={**settings, "data": tuple(sources)})
+    return _add_defaults(config, settings).model_copy(update={"data": tuple(sources)})
 
 
-def _read_run_data(model: ResolvedModel | None) -> DataConfig | None:
+def _read_run_config(model: ResolvedModel | None, *, is_needed: bool) -> TrainConfig | None:
     if model is None or model.run is None:
         return None
-    with open_existing_run(model.run, [CONFIG_FILE]) as run:
-        return run.read_data_config()
+    try:
+        with open_existing_run(model.run, [CONFIG_FILE]) as run:
+            return run.read_config()
+    except ConfigError as error:
+        if is_needed:
+            raise
+        logger.warning("Evaluating without the run's data settings. %s", error)  # the model is still usable
+        return None
 
 
 def _find_matching_source(source: EvalSourceConfig, trained: Sequence[SourceConfig]) -> SourceConfig | None:

@@ -19,7 +19,7 @@ from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.errors import DataError, RaylmError, RunDirError
 from raylm.evaluation.harness import read_task
-from raylm.evaluation.tasks import Question, SourceRow, load_tasks
+from raylm.evaluation.tasks import Question, SourceRow, load_tasks, read_source_rows
 from raylm.models.resolved import Ancestor
 from raylm.runs.row_log import Stage, list_row_files, list_stages, read_trained_rows
 from raylm.runs.run_dir import RunDir
@@ -100,9 +100,12 @@ def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | 
     with open_texts(files, config.data, address=address) as texts:
         _check_unchanged(run, stages, texts)
         logger.info("%s: searching its training rows for near duplicates", run.store)
-        # The records of online training name rollouts, so all its prompts count.
+        # The records of online training name rollouts, so all its prompts count, except the held-out ones.
         if not config.objective.is_online:
             texts.restrict(_read_trained_keys(run))
+        elif config.data.eval_ratio:
+            held_out = list_files(run.read_config().data.eval, "the run's held-out rows")
+            texts.exclude(convert_rows(read_source_rows(held_out, None), held_out, config.data.role_map).rows)
         search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
         return {name: search.find(task.rows) for name, task in tasks.items()}
 

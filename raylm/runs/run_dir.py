@@ -18,7 +18,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, make_job_paths_relative
-from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
+from raylm.config.data import EvalSourceConfig, SourceConfig
 from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, find_digest
@@ -153,13 +153,16 @@ class RunDir:
         sources = {name: tuple(map(locate, getattr(config.data, name))) for name in ("train", "eval")}
         return config.model_copy(update={"data": config.data.model_copy(update=sources)})
 
-    def read_data_config(self) -> DataConfig:
-        """Returns the run's `data` section, with the rows that it held out as `eval`. Raises ConfigError."""
-        data_config = self.find_copies(load_config(TrainConfig, self.path / CONFIG_FILE, is_stored=True)).data
+    def read_config(self) -> TrainConfig:
+        """Returns the run's settings, with the rows that it held out as `data.eval`. Raises ConfigError."""
+        config = self.find_copies(load_config(TrainConfig, self.path / CONFIG_FILE, is_stored=True))
         held_out = self.store / HELD_OUT_FILE
-        if data_config.eval or not held_out.is_file():
-            return data_config
-        return data_config.model_copy(update={"eval": (EvalSourceConfig(path=to_location(held_out)),)})
+        if config.data.eval or not held_out.is_file():
+            return config
+        formats = {source.format for source in config.data.train}
+        keeps_format = config.objective.is_online and len(formats) == 1  # prompts are saved in their own layout
+        source = EvalSourceConfig(path=to_location(held_out), format=formats.pop() if keeps_format else "auto")
+        return config.model_copy(update={"data": config.data.model_copy(update={"eval": (source,)})})
 
     placement_group = _Path("placement_group")
     """File with the id of the workers' placement group, if raylm must remove the group itself."""

@@ -13,6 +13,7 @@ import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
 from raylm.evaluation.cache import CacheEntry
+from raylm.rollouts.rewards import CombinedScore
 from raylm.rollouts.scores import Score, Status
 from tests.support.http_server import serve_http
 from tests.support.tiny_model import build_tiny_model
@@ -129,11 +130,12 @@ def test_a_failed_reward_is_not_a_result(url: str, settings: dict[str, Any], ray
         raylm.evaluate(settings)
     functions.write_text(FLAKY)
     (tmp_path / "down").touch()
-    (result,) = raylm.evaluate(settings).results
+    result, *sources = raylm.evaluate(settings).results
     assert result.notes == {"echo": {"without a reward": 1, "with a failed reward": 1, "with a diverged reward": 2}}
     assert result.scores["echo"].value == 1.5
+    assert [source.metric for source in sources] == ["rewards/short", "rewards/constant"]
     (tmp_path / "down").unlink()
-    (result,) = raylm.evaluate(settings).results
+    result, *_ = raylm.evaluate(settings).results
     assert (result.rows, result.notes) == (19, {"echo": {"without a reward": 1}})
 
 
@@ -233,7 +235,8 @@ def test_results_of_a_changed_reward_are_not_reused(
     url: str, settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str, ray_cluster: Any
 ) -> None:
     """The change is in a file that the function's file imports, or in the folder of a reward model."""
-    rewards = Mock(return_value=Mock(score=lambda groups: [[Mock(score=Score(Status.SCORED, 1.0))]] * len(groups)))
+    score = CombinedScore(Score(Status.SCORED, 1.0), [1.0])
+    rewards = Mock(return_value=Mock(score=lambda groups: [[score]] * len(groups)))
     monkeypatch.setattr("raylm.rollouts.rewards.CombinedRewards", rewards)
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "outer_reward.py").write_text("from inner_reward import short\n")

@@ -86,3 +86,14 @@ def test_losses_per_token_of_different_tokenizers_have_no_verdict(tmp_path: Path
 def test_results_without_a_common_metric_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["evaluate", "--compare", *write(tmp_path, {"t": rows("correct", [True] * 10)}, TEN)]) == 2
     assert "no metric common to both" in capsys.readouterr().err
+
+
+def test_each_reward_is_reported_but_only_the_total_decides(tmp_path: Path) -> None:
+    old = rows("reward", [1.0] * 12, rewards={"format": 1.0, "answer": 0.0})
+    new = rows("reward", [2.0] * 12, rewards={"format": 0.0, "answer": 2.0, "only_new": 0.0})
+    new[0]["rewards"] = {"answer": 2.0}
+    result = raylm.compare(*write(tmp_path, {"t": old}, {"t": new}))
+    found = [(one.metric, one.rows, one.difference.value, one.verdict) for one in result.results]
+    assert found == [("reward", 12, 1, "better"), ("rewards/answer", 12, 2, ""), ("rewards/format", 11, -1, "")]
+    assert result.verdict == "better"
+    assert "rewards/format" in str(result)

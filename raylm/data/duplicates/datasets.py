@@ -80,6 +80,11 @@ class DatasetTexts:
         self.files = source.files
         self.pieces = source.list_pieces()
         self._keys: np.ndarray | None = None
+        self._excluded = np.zeros(0, np.uint64)
+
+    def exclude(self, rows: Sequence[ComparedRow]) -> None:
+        """From now on, signs no row that has the same text as one of these."""
+        self._excluded = np.array([row.text.digest for row in rows], np.uint64)
 
     def restrict(self, keys: np.ndarray) -> None:
         """From now on, signs only the rows with these ascending keys, and reads only the pieces that contain them."""
@@ -112,6 +117,7 @@ class DatasetTexts:
         """Returns the signatures of all rows. Raises ClusterError."""
         rows = np.concatenate([np.zeros(0, _SIGNED), *self._sign_pieces(shared)])
         order = np.argsort(rows["key"])
+        order = order[~np.isin(rows["digest"][order], self._excluded)]
         return SignedRows(rows["key"][order], rows["digest"][order], rows["signature"][order])
 
     def _sign_pieces(self, shared: SharedText) -> Iterator[np.ndarray]:

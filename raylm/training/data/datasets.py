@@ -14,12 +14,12 @@ from pathlib import Path
 
 import numpy as np
 
-from raylm.config.objective import PAIRS, ROW_KINDS, SUPERVISED
+from raylm.config.objective import PAIRS, PROMPTS, ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
-from raylm.data.convert import format_standalone_rows
+from raylm.data.convert import format_prompt_rows, format_standalone_rows
 from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.windows import count_rows_before
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
@@ -215,8 +215,8 @@ def prepare_data(
         raise DataError("data.eval_ratio", "leaves no rows to train on.", "Add data, or use data.eval.")
     num_rows = format_count(len(np.unique(eval_table.rows)), "row")
     logger.info("%s", format_labeled([("validation", f"{num_rows}, held out from the data")]))
-    if config.objective.spec.row_kind in (SUPERVISED, PAIRS):
-        _write_held_out(dataset, held_out, eval_table, folder / HELD_OUT_FILE)
+    if config.objective.spec.row_kind in (SUPERVISED, PAIRS, PROMPTS):
+        _write_held_out(data, held_out, eval_table, folder / HELD_OUT_FILE)
     one_set = replace(eval_table.weights, sources=np.zeros_like(eval_table.weights.sources))
     return _add_evaluation(data, replace(eval_table, weights=one_set))
 
@@ -290,14 +290,17 @@ def _show_progress(folder: Path, text: str) -> None:
     EventsWriter(folder).write(Phase.TOKENIZING, label=f"{Phase.TOKENIZING} {text}")
 
 
-def _write_held_out(dataset: WindowedDataset, held_out: HeldOutRows, table: TokenTable, file: Path) -> None:
+def _write_held_out(data: PreparedData, held_out: HeldOutRows, table: TokenTable, file: Path) -> None:
     """Saves the evaluated rows as text, so that any model can be scored on them. If there are many, it keeps those
     with the lowest hashes."""
     keys, first_sequences = np.unique(make_row_keys(table.stored["file"], table.stored["index"]), return_index=True)
     order = np.argsort(held_out.get_hashes(table)[first_sequences], kind="stable")
-    source = dataset.piece_source
-    rows = source.read_rows(dataset.pieces, keys[order[:_MAX_STORED_ROWS]])
-    write_atomically(file, format_standalone_rows(rows, source.files, source.config.role_map))
+    source = data.dataset.piece_source
+    rows = source.read_rows(data.dataset.pieces, keys[order[:_MAX_STORED_ROWS]])
+    if data.config.objective.is_online:
+        write_atomically(file, format_prompt_rows(rows, source.files))
+    else:
+        write_atomically(file, format_standalone_rows(rows, source.files, source.config.role_map))
 
 
 def _count_windows(data: PreparedData, reader: WindowReader, folder: Path) -> PreparedData:

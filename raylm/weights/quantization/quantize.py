@@ -226,7 +226,7 @@ def _resolve_data_config(run: RunDir | None, data: str | None) -> DataConfig | N
     """Returns the data configuration of the run, with `data` as its training data and with its held-out rows."""
     if run is None:
         return DataConfig(train=data) if data else None
-    data_config = run.read_data_config()
+    data_config = run.read_config().data
     if data:
         data_config = data_config.model_copy(
             update={"train": (SourceConfig(path=data),), "sample": 1.0, "max_rows": None}

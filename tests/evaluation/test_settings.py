@@ -1,0 +1,71 @@
+"""What an evaluation takes from an online run."""
+
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+from raylm.config.evaluation import EvaluateConfig
+from raylm.config.load import dump_yaml, load_config
+from raylm.config.train import TrainConfig
+from raylm.engines.generation.codec import TextCodec
+from raylm.errors import ConfigError
+from raylm.evaluation.generative import build_requests
+from raylm.evaluation.jobs import read_dataset_jobs
+from raylm.evaluation.settings import add_run_defaults
+from raylm.runs.resolve import resolve_model
+from raylm.runs.run_dir import MARKER
+from raylm.training.checks.run import check_planned_run
+from raylm.training.data.datasets import prepare_data
+from tests.data.support import user, write_rows
+
+
+@pytest.fixture
+def run(tiny_model_dir: Path, tmp_path: Path) -> TrainConfig:
+    """The settings of a run in `tmp_path`, with a dataset for each kind of prompt."""
+    shutil.copytree(tiny_model_dir, tmp_path / "export")
+    (tmp_path / MARKER).touch()
+    code = tmp_path / "my rewards.py"
+    code.write_text("def one(completions, **columns):\n    return [1] * len(completions)\ntwo = one")
+    chats = [{"prompt": [user(f"say {n}")], "question": "other", "answer": str(n)} for n in range(8)]
+    train = [
+        str(write_rows(tmp_path / "chats.jsonl", chats)),
+        str(write_rows(tmp_path / "texts.jsonl", [{"text": f"Film {n} was"} for n in range(8)])),
+        {"path": str(write_rows(tmp_path / "q.jsonl", [{"q": f"{n}?"} for n in range(8)])), "columns": {"prompt": "q"}},
+    ]
+    data = {"train": train, "eval_ratio": 0.6, "system": "Be short.", "max_seq_len": 128}
+    rollout = {"rewards": [f"{code}:one", {"path": f"{code}:two", "weight": 0.5}], "max_tokens": 7}
+    settings = {"model": str(tiny_model_dir), "objective": "grpo", "data": data, "rollout": rollout}
+    config = load_config(TrainConfig, settings)
+    (tmp_path / "config.yaml").write_text(dump_yaml(config))
+    return config
+
+
+def configure(folder: Path, *settings: str) -> EvaluateConfig:
+    config = load_config(EvaluateConfig, {"model": str(folder / "export")}, settings)
+    return add_run_defaults(config, resolve_model(str(folder)))
+
+
+def test_the_runs_rewards_are_suggested_but_not_used(run: TrainConfig, tmp_path: Path) -> None:
+    data = f"data={tmp_path}/chats.jsonl"
+    with pytest.raises(ConfigError) as caught:
+        configure(tmp_path, data)
+    assert caught.value.where == "rewards"
+    remedy = caught.value.remedy
+    advised = configure(tmp_path, data, shlex.split(remedy[remedy.index("rewards=") :])[0])
+    assert (advised.rewards, advised.max_tokens) == (run.rollout.rewards, 7)
+    explicit = configure(tmp_path, data, "metrics=exact_match", "max_tokens=256")
+    assert (explicit.rewards, explicit.max_tokens) == ((), 256)
+    assert configure(tmp_path, "tasks=arc_easy").system is None
+
+
+def test_held_out_prompts_get_the_tokens_and_columns_from_training(run: TrainConfig, tmp_path: Path) -> None:
+    trained = prepare_data(check_planned_run(run), tmp_path, tmp_path).prompts.stored
+    assert set(trained["file"].to_pylist()) == {0, 1, 2}
+    config = configure(tmp_path, "rewards=score.py:one")
+    (job,) = read_dataset_jobs(config)
+    codec = TextCodec(config)
+    prompts = [codec.encode(request, 128) for request in build_requests(config, job).values()]
+    assert [prompt.ids for prompt in prompts] == trained["input_ids"].to_pylist()
+    assert [question.row for question in job.rows] == trained["row"].to_pylist()
