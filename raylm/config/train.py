@@ -46,6 +46,7 @@ class TrainConfig(BaseConfig):
         "label_selector": "cluster.label_selector",
     }
     HINTS = {
+        "log_completions": "Remove it: samples are always shown. For more, use raylm explain RUN --step N.",
         "dry_run": "To check a run without starting it, use raylm plan with the same settings.",
         "batch_size": "Did you mean global_batch_size?",
         "dataset": "Did you mean data?",

@@ -68,7 +68,7 @@ def _add_online_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateCo
         raise ConfigError("rewards", "must be set to evaluate an online run.", remedy)
     if run.rollout.is_multi_turn:
         logger.warning("Evaluating single replies, without the run's agent or environment.")
-    return _add_defaults(config, {"max_tokens": run.rollout.max_tokens, **get_row_settings(run.data)})
+    return _add_defaults(config, {"max_tokens": run.rollout.completion_tokens, **get_row_settings(run.data)})
 
 
 def _suggest_rewards(sources: RewardSources) -> str:

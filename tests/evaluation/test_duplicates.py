@@ -168,3 +168,13 @@ def test_only_the_data_that_was_trained_on_is_read(
     found = search_training_rows(Ancestor(str(run.path), started=0), tasks, None)
     assert found["all"].exact_ids == sorted(3 * trained["file"] + trained["index"])
     assert {call.args[1] for call in reads.call_args_list} == {str(paths[file]) for file in trained["file"]}
+
+
+def test_held_out_prompts_do_not_count_as_trained(tmp_path: Path) -> None:
+    writer = Writer()
+    data = DataConfig(train=str(write_rows(tmp_path / "a.jsonl", [{"prompt": writer.write(20)} for _ in range(4)])))
+    files = list_files(data.train, "data")
+    rows = convert_rows(read_source_rows(files, None), files, {}).rows
+    with open_texts(files, data) as texts:
+        texts.exclude(rows[:2])
+        assert DuplicateSearch(texts, []).find(rows).exact_ids == [2, 3]

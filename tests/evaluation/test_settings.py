@@ -16,8 +16,8 @@ from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.settings import add_run_defaults
 from raylm.runs.resolve import resolve_model
 from raylm.runs.run_dir import MARKER
-from raylm.training.checks.run import check_planned_run
 from raylm.training.data.datasets import prepare_data
+from raylm.training.resolve import resolve
 from tests.data.support import user, write_rows
 
 
@@ -60,8 +60,11 @@ def test_the_runs_rewards_are_suggested_but_not_used(run: TrainConfig, tmp_path:
     assert configure(tmp_path, "tasks=arc_easy").system is None
 
 
-def test_held_out_prompts_get_the_tokens_and_columns_from_training(run: TrainConfig, tmp_path: Path) -> None:
-    trained = prepare_data(check_planned_run(run), tmp_path, tmp_path).prompts.stored
+@pytest.mark.parametrize("system", [None, "Be short."])
+def test_held_out_prompts_match_training(run: TrainConfig, tmp_path: Path, system: str | None) -> None:
+    run = run.model_copy(update={"data": run.data.model_copy(update={"system": system})})
+    (tmp_path / "config.yaml").write_text(dump_yaml(run))
+    trained = prepare_data(resolve(run), tmp_path, tmp_path).prompts.stored
     assert set(trained["file"].to_pylist()) == {0, 1, 2}
     config = configure(tmp_path, "rewards=score.py:one")
     (job,) = read_dataset_jobs(config)
