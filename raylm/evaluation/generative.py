@@ -157,7 +157,8 @@ def _score_with_rewards(
     config: EvaluateConfig, model: InferenceConfig, task: TaskConfig, answered: Sequence[tuple[Question, Completion]]
 ) -> dict[int, "CombinedScore"]:
     """Returns each row's reward. A failed one isn't cached, so the next evaluation tries it again."""
-    from raylm.rollouts.rewards import CombinedRewards, CombinedScore, RolloutGroup
+    from raylm.rollouts.groups import RolloutGroup
+    from raylm.rollouts.rewards import CombinedRewards, CombinedScore
 
     groups = {}
     for question, completion in answered:

@@ -41,7 +41,8 @@ from raylm.rollouts.advantages import has_signal, penalize_length
 from raylm.rollouts.agents.runner import AgentOutcome
 from raylm.rollouts.agents.server import RolloutSequence
 from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, RolloutRequest
-from raylm.rollouts.rewards import CombinedRewards, CombinedScore, RolloutGroup, TrainerState, score_outcome
+from raylm.rollouts.groups import RolloutGroup, TrainerState
+from raylm.rollouts.rewards import CombinedRewards, CombinedScore, score_outcome
 from raylm.rollouts.scores import Score, Status, UnscoredLimit, describe_reward_sources, describe_rewards
 from raylm.runs.untrusted import read_rollout_table
 from raylm.storage.files import write_atomically

@@ -15,7 +15,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.objectives.reward_scoring import RewardModel
 from raylm.objectives.roles import make_reward_model_use
-from raylm.rollouts.rewards import RolloutGroup, TrainerState, remove_reasoning, to_turns
+from raylm.rollouts.groups import RolloutGroup, TrainerState, remove_reasoning, to_turns
 from raylm.rollouts.scores import Score, Status, read_score
 from raylm.utils.display import warn_once
 

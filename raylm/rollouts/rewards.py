@@ -27,9 +27,10 @@ from queue import SimpleQueue
 from typing import IO, TYPE_CHECKING, Any
 
 from raylm.config.rollout import RewardConfig, RolloutConfig
-from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
+from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.errors import RaylmError, first_line
 from raylm.rollouts.agents.runner import AgentOutcome
+from raylm.rollouts.groups import RolloutGroup, TrainerState, remove_reasoning, to_turns
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.user_code.imports import describe_error, load_function
@@ -46,35 +47,6 @@ _MAX_PROCESSES = 16
 """Maximum number of processes of a function."""
 _PATIENCE_S = 1.0
 """Time after which another process starts if calls are waiting."""
-
-Completions = Sequence[str | list[dict[str, Any]]]
-"""The completions of a prompt: their texts, or the messages of several turns."""
-
-
-@dataclass(frozen=True, slots=True)
-class RolloutGroup:
-    """The rollouts of one prompt."""
-
-    row: str
-    """The prompt and its columns as JSON (data/tokenization/prompts.py)."""
-    completions: Completions
-    token_ids: Sequence[list[int]] | None = None
-    """The sampled tokens of each rollout. None if they are unknown."""
-    outcomes: Sequence[AgentOutcome] = ()
-    """Each rollout's agent or environment outcome. Empty if the run has neither."""
-
-
-@dataclass(frozen=True, slots=True)
-class TrainerState:
-    """The `trainer_state` argument of reward functions. Field names match Transformers.
-
-    Attributes:
-        global_step: Number of steps before the generation batch or the evaluation.
-        max_steps: Number of steps of the run.
-    """
-
-    global_step: int
-    max_steps: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,20 +100,6 @@ class FunctionScorer:
             arguments = {key: value for key, value in arguments.items() if key in self._names}
         values = self._function(**arguments)
         return self._loop.run(values) if inspect.iscoroutine(values) else values
-
-
-def to_turns(completions: Completions) -> list[list[dict[str, Any]]]:
-    """Returns the messages of each completion."""
-    return [[{"role": "assistant", "content": item}] if isinstance(item, str) else item for item in completions]
-
-
-def remove_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[ReasoningMarkers]) -> list[dict[str, Any]]:
-    """Returns the messages without the model's thinking."""
-    messages = [dict(turn) for turn in turns]
-    for message in messages:
-        if message.get("role") == "assistant" and isinstance(message.get("content"), str):
-            message["content"] = split_reasoning(message["content"], markers).answer
-    return messages
 
 
 class _ScorerActor:

@@ -11,7 +11,8 @@ import pytest
 import raylm
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import CheckpointError, ConfigError
-from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
+from raylm.rollouts.groups import RolloutGroup
+from raylm.rollouts.rewards import CombinedRewards
 from raylm.runs.attempts import read_attempts
 from tests.support import in_process
 from tests.support.conversations import PAIRS

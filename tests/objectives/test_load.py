@@ -19,8 +19,8 @@ from raylm.models.load import load_model
 from raylm.objectives.build import make_module
 from raylm.objectives.load import freeze_model, load_checked
 from raylm.objectives.roles import make_policy_use
+from raylm.rollouts.groups import RolloutGroup
 from raylm.rollouts.model_scorer import ModelScorer
-from raylm.rollouts.rewards import RolloutGroup
 from raylm.training.checks.run import check_run
 from tests.support.conversations import PAIRS, write_conversations
 from tests.support.families import build_family

@@ -34,7 +34,8 @@ from raylm.rollouts.engine import (
     RolloutRequest,
     start_engines,
 )
-from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
+from raylm.rollouts.groups import RolloutGroup
+from raylm.rollouts.rewards import CombinedRewards
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir

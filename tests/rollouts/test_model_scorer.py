@@ -16,8 +16,8 @@ from raylm.data.sources.readers import RawRow
 from raylm.inference.score import ScoreStage, _check_model
 from raylm.objectives.reward_scoring import RewardModel
 from raylm.objectives.roles import make_reward_model_use
+from raylm.rollouts.groups import RolloutGroup
 from raylm.rollouts.model_scorer import ModelScorer
-from raylm.rollouts.rewards import RolloutGroup
 from tests.support.tiny_model import build_tokenizer
 
 CONTEXT = 48

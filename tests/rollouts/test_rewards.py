@@ -25,8 +25,9 @@ from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.rollouts.advantages import compute_advantages, has_signal, penalize_length, select_best_and_worst
 from raylm.rollouts.checks import check_reward_arguments, check_rewards
+from raylm.rollouts.groups import RolloutGroup, TrainerState
 from raylm.rollouts.model_scorer import ModelScorer
-from raylm.rollouts.rewards import FunctionScorer, RolloutGroup, TrainerState, load_function
+from raylm.rollouts.rewards import FunctionScorer, load_function
 
 NAN = math.nan
 REWARDS = np.array([[1.0, 0.0, 0.5, 0.5], [2.0, 2.0, 2.0, 2.0], [NAN, 3.0, 1.0, NAN], [NAN, NAN, NAN, NAN]])
