@@ -88,7 +88,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
     for place, row in enumerate(rows):
         size = len(row["completion_ids"])
         row |= {"sample": place % SAMPLES, "log_probs": [0.0] * size, "weights_steps": [0] * size}
-        row |= {"is_truncated": False, "reward": 0.0}
+        row |= {"is_truncated": False, "reward": 0.0, "rewards": [], "prompt": json.dumps({"prompt": ""}), "text": ""}
     feather.write_feather(pa.Table.from_pylist(rows, ROLLOUT_SCHEMA), folder / "rollouts/batch-000000.feather")
     run = RunDir(folder / "run")
     run.path.mkdir()

@@ -25,7 +25,7 @@ RATE = 3e-5
 VOCABULARY = 1000
 TEMPERATURE = 0.7
 OBJECTIVES: dict[str, dict[str, Any]] = {
-    "grpo": {"loss_type": "grpo", "scale_rewards": "group"},
+    "grpo": {"loss_type": "dapo", "scale_rewards": "group"},
     "dr_grpo": {"loss_type": "dr_grpo", "scale_rewards": "none"},
     "dapo": {
         "loss_type": "dapo",
@@ -84,7 +84,9 @@ def record(folder: Path) -> None:
             log_probs = (logits / TEMPERATURE).log_softmax(-1).gather(1, torch.tensor(answer)[:, None])[:, 0].tolist()
             row = {"group": group, "sample": sample, "prompt_ids": prompt, "completion_ids": answer}
             row |= {"log_probs": log_probs, "weights_steps": [0] * len(answer)}
-            rows.append({**row, "is_truncated": is_truncated, "reward": float(draw.integers(0, 4))})
+            row |= {"prompt": json.dumps({"prompt": ""}), "text": "", "is_truncated": is_truncated}
+            reward = float(draw.integers(0, 4))
+            rows.append({**row, "reward": reward, "rewards": [reward]})
     (folder / "rollouts").mkdir()
     table = pa.Table.from_pylist([{"step": step, **row} for step in range(NUM_STEPS) for row in rows], ROLLOUT_SCHEMA)
     feather.write_feather(table, folder / "rollouts/batch-000000.feather")

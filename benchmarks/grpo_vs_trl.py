@@ -131,6 +131,7 @@ def run_raylm(folder: Path, steps: int) -> None:
         "training.micro_batch_tokens": 512,
         "training.max_steps": steps,
         "optimizer.learning_rate": SLOW_RATE,
+        "optimizer.options": {"betas": [0.9, 0.99]},
         "schedule.warmup_steps": 0,
         "export.enabled": False,
     }

@@ -63,9 +63,9 @@ def _add_defaults(config: EvaluateConfig, defaults: Mapping[str, object]) -> Eva
 
 
 def _add_online_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateConfig:
+    assert run.rollout is not None
     if not config.rewards and not config.metrics:
-        remedy = f"{_suggest_rewards(run.rollout.rewards)} or set metrics, such as exact_match or nll."
-        raise ConfigError("rewards", "must be set to evaluate an online run.", remedy)
+        raise ConfigError("rewards", "must be set to evaluate an online run.", _suggest_rewards(run.rollout.rewards))
     if run.rollout.is_multi_turn:
         logger.warning("Evaluating single replies, without the run's agent or environment.")
     return _add_defaults(config, {"max_tokens": run.rollout.completion_tokens, **get_row_settings(run.data)})
@@ -73,7 +73,7 @@ def _add_online_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateCo
 
 def _suggest_rewards(sources: RewardSources) -> str:
     if not sources or any(is_object_name(source.path) for source in sources):
-        return "Add rewards=file.py:name (in Python, the functions themselves)"
+        return "Add rewards=file.py:name (in Python, the functions themselves)."
     sections = [source.model_dump(mode="json", exclude_defaults=True) for source in sources]
     value = json.dumps([section if len(section) > 1 else section["path"] for section in sections])
     return f"If you trust the run's own, add rewards={shlex.quote(value)}"

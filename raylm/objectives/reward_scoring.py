@@ -117,5 +117,6 @@ def _join_texts(row: ParsedRow) -> str:
     if row.kind == "text":
         return row.text
     if texts := row.find_prompt_and_completion():
-        return "".join(texts)
+        prompt, completion = texts  # a model writes its prompt's trailing space again
+        return (prompt.removesuffix(" ") if completion.startswith(" ") else prompt) + completion
     return "\n\n".join(message["content"] for message in row.fields["messages"] if message.get("content"))

@@ -7,6 +7,7 @@ import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import cycle, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
@@ -119,6 +120,8 @@ class RolloutRequest(NamedTuple):
     key: str | None
     """Identifies the request, and determines its seed. None selects greedy decoding."""
     num_generations: int
+    first_sample: int = 0
+    """Where its rollouts start in their group, if several engines share the group."""
 
 
 def start_engines(
@@ -186,19 +189,35 @@ class EnginePool:
     def generate(
         self, weights: PolicyWeights, requests: Sequence[RolloutRequest]
     ) -> Iterator[tuple[int, list[Rollout]]]:
-        """Yields the index of each request and its rollouts as soon as they are complete. Requests with the same prompt
-        go to the same engine, which has the prompt in its prefix cache."""
+        """Yields the index of each request and its rollouts as soon as they are complete."""
         import ray
 
-        rows = dict.fromkeys(request.prompt.row for request in requests)
-        prompt_numbers = {row: number for number, row in enumerate(rows)}
-        pending = {}
-        for index, request in enumerate(requests):
-            actor = self._actors[prompt_numbers[request.prompt.row] % len(self._actors)]
-            pending[actor.generate.remote(weights, request)] = index
+        assigned = assign_requests(requests, len(self._actors))
+        calls = [[self._actors[engine].generate.remote(weights, part) for engine, part in parts] for parts in assigned]
+        pending = {reference: index for index, references in enumerate(calls) for reference in references}
         while pending:
             (reference,), _ = ray.wait(list(pending))
-            yield pending.pop(reference), get_results([reference])[0]
+            index = pending.pop(reference)
+            if pending.keys().isdisjoint(calls[index]):
+                yield index, [rollout for part in get_results(calls[index]) for rollout in part]
+
+
+def assign_requests(requests: Sequence[RolloutRequest], num_engines: int) -> list[list[tuple[int, RolloutRequest]]]:
+    """Returns each request's parts, with the engine that generates them.
+
+    A prompt stays on one engine, which then has it in its prefix cache, unless there are more engines than prompts.
+    """
+    rows = list(dict.fromkeys(request.prompt.row for request in requests))
+    engines = {row: range(number % num_engines, num_engines, len(rows)) for number, row in enumerate(rows)}
+    turns = {row: cycle(numbers) for row, numbers in engines.items()}
+    assigned = []
+    for request in requests:
+        row = request.prompt.row
+        num_parts = min(request.num_generations, len(engines[row]))
+        bounds = [request.num_generations * part // num_parts for part in range(num_parts + 1)]
+        parts = [request._replace(first_sample=start, num_generations=end - start) for start, end in pairwise(bounds)]
+        assigned.append([(next(turns[row]), part) for part in parts])
+    return assigned
 
 
 class RolloutEngine:
@@ -311,6 +330,8 @@ class RolloutEngine:
                 asynchronous=True,
             )
         except ModelError as error:
+            if adapter and "support LoRA" in error.problem:
+                raise ModelError(error.where, error.problem, "Set rollout.engine.enable_lora=false.") from None
             if "memory" not in error.problem.lower():
                 raise
             problem = error.problem.partition(" Try ")[0]  # vLLM's advice names settings that we reserve
@@ -348,6 +369,8 @@ class RolloutEngine:
     async def _sample(self, request: RolloutRequest) -> list[Rollout]:
         requested = make_final_only_params(n=request.num_generations)
         params = self._make_sampling_params(requested, request.key)
+        if params.seed is not None:
+            params.seed += request.first_sample  # as vLLM seeds the samples of a whole group
         ids = request.prompt.ids
         outputs = [
             output async for output in self._engine.generate({"prompt_token_ids": list(ids)}, params, uuid4().hex)

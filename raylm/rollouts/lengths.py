@@ -1,10 +1,11 @@
 """Chooses `rollout.max_tokens` and an online run's `data.max_seq_len` when they're `auto`.
 
 Only the longest rows are tokenized for this, and a large dataset is only sampled. So prompts get twice the room that
-the longest one needs. The choice depends only on the settings and the rows.
+the longest one needs, if the context allows. The choice depends only on the settings and the rows.
 """
 
 import heapq
+import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 _THINKING_TOKENS = 4096
 _MIN_PROMPT_TOKENS = 512
+_ROUNDING_TOKENS = 128
 _NUM_MEASURED_ROWS = 1000
 
 
@@ -58,13 +60,15 @@ def choose_rollout_lengths(
 
     max_prompt_tokens = limit * 3 // 4 if is_auto else limit - max_tokens
     longest = max(_measure_longest_prompt(data, files, source, tokenizer, max_prompt_tokens) for files in splits)
-    min_prompt_tokens = AUTO_SEQ_LEN if rollout.is_multi_turn else _MIN_PROMPT_TOKENS  # earlier turns are prompt too
-    prompt_tokens = min(max(2 * longest, min_prompt_tokens), max_prompt_tokens)
+    needed = _ROUNDING_TOKENS * math.ceil((longest + 1) / _ROUNDING_TOKENS)
+    if rollout.is_multi_turn:  # earlier turns become part of the prompt
+        needed += AUTO_SEQ_LEN
     if is_auto:
         wanted = _THINKING_TOKENS if template_thinks(data, source, tokenizer) else AUTO_MAX_TOKENS
-        max_tokens = min(wanted, limit - prompt_tokens)
+        max_tokens = min(wanted, limit - min(needed, max_prompt_tokens))
     if data.max_seq_len == "auto":
-        data = data.model_copy(update={"max_seq_len": prompt_tokens + max_tokens})
+        prompt_tokens = max(needed, 2 * longest, _MIN_PROMPT_TOKENS)
+        data = data.model_copy(update={"max_seq_len": min(limit, prompt_tokens + max_tokens)})
     return config.model_copy(update={"data": data, "rollout": rollout.model_copy(update={"max_tokens": max_tokens})})
 
 

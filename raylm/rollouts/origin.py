@@ -8,12 +8,13 @@ import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from raylm.config.train import TrainConfig
 from raylm.config.trainer import ScheduleConfig
 from raylm.errors import CheckpointError
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
-from raylm.runs.changes import MAY_CHANGE
-from raylm.runs.run_dir import RunDir
+from raylm.runs.changes import MAY_CHANGE, SAME_STEPS
+from raylm.runs.run_dir import RunDir, dump_stored_settings
 from raylm.runs.untrusted import read_rollout_table
 from raylm.storage.files import write_atomically
 from raylm.utils.formatting import format_count
@@ -39,6 +40,16 @@ def check_replayed_run(run_dir: str, settings: Mapping[str, object], fingerprint
     if attempts and (changes := attempts[-1].compare(settings, fingerprint, _MAY_DIFFER_IN_REPLAY)):
         remedy = "Undo these changes, or remove rollout.replay to generate new rollouts."
         raise CheckpointError(run_dir, f"can't be replayed: {'; '.join(changes)}.", remedy)
+
+
+def replays_other_policy(config: TrainConfig) -> bool:
+    """Returns whether `rollout.replay` names a run that learned differently, and so had other weights at each step."""
+    if not (config.rollout and config.rollout.replay):
+        return False
+    settings = dump_stored_settings(config)
+    attempts = read_attempts(Path(config.rollout.replay))
+    ignored = (*SAME_STEPS, "model|data|rollout")  # `check_replayed_run` has compared these
+    return all(attempt.compare(settings, {}, ignored) for attempt in attempts)
 
 
 def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:

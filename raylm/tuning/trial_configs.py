@@ -278,9 +278,9 @@ class TrialConfigs:
             if relevant_settings not in self._checked:
                 self._checked[relevant_settings] = check_before_start(resolved)
         checked = self._checked[relevant_settings]
-        variables = checked.config.data.chat_template_kwargs
-        data = resolved.config.data.model_copy(update={"chat_template_kwargs": variables})
-        config = resolved.config.model_copy(update={"data": data})
+        chosen = checked.config.data.model_dump(include={"chat_template_kwargs", "max_seq_len"})
+        data = resolved.config.data.model_copy(update=chosen)
+        config = resolved.config.model_copy(update={"data": data, "rollout": checked.config.rollout})
         return replace(resolved, config=config, agent_ignores_columns=checked.agent_ignores_columns)
 
 

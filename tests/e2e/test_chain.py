@@ -148,4 +148,4 @@ def test_an_engine_samples_from_the_adapter_that_grpo_trains(use_gpu: bool, tmp_
     assert train(tmp_path / "grpo.yaml")["steps"] == 2
     steps = [line for line in read_metrics(tmp_path / "run") if "train/grad_norm" in line]
     assert steps[0]["train/grad_norm"] > 0
-    assert steps[1]["train/sampling_logp_difference"] < 0.02  # these rollouts come from the merged adapter
+    assert steps[1]["train/sampling_logp_difference"] < 0.02  # these rollouts come from the trained adapter

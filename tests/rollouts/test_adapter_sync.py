@@ -79,5 +79,8 @@ def test_a_bf16_engine_samples_from_each_version_of_the_adapter(tmp_path: Path) 
             assert {step for rollout in rollouts for step in rollout.sequences[0].weights_steps} == {weights.step}
             assert measure_difference(rollouts, base, weights.folder) < 0.05
             assert measure_difference(rollouts, base, other.folder) > 0.15
+        [(_, halves)] = EnginePool([actor, actor]).generate(second, [request])
+        first_tokens = [[rollout.sequences[0].token_ids[0] for rollout in group] for group in (rollouts, halves)]
+        assert sum(a == b for a, b in zip(*first_tokens, strict=True)) >= 6, "a split group keeps its seeds"
         loaded = actor.__ray_call__.remote(lambda engine: [version.step for version in engine._adapters._versions])
         assert ray.get(loaded) == [2]

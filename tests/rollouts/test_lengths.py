@@ -6,10 +6,13 @@ from pathlib import Path
 import pytest
 
 from raylm.config.load import load_config
+from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
+from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.checks.run import check_run
 from raylm.training.resume.pins import pin_defaults
+from raylm.tuning.trial_configs import TrialConfigs
 from tests.support.tiny_model import build_thinking_model, build_tiny_model
 from tests.training.support import make_attempt
 
@@ -33,10 +36,10 @@ def choose_lengths(config: TrainConfig) -> tuple[int, int]:
     [
         (32768, [], (1024, 1536)),
         (32768, ["max_tokens=8000"], (8000, 8512)),
-        (32768, ["max_seq_len=1200"], (688, 1200)),
-        (1024, [], (512, 1024)),
+        (32768, ["max_seq_len=512"], (384, 512)),
+        (1024, [], (896, 1024)),
         (1024, ["max_tokens=900"], (900, 1024)),
-        (256, [], (64, 256)),
+        (256, [], (128, 256)),
     ],
 )
 def test_lengths_fit_the_context(context: int, settings: list[str], expected: tuple[int, int], tmp_path: Path) -> None:
@@ -69,3 +72,13 @@ def test_the_rate_is_constant_unless_a_schedule_is_set(tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model")
     assert check_run(load(model)).config.schedule.name == "constant"
     assert check_run(load(model, "schedule=cosine")).config.schedule.name == "cosine"
+
+
+def test_a_sweeps_trials_get_the_same_lengths(tmp_path: Path) -> None:
+    base = load(build_tiny_model(tmp_path / "model"), "eval_ratio=0.5")
+    settings = {"space": {"optimizer.learning_rate": {"choice": [1e-3]}}, "output": tmp_path / "sweep"}
+    trials = TrialConfigs(
+        load_config(SweepConfig, {"base": dump_stored_settings(base), **settings}), tmp_path / "sweep"
+    )
+    config = trials.check_trial(base, {}).config
+    assert (config.rollout.max_tokens, config.max_seq_len) == (128, 256)

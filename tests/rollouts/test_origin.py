@@ -8,9 +8,10 @@ import pytest
 from pyarrow import feather
 
 from raylm.config.trainer import OptimizerConfig, ScheduleConfig
-from raylm.rollouts.origin import set_stale_rollouts_aside
-from raylm.runs.attempts import Attempt
+from raylm.rollouts.origin import replays_other_policy, set_stale_rollouts_aside
+from raylm.runs.attempts import Attempt, append_attempt
 from raylm.runs.run_dir import RunDir
+from tests.training import support
 
 PARTIAL_FILES = ("partial-000001-abc.jsonl", "partial-000003-abc.jsonl")
 
@@ -81,3 +82,15 @@ def test_batches_that_the_attempt_would_not_generate_are_set_aside(
     assert set(recorded_steps(stale)) >= set(range(num_kept, 6)), "nothing is deleted"
     assert tuple(sorted(file.name for file in run.rollouts.glob("partial-*"))) == answers
     assert len(list(run.rollouts.rglob("partial-*"))) == len(PARTIAL_FILES)
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"), [("max_steps=1", False), ("learning_rate=0.5", True), ("objective=gspo", True)]
+)
+def test_replayed_rollouts_are_off_policy_if_the_run_learns_differently(
+    change: str, expected: bool, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    online = ("objective=grpo", "rewards=a.py:f")
+    append_attempt(tmp_path, support.make_attempt(support.make_config(tiny_model_dir, tmp_path, *online)))
+    config = support.make_config(tiny_model_dir, tmp_path / "again", *online, f"rollout.replay={tmp_path}", change)
+    assert replays_other_policy(config) == expected

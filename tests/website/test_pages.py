@@ -45,7 +45,8 @@ def test_every_page_is_in_the_navigation_once_and_links_to_files_that_exist(tmp_
 def test_the_page_of_metrics_has_exactly_those_of_a_run() -> None:
     text = (ROOT / "docs/metrics.md").read_text(encoding="utf-8")
     first_cells = " ".join(re.findall(r"^\| (.+?) \|", text, re.MULTILINE))
-    assert set(re.findall(r"`(.+?)`", first_cells)) == {*METRIC_NAMES, "eval/NAME/loss", "eval/TASK/accuracy"}
+    patterns = ("eval/NAME/loss", "eval/TASK/accuracy", "train/rewards/NAME/mean", "eval/rewards/NAME/mean")
+    assert set(re.findall(r"`(.+?)`", first_cells)) == {*METRIC_NAMES, *patterns}
 
 
 def test_files_and_folders_outside_of_docs_become_pages(tmp_path: Path) -> None:

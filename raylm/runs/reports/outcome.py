@@ -62,10 +62,11 @@ def describe_outcome(
         lines = [{name: value for name, value in line.items() if name not in ignored} for line in lines]
     outcome = {label: _describe_metric(lines, metric) for label, metric in _METRICS.items()}
     if is_complete:
-        problem = _describe_rebound(lines)
-        if goal == "reward":
-            problem = describe_wasted_rollouts(lines, min_ratio=_MAX_WASTED_RATIO)
-        outcome["note"] = problem or _describe_lack_of_progress(lines, goal)
+        symptom = _describe_lack_of_progress(lines, goal)
+        cause = _describe_rebound(lines)
+        if goal == "reward" and (symptom or _average(lines, "train/frac_reward_zero_std") > _MAX_WASTED_RATIO):
+            cause = describe_wasted_rollouts(lines, min_ratio=_MAX_WASTED_RATIO)
+        outcome["note"] = cause or symptom
     return {label: text for label, text in outcome.items() if text}
 
 
@@ -117,8 +118,8 @@ def _compare_training(values: dict[int, float]) -> _Change | None:
 
 def describe_wasted_rollouts(lines: Sequence[JsonLine], *, min_ratio: float) -> str:
     """Returns advice if more than `min_ratio` of the rollouts in these metrics were cut off or tied, else ""."""
-    truncated_ratio = fmean(_select(lines, "train/completions/clipped_ratio").values() or [0])
-    tied_ratio = fmean(_select(lines, "train/frac_reward_zero_std").values() or [0])
+    truncated_ratio = _average(lines, "train/completions/clipped_ratio")
+    tied_ratio = _average(lines, "train/frac_reward_zero_std")
     if truncated_ratio > min_ratio:  # first, because rollouts without an answer also tie
         return (
             f"{truncated_ratio:.0%} of the rollouts were cut off. If the model needs to finish its answers, raise "
@@ -130,6 +131,10 @@ def describe_wasted_rollouts(lines: Sequence[JsonLine], *, min_ratio: float) -> 
             "with partial credit, or prompts that the model solves only some of the time."
         )
     return ""
+
+
+def _average(lines: Sequence[JsonLine], metric: str) -> float:
+    return fmean(_select(lines, metric).values() or [0])
 
 
 def _describe_rebound(lines: Sequence[JsonLine]) -> str:

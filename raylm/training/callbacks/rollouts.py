@@ -20,6 +20,7 @@ from raylm.optim.build import get_averaging_beta
 from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.engine import PolicyWeights, choose_weights_folder
 from raylm.rollouts.metrics import compute_rollout_metrics, format_sample
+from raylm.rollouts.origin import replays_other_policy
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import JsonLine, Phase
@@ -170,6 +171,11 @@ class Rollouts(RolloutEvaluation):
         self._seconds = dict[str, float]()
         self._first_metrics: list[JsonLine] = []
 
+    def start(self, run: Run) -> None:
+        """Starts the engines, unless all rollouts are recorded."""
+        super().start(run)
+        self._is_own_policy = not replays_other_policy(run.config)
+
     def before_step(self, run: Run) -> None:
         """Waits for the generation batch of the step, starts later ones, and sets `run.micro_batches`."""
         steps_per_generation = self._config.steps_per_generation
@@ -183,7 +189,12 @@ class Rollouts(RolloutEvaluation):
             self._generation_batch = self._wait(run, self._pending.pop(index), "is generating rollouts")
             self._generation_index = index
         run.micro_batches = build_step_batches(
-            self._generation_batch, run.step, run.config, get_pass_options(run), rank=run.strategy.rank
+            self._generation_batch,
+            run.step,
+            run.config,
+            get_pass_options(run),
+            rank=run.strategy.rank,
+            is_own_policy=self._is_own_policy,
         )
 
     def after_step(self, run: Run, result: StepResult) -> None:

@@ -123,7 +123,7 @@ def list_rollout_demands(config: TrainConfig, resources: Resources) -> list[Dema
         return []
     rollout = config.rollout.inherit_nodes(config.cluster)
     gpus = count_engine_gpus(rollout.engine) if resources.use_gpu and resources.engine_gpu_share == 1 else 0
-    remedy = "Use fewer or smaller engines, or select other nodes."
+    remedy = "Use fewer or smaller engines, or select other nodes. With num_engines=auto, they share the workers' GPUs."
     engines = Demand("engine", rollout.min_engines, {"GPU": gpus}, rollout.placement, "rollout.num_engines", remedy)
     return [engines, *(source.make_demand("rollout.rewards") for source in rollout.rewards)]
 

@@ -218,8 +218,8 @@ class _Search:
             on_gpu=use_gpu,
         )
         required_bytes = memory.required
-        if self._engine.is_shared:  # the gradients may be freed while it generates
-            required_bytes += max(0, self._engine.required - memory.gradients)
+        if self._engine.is_shared:  # it takes its whole share on waking, when only the gradients may be freed
+            required_bytes += max(0, self._engine.limit - memory.gradients)
         if not use_gpu:
             required_bytes += memory.host - self._footprint.count_mapped_bytes(planned)
         requested = self._config.cluster.num_workers

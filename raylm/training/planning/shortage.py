@@ -126,7 +126,9 @@ def _make_refusal(config: TrainConfig, workload: Workload, fit: Fit, *, resumes:
     place = f"on each {device}"
     needed = fit.required_bytes
     available = fit.limit_bytes
-    parts = "its weights, gradients and optimizer state" + (", plus vLLM's copy," if fit.engine.is_shared else " alone")
+    parts = "its weights, gradients and optimizer state" + (
+        ", plus vLLM's share," if fit.engine.is_shared else " alone"
+    )
     if fit.engine.required > fit.engine.limit:
         parts = f"vLLM's weights and its KV cache for data.max_seq_len={config.max_seq_len}"
         place = f"in its share of each {device}"

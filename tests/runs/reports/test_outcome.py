@@ -74,3 +74,7 @@ def test_only_distillation_is_judged_by_its_loss_online() -> None:
     assert describe_outcome(lines, 2) == {"reward": reward}
     lines += log("train/teacher_agrees", 0, 1) + log("train/frac_reward_zero_std", 1, 1)
     assert describe_outcome(lines, 2) == {"loss": "2 → 1 (training, steps 1 and 2)", "reward": reward}
+
+
+def test_continuations_that_are_cut_off_need_no_note_if_the_reward_rose() -> None:
+    assert "note" not in describe_outcome(log("train/reward", 0, 1) + log("train/completions/clipped_ratio", 1, 1), 2)

@@ -62,6 +62,9 @@ def recorded(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> 
                     "weights_steps": [0] * len(answer),
                     "is_truncated": False,
                     "reward": rewards[group, sample],
+                    "rewards": [rewards[group, sample]],
+                    "prompt": '{"prompt": "a"}',
+                    "text": "b",
                 }
             )
     folder = tmp_path_factory.mktemp("recorded")
