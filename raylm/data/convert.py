@@ -12,6 +12,8 @@ from raylm.config.objective import PAIRS
 from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
+from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
+from raylm.data.schema import load_json
 from raylm.data.sources.resolve import SourceFile, list_files, log_aliases
 from raylm.data.sources.rows import check_unused_content, iterate_rows, parse_text
 from raylm.errors import DataError
@@ -63,6 +65,19 @@ def format_standalone_rows(rows: pa.Table, files: Sequence[SourceFile], role_map
         file = files[raw["file"]]
         row = parse_text(raw["text"], raw["format"], file, role_map)
         lines.append(json.dumps(_to_standalone_object(row, file.path), ensure_ascii=False) + "\n")
+    return "".join(lines)
+
+
+def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile]) -> str:
+    """Returns RAW_SCHEMA rows as JSON Lines with `columns` applied. They keep their other columns for the rewards."""
+    lines = []
+    for raw in rows.to_pylist():
+        file = files[raw["file"]]
+        row = rename_columns(load_json(raw["text"]), file.columns)
+        name = find_own_names(row, file.aliases).get("prompt")
+        if name and fold_name(name) != "text":  # these few rows might not give the same guess
+            row["prompt"] = row[name]
+        lines.append(json.dumps(row) + "\n")
     return "".join(lines)
 
 

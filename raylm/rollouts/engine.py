@@ -7,11 +7,13 @@ import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import cycle, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
 from raylm.cluster.connection import get_results, uses_local_ray
+from raylm.cluster.placement import GpuAddress
 from raylm.config.engine import count_engine_gpus
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
@@ -19,7 +21,7 @@ from raylm.data.sources.readers import format_position
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompts import collect_end_token_ids
-from raylm.engines.defaults import fit_gpu_share
+from raylm.engines.defaults import ROLLOUT_GPU_SHARE, fit_gpu_share
 from raylm.engines.footprint import read_footprint
 from raylm.engines.generation.protocol import derive_seed
 from raylm.engines.vllm_engine import (
@@ -53,12 +55,11 @@ _CPU_CACHE_GIB = 1.0
 _CPU_CACHED_SEQUENCES = 2
 """The KV cache grows until it holds this many sequences of the maximum length."""
 _GPU_REMEDY = (
-    "Or give the engine a GPU of its own by lowering cluster.num_workers, or several with "
+    "Or give the engine a GPU of its own with rollout.num_engines=1 cluster.num_workers=auto, or several with "
     "rollout.engine.tensor_parallel_size=2."
 )
 _MAX_CONCURRENCY = 100_000
 """Maximum number of concurrent requests to an engine. vLLM queues them."""
-_GPU_MEMORY = 0.9
 _CPU_BLOCK_SIZE = 32
 """Tokens per block of the prefix cache. vLLM's default on CPUs is 128, so shorter prompts would not be shared."""
 
@@ -119,14 +120,20 @@ class RolloutRequest(NamedTuple):
     key: str | None
     """Identifies the request, and determines its seed. None selects greedy decoding."""
     num_generations: int
+    first_sample: int = 0
+    """Where its rollouts start in their group, if several engines share the group."""
 
 
-def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path) -> "list[ActorHandle]":
+def start_engines(
+    config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path, worker_gpus: Sequence[GpuAddress] = ()
+) -> "list[ActorHandle]":
     """Starts the run's engines as Ray actors that exit with this process.
 
     Args:
         gpu_fraction: Fraction of a GPU for each engine; below 1 if it is colocated with a worker.
         run_dir: Gets their warnings.
+        worker_gpus: The GPUs that they share with workers. Each engine is pinned to one and reserves nothing, because
+            Ray could assign a fraction of any GPU, such as another engine's or another run's.
     """
     import ray
 
@@ -139,7 +146,7 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
         environment["OMP_WAIT_POLICY"] = "PASSIVE"
     actor = ray.remote(
         num_cpus=0,
-        num_gpus=count_engine_gpus(options) * gpu_fraction if use_gpu else 0,
+        num_gpus=count_engine_gpus(options) if use_gpu and not worker_gpus else 0,
         max_restarts=config.cluster.max_failures,
         max_task_retries=config.cluster.max_failures,
         max_concurrency=_MAX_CONCURRENCY,
@@ -148,7 +155,11 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
         **config.rollout.inherit_nodes(config.cluster).placement.to_options(),
     )(RolloutEngine)
     fraction = gpu_fraction if use_gpu else None
-    return [actor.remote(config, gpu_fraction=fraction, run_dir=run_dir) for _ in range(config.rollout.num_engines)]
+    actors = [actor.options(**gpu.to_options(environment)) for gpu in worker_gpus]
+    if config.rollout.num_engines != "auto":
+        actors = actors[: config.rollout.num_engines]
+    actors = actors or [actor] * config.rollout.min_engines
+    return [each.remote(config, gpu_fraction=fraction, run_dir=run_dir) for each in actors]
 
 
 class EnginePool:
@@ -178,19 +189,35 @@ class EnginePool:
     def generate(
         self, weights: PolicyWeights, requests: Sequence[RolloutRequest]
     ) -> Iterator[tuple[int, list[Rollout]]]:
-        """Yields the index of each request and its rollouts as soon as they are complete. Requests with the same prompt
-        go to the same engine, which has the prompt in its prefix cache."""
+        """Yields the index of each request and its rollouts as soon as they are complete."""
         import ray
 
-        rows = dict.fromkeys(request.prompt.row for request in requests)
-        prompt_numbers = {row: number for number, row in enumerate(rows)}
-        pending = {}
-        for index, request in enumerate(requests):
-            actor = self._actors[prompt_numbers[request.prompt.row] % len(self._actors)]
-            pending[actor.generate.remote(weights, request)] = index
+        assigned = assign_requests(requests, len(self._actors))
+        calls = [[self._actors[engine].generate.remote(weights, part) for engine, part in parts] for parts in assigned]
+        pending = {reference: index for index, references in enumerate(calls) for reference in references}
         while pending:
             (reference,), _ = ray.wait(list(pending))
-            yield pending.pop(reference), get_results([reference])[0]
+            index = pending.pop(reference)
+            if pending.keys().isdisjoint(calls[index]):
+                yield index, [rollout for part in get_results(calls[index]) for rollout in part]
+
+
+def assign_requests(requests: Sequence[RolloutRequest], num_engines: int) -> list[list[tuple[int, RolloutRequest]]]:
+    """Returns each request's parts, with the engine that generates them.
+
+    A prompt stays on one engine, which then has it in its prefix cache, unless there are more engines than prompts.
+    """
+    rows = list(dict.fromkeys(request.prompt.row for request in requests))
+    engines = {row: range(number % num_engines, num_engines, len(rows)) for number, row in enumerate(rows)}
+    turns = {row: cycle(numbers) for row, numbers in engines.items()}
+    assigned = []
+    for request in requests:
+        row = request.prompt.row
+        num_parts = min(request.num_generations, len(engines[row]))
+        bounds = [request.num_generations * part // num_parts for part in range(num_parts + 1)]
+        parts = [request._replace(first_sample=start, num_generations=end - start) for start, end in pairwise(bounds)]
+        assigned.append([(next(turns[row]), part) for part in parts])
+    return assigned
 
 
 class RolloutEngine:
@@ -303,6 +330,8 @@ class RolloutEngine:
                 asynchronous=True,
             )
         except ModelError as error:
+            if adapter and "support LoRA" in error.problem:
+                raise ModelError(error.where, error.problem, "Set rollout.engine.enable_lora=false.") from None
             if "memory" not in error.problem.lower():
                 raise
             problem = error.problem.partition(" Try ")[0]  # vLLM's advice names settings that we reserve
@@ -318,7 +347,7 @@ class RolloutEngine:
             "enable_prefix_caching": True,
         }
         if self._gpu_fraction:
-            share = self._gpu_fraction * _GPU_MEMORY
+            share = self._gpu_fraction * ROLLOUT_GPU_SHARE
             options["gpu_memory_utilization"] = fit_gpu_share(share, self._rollout_config.engine)
             options["enable_sleep_mode"] = self._can_sleep
         else:
@@ -340,6 +369,8 @@ class RolloutEngine:
     async def _sample(self, request: RolloutRequest) -> list[Rollout]:
         requested = make_final_only_params(n=request.num_generations)
         params = self._make_sampling_params(requested, request.key)
+        if params.seed is not None:
+            params.seed += request.first_sample  # as vLLM seeds the samples of a whole group
         ids = request.prompt.ids
         outputs = [
             output async for output in self._engine.generate({"prompt_token_ids": list(ids)}, params, uuid4().hex)

@@ -13,7 +13,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.convert import format_standalone_rows
+from raylm.data.convert import format_prompt_rows, format_standalone_rows
 from raylm.data.formats.content import NO_REWARDS, PromptUse
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files, log_aliases
@@ -158,3 +158,5 @@ def test_the_mapping_is_in_the_header_the_cache_key_and_held_out_rows(
     assert keys[0] != keys[1]
     held_out = json.loads(format_standalone_rows(next(read_files([0], files, config)), files, {}))
     assert held_out["answer"].startswith("The wool blanket")
+    online = json.loads(format_prompt_rows(next(read_files([0], files, config)), files))
+    assert (online["prompt"], online["agent_reply"]) == (held_out["question"], held_out["answer"])
