@@ -8,7 +8,7 @@ import hashlib
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from itertools import accumulate, takewhile
+from itertools import accumulate, chain, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -189,12 +189,16 @@ def make_probe_prompts(tokenizer: "PreTrainedTokenizerBase") -> list[list[int]]:
     """Returns the token ids of the prompts, in the chat template of the model if it has one."""
     if not tokenizer.chat_template:
         return [tokenizer(f"{prompt}\n{completion}")["input_ids"] for prompt, completion in _CONVERSATIONS]
-    chats = [
+    chats: list[list[dict[str, object]]] = [
         [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]
         for prompt, completion in _CONVERSATIONS
     ]
     # The logits of a long system prompt would take gigabytes.
     template = remove_default_system(tokenizer.get_chat_template())
+    first_turn = tokenizer.apply_chat_template(chats[0][:1], chat_template=template, tokenize=False)
+    if _CONVERSATIONS[0][0] not in first_turn:  # SmolVLM and LLaVA drop content that isn't a list of parts
+        for message in chain.from_iterable(chats):
+            message["content"] = [{"type": "text", "text": message["content"]}]
     return [tokenizer.apply_chat_template(chat, chat_template=template, return_dict=False) for chat in chats]
 
 

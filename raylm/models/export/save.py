@@ -18,6 +18,7 @@ import torch
 from raylm.cluster.ray_jobs import IGNORE_FILE, check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
+from raylm.models.export.probe import make_probe_prompts
 from raylm.models.export.shards import iterate_unique_tensors, write_model
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import fetch_model_files, get_loaded_commit, hide_progress_bars, write_model_folder
@@ -159,11 +160,7 @@ def resolve_export_dtype(name: str, config: ModelConfig, *, scores: bool = False
 def _choose_reward_pad_token_id(tokenizer: "PreTrainedTokenizerBase") -> int | None:
     """Returns the id of the padding token, or None if conversations end with it. In that case, Transformers would use
     the score of an earlier token. Without the id, it raises an error for padded sequences."""
-    chat = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
-    text = f"a{tokenizer.eos_token}"
-    if tokenizer.chat_template:
-        text = tokenizer.apply_chat_template(chat, tokenize=False)
-    last = tokenizer(text, add_special_tokens=False)["input_ids"][-1]
+    last = make_probe_prompts(tokenizer)[0][-1] if tokenizer.chat_template else tokenizer.eos_token_id
     return None if last == tokenizer.pad_token_id else tokenizer.pad_token_id
 
 
