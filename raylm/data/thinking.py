@@ -21,7 +21,13 @@ from raylm.data.sources.rows import parse_raw_row
 from raylm.data.templates.jinja import list_variables
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.resolve import AUTO, find_reasoning_markers
-from raylm.data.templates.thinking_switch import SWITCHES, ThinkingSwitch, find_switch, find_switch_default
+from raylm.data.templates.thinking_switch import (
+    SWITCHES,
+    ThinkingSwitch,
+    find_switch,
+    find_switch_default,
+    render_trial_prompt,
+)
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.models.template_defaults import TemplateValue, read_default_variables
 
@@ -78,10 +84,17 @@ def resolve_thinking(
 
 def template_thinks(data: DataConfig, source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase") -> bool:
     """Returns whether the chat template, with the run's variables, has the model think before it answers."""
+    markers = find_reasoning_markers(data.template, tokenizer, source.name, data.template_options)
+    if data.template != AUTO:  # presets have no variables
+        return bool(markers)
     template = _get_default_template(tokenizer)
+    prompt = render_trial_prompt(template, data.chat_template_kwargs).rstrip()
+    for each in markers:  # variables other than the switch can open or close the thinking: DeepSeek V3.1, Hunyuan 3
+        if each.opening and prompt.endswith((each.opening, each.closing)):
+            return not prompt.endswith(each.closing)
     if switch := find_switch(template):
         return bool(data.chat_template_kwargs.get(switch.name, find_switch_default(template, switch)) != switch.off)
-    return bool(find_reasoning_markers(data.template, tokenizer, source.name, data.template_options))
+    return bool(markers)
 
 
 def _get_default_template(tokenizer: "PreTrainedTokenizerBase") -> str:
