@@ -20,11 +20,21 @@ from raylm.engines.tool_parsers import detect_tool_parser
 from raylm.errors import DataError
 from tests.data.layouts import CALL, HISTORY, LAYOUTS, TAGGED_CALL, TOOLS, glaive, hermes, xlam
 from tests.data.support import bot, chat, rows_of, table_of, user, write_rows
-from tests.data.templates.support import SHARED, build_template_tokenizer
+from tests.data.templates.support import OFFICIAL_TEMPLATES, build_template_tokenizer, if_shared
 
 PARALLEL = {"hermes, parallel", "xlam, parallel"}
 TEMPLATES: dict[str, set[str]] = {
     "preset": set(),
+    "qwen2_5": set(),
+    "qwen3": set(),
+    "qwen3_5_think": set(),
+    "glm4moe": set(),
+    "gemma4_v5": set(),
+    "llama3_2": {*PARALLEL, "glaive, lead-in"},
+    "gptoss": PARALLEL,
+}
+"""Template -> the layouts that it can't express, and that must be refused."""
+MORE_TEMPLATES: dict[str, set[str]] = {
     "Qwen-Qwen2.5-7B-Instruct": set(),
     "Qwen-Qwen3-0.6B": set(),
     "Qwen3.5-4B": set(),
@@ -37,7 +47,7 @@ TEMPLATES: dict[str, set[str]] = {
     "meta-llama-Llama-3.2-3B-Instruct": {*PARALLEL, "glaive, lead-in"},
     "openai-gpt-oss-120b": PARALLEL,
 }
-"""Template -> the layouts that it can't express, and that must be refused."""
+TEMPLATES.update(if_shared(*MORE_TEMPLATES.items()))
 
 
 def tokenize(rows: RowTokenizer, row: dict[str, Any]) -> list[dict[str, Any]]:
@@ -63,10 +73,8 @@ def test_every_layout_is_trained_as_it_is_served(tokenizer: Any, template: str) 
     if template == "preset":
         tokenizer = copy.deepcopy(tokenizer)
         tokenizer.chat_template = PRESETS["qwen2_5"].to_jinja()
-    elif SHARED.is_dir():
-        tokenizer = build_template_tokenizer(SHARED / "chat-templates" / f"{template}.jinja")
     else:
-        pytest.skip("RAYLM_SHARED names no folder of real data")
+        tokenizer = build_template_tokenizer(OFFICIAL_TEMPLATES[template])
     rows = rows_of(tokenizer, max_seq_len=8192, chat_template_kwargs={"enable_thinking": False})
     refused = {}
     for name, layout in LAYOUTS.items():

@@ -8,11 +8,13 @@ import pytest
 from transformers import AutoTokenizer
 
 from raylm.cli.entry import main
+from raylm.config.data import DataConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.data import thinking
 from raylm.data.preview import mark_trained, preview_rows
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
 from raylm.inference.generate import check_generation
 from raylm.runs.attempts import read_attempts
@@ -20,7 +22,7 @@ from raylm.training.checks.run import check_planned_run
 from raylm.training.resolve import resolve
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.data.support import bot, user, write_rows
-from tests.data.templates.support import SHARED
+from tests.data.templates.support import OFFICIAL_TEMPLATES, build_template_tokenizer, if_shared
 from tests.support import in_process
 from tests.support.tiny_model import build_thinking_model
 from tests.training.support import make_config
@@ -117,13 +119,56 @@ def test_reasoning_beyond_the_search_stops_the_run(
         in_process.train(make_config(model, tmp_path / "run", f"data.train={data}"))
 
 
-@pytest.mark.skipif(not SHARED.exists(), reason="RAYLM_SHARED names no folder of real data")
-@pytest.mark.parametrize("name", ["Qwen-Qwen3-0.6B", "Qwen3.5-4B", "HuggingFaceTB-SmolLM3-3B", "LFM3"])
+@pytest.mark.parametrize(
+    "name", ["qwen3", "qwen3_5_think", *if_shared("Qwen-Qwen3-0.6B", "Qwen3.5-4B", "HuggingFaceTB-SmolLM3-3B", "LFM3")]
+)
 def test_official_templates_train_only_the_answer(name: str, tmp_path: Path) -> None:
     model = build_thinking_model(tmp_path / "model")
-    (model / "chat_template.jinja").write_text((SHARED / f"chat-templates/{name}.jinja").read_text())
+    (model / "chat_template.jinja").write_text(OFFICIAL_TEMPLATES[name].read_text())
     data = write_rows(tmp_path / "rows.jsonl", [PLAIN])
     run = check_planned_run(make_config(model, tmp_path / "run", f"data.train={data}"))
     [row] = preview_rows(run.config.data, run.tokenizer, count=1)
     _, texts, loss_mask = zip(*row.tokens, strict=True)
     assert "⟦4<|im_end|>⟧" in mark_trained(texts, loss_mask)
+
+
+@pytest.mark.parametrize(
+    ("names", "variables", "expected"),
+    [
+        ("qwen3 qwen3_5_think qwen3_6 qwen3_8 glm4moe nemotron_3_nano nemotron_3_super", {}, True),
+        ("qwen3 qwen3_5_think qwen3_6 qwen3_8 glm4moe nemotron_3_nano nemotron_3_super", OFF, False),
+        ("qwen3_5_nothink gemma4 gemma4_v2 gemma4_v5", {}, False),
+        ("qwen3_5_nothink gemma4 gemma4_v2 gemma4_v5", ON, True),
+        ("deepseek_r1_distill gptoss", {}, True),
+        ("deepseek_r1_distill gptoss", OFF, True),
+        ("llama3 llama3_1 llama3_2 qwen2_5 qwen2_5_vl qwen3_instruct_2507 qwen3_vl", {}, False),
+        ("cohere cohere2 gemma gemma3 idefics3 lfm2 llava_next phi3 phi3_5 smolvlm", {}, False),
+        ("llama3 qwen2_5 qwen3_instruct_2507", ON, False),
+        *if_shared(
+            ("HuggingFaceTB-SmolLM3-3B MiniMax-M2 mistralai-Ministral-3-14B-Reasoning-2512", {}, True),
+            ("deepseek-ai-DeepSeek-V3.1 deepseek-ai-DeepSeek-V3.2 tencent-Hy3", {}, False),
+            ("deepseek-ai-DeepSeek-V3.1 deepseek-ai-DeepSeek-V3.2", {"thinking": True}, True),
+            ("tencent-Hy3", {"reasoning_effort": "high"}, True),
+        ),
+    ],
+)
+def test_which_official_templates_think(names: str, variables: dict[str, Any], expected: bool) -> None:
+    for name in names.split():
+        assert thinks(OFFICIAL_TEMPLATES[name], chat_template_kwargs=variables) == expected, name
+
+
+def test_a_preset_ignores_the_switch() -> None:
+    assert thinks(OFFICIAL_TEMPLATES["qwen3"], template="chatml", chat_template_kwargs=OFF)
+    assert not thinks(OFFICIAL_TEMPLATES["qwen2_5"], template="chatml", chat_template_kwargs=ON)
+
+
+def test_any_variable_can_open_or_close_the_thinking(tmp_path: Path) -> None:
+    file = tmp_path / "template.jinja"
+    file.write_text("{% set enable_thinking = effort == 'high' %}" + OFFICIAL_TEMPLATES["qwen3_5_think"].read_text())
+    assert thinks(file, chat_template_kwargs={"effort": "high"})
+    assert not thinks(file)
+
+
+def thinks(file: Path, **settings: object) -> bool:
+    data = load_config(DataConfig, {"train": "rows.jsonl", **settings})
+    return thinking.template_thinks(data, TokenizerSource(str(file.parent), file.stem), build_template_tokenizer(file))

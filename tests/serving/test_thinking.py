@@ -16,14 +16,13 @@ from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.engine_check import describe_template_mismatch
 from raylm.serving.thinking import add_adapter_variables
 from tests.data.support import bot, user
-from tests.data.templates.support import CALL, SHARED, TOOL
+from tests.data.templates.support import CALL, OFFICIAL_TEMPLATES, TOOL, if_shared
 from tests.support.tiny_model import CHATML, THINKING_CHATML, build_thinking_model, build_tokenizer
 
 ON = {"enable_thinking": True}
 EXPORTED = add_default_variable(THINKING_CHATML, "enable_thinking", False)
 THOUGHT = "<think>pairs</think>four"
 TOKENS = ("<think>", "</think>", "<tool_call>", "</tool_call>", "<|channel>", "<channel|>")
-needs_shared = pytest.mark.skipif(not SHARED.exists(), reason="RAYLM_SHARED names no folder of real data")
 
 
 class Parsers:
@@ -112,23 +111,30 @@ def test_an_adapters_variables_are_no_template_mismatch(tmp_path: Path) -> None:
     assert describe_template_mismatch(ServeConfig(model=str(tmp_path)), probe, "adapter") is None
 
 
-@needs_shared
 @pytest.mark.parametrize(
     ("name", "parser", "thought"),
     [
-        ("Qwen-Qwen3-0.6B", "qwen3", THOUGHT),
-        ("Qwen3.5-4B", "qwen3", "pairs</think>four"),
-        ("NVIDIA-Nemotron-3-Nano-30B-A3B-BF16", "qwen3", "pairs</think>four"),
-        ("GLM-4.6", "glm45", THOUGHT),
-        ("GLM-4.7-Flash", "glm45", "pairs</think>four"),
-        ("deepseek-ai-DeepSeek-V3.1", "deepseek_v3", "pairs</think>four"),
-        ("poolside-Laguna-S-2.1", "deepseek_v3", "pairs</think>four"),
-        ("google-gemma-4-31B-it", "gemma4", "<|channel>thought\npairs<channel|>four"),
-        ("HuggingFaceTB-SmolLM3-3B", None, ""),
+        ("qwen3", "qwen3", THOUGHT),
+        ("qwen3_5_think", "qwen3", "pairs</think>four"),
+        ("nemotron_3_nano", "qwen3", "pairs</think>four"),
+        ("glm4moe", "glm45", THOUGHT),
+        ("gemma4_v5", "gemma4", "<|channel>thought\npairs<channel|>four"),
+        ("qwen3_instruct_2507", None, ""),
+        *if_shared(
+            ("Qwen-Qwen3-0.6B", "qwen3", THOUGHT),
+            ("Qwen3.5-4B", "qwen3", "pairs</think>four"),
+            ("NVIDIA-Nemotron-3-Nano-30B-A3B-BF16", "qwen3", "pairs</think>four"),
+            ("GLM-4.6", "glm45", THOUGHT),
+            ("GLM-4.7-Flash", "glm45", "pairs</think>four"),
+            ("deepseek-ai-DeepSeek-V3.1", "deepseek_v3", "pairs</think>four"),
+            ("poolside-Laguna-S-2.1", "deepseek_v3", "pairs</think>four"),
+            ("google-gemma-4-31B-it", "gemma4", "<|channel>thought\npairs<channel|>four"),
+            ("HuggingFaceTB-SmolLM3-3B", None, ""),
+        ),
     ],
 )
 def test_exports_of_official_templates(name: str, parser: str | None, thought: str, tmp_path: Path) -> None:
-    template = (SHARED / f"chat-templates/{name}.jinja").read_text()
+    template = OFFICIAL_TEMPLATES[name].read_text()
     server = Parsers(tmp_path, add_default_variable(template, "enable_thinking", False))
     assert server.name == parser
     assert server.parse("four") == ("", "four")
@@ -136,11 +142,12 @@ def test_exports_of_official_templates(name: str, parser: str | None, thought: s
         assert server.parse(thought, chat_template_kwargs=ON) == ("pairs", "four")
 
 
-@needs_shared
-@pytest.mark.parametrize("name", ["Qwen-Qwen3-0.6B", "Qwen3.5-4B", "GLM-4.7-Flash"])
+@pytest.mark.parametrize(
+    "name", ["qwen3", "qwen3_5_think", *if_shared("Qwen-Qwen3-0.6B", "Qwen3.5-4B", "GLM-4.7-Flash")]
+)
 @pytest.mark.parametrize("reasoning", ["", "pairs"])
 def test_trained_turns_come_back(name: str, reasoning: str, tmp_path: Path) -> None:
-    template = (SHARED / f"chat-templates/{name}.jinja").read_text()
+    template = OFFICIAL_TEMPLATES[name].read_text()
     server = Parsers(tmp_path, add_default_variable(template, "enable_thinking", bool(reasoning)))
     for turn, expected in ((bot("four"), "four"), (bot("", tool_calls=[CALL]), "read_thermometer")):
         chat = {"messages": [user("Hi"), {**turn, "reasoning": reasoning}], "tools": [TOOL]}

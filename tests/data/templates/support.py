@@ -1,16 +1,34 @@
-"""A tokenizer and a tool call for the chat templates of published models."""
+"""The official chat templates of published models, with a tokenizer and a tool call for them.
+
+They're read from the installed TRL, without importing it. RAYLM_SHARED can add more.
+"""
 
 import os
 import re
 from functools import cache
+from importlib.metadata import distribution
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from tests.data.support import call
 
-SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
+_Case = TypeVar("_Case")
+
+
+def _list_templates(folder: Path) -> dict[str, Path]:
+    """Returns a folder's templates by name, except for the variants that TRL has patched for its own trainers."""
+    files = {file.stem: file for file in sorted(folder.glob("*.jinja")) if not file.stem.endswith("_training")}
+    assert files, f"{folder} has no chat templates"
+    return files
+
+
+_SHARED = os.environ.get("RAYLM_SHARED")
+TRL_TEMPLATES = _list_templates(Path(str(distribution("trl").locate_file("trl/chat_templates"))))
+SHARED_TEMPLATES = _list_templates(Path(_SHARED, "chat-templates")) if _SHARED else {}
+OFFICIAL_TEMPLATES = TRL_TEMPLATES | SHARED_TEMPLATES
 TOKEN = re.compile(
     r"<\|[^|<>\s{}'\"]+\|?>|<[a-z_]+\|>|<｜[^｜{}]+｜>|\[/?[A-Z_]{3,}\]|<(?:start|end)_of_turn>|\[e~\[|\]~b\]|\]~!b\["
+    r"|<end_of_utterance>|</s>"
 )
 CALL = {**call("read_thermometer", town="Oslo"), "id": "abcde1234"}
 PARAMETERS = {"type": "object", "properties": {"town": {"type": "string"}}, "required": ["town"]}
@@ -18,6 +36,11 @@ TOOL = {
     "type": "function",
     "function": {"name": "read_thermometer", "description": "Temperature of a town.", "parameters": PARAMETERS},
 }
+
+
+def if_shared(*cases: _Case) -> tuple[_Case, ...]:
+    """Returns test cases for the templates in RAYLM_SHARED, or none if it's unset."""
+    return cases if SHARED_TEMPLATES else ()
 
 
 @cache

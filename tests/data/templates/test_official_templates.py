@@ -15,13 +15,21 @@ from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import list_control_tokens
+from raylm.models.export.probe import make_probe_prompts
 from tests.data.support import bot, user
-from tests.data.templates.support import CALL, SHARED, TOOL, build_template_tokenizer
+from tests.data.templates.support import (
+    CALL,
+    OFFICIAL_TEMPLATES,
+    SHARED_TEMPLATES,
+    TOOL,
+    TRL_TEMPLATES,
+    build_template_tokenizer,
+)
 from tests.support.tiny_model import AWKWARD_TEXT
 
-FILES = sorted((SHARED / "chat-templates").glob("*.jinja"))
+FILES = list(OFFICIAL_TEMPLATES.values())
 DOCS = Path(__file__).parents[3] / "docs" / "data.md"
-pytestmark = pytest.mark.skipif(not FILES, reason="RAYLM_SHARED names no folder of real data")
+NEED_CONTENT_PARTS = ("idefics3", "llava_next", "smolvlm")
 
 RESULT = {"role": "tool", "tool_call_id": "abcde1234", "name": "read_thermometer", "content": '{"celsius": 7}'}
 CHATS: dict[str, dict[str, Any]] = {
@@ -55,6 +63,13 @@ def _sequences(file: Path, chat: dict[str, Any]) -> list[list[Segment]] | None:
     return rendering.sequences
 
 
+def _as_served(file: Path, messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Returns messages as vLLM passes them on: with content parts if the template reads only those."""
+    if file.stem not in NEED_CONTENT_PARTS:
+        return messages
+    return [{**message, "content": [{"type": "text", "text": message["content"]}]} for message in messages]
+
+
 def _can_express(file: Path, chat: dict[str, Any]) -> bool:
     """Returns whether the template supports all parts of the conversation, including a prompt for each turn."""
     messages = chat["messages"]
@@ -66,7 +81,7 @@ def _can_express(file: Path, chat: dict[str, Any]) -> bool:
         try:
             prompt = _prompt(file, chat, place)
             text = build_template_tokenizer(file).apply_chat_template(
-                [*messages[:place], last], tools=chat.get("tools"), tokenize=False
+                _as_served(file, [*messages[:place], last]), tools=chat.get("tools"), tokenize=False
             )
         except Exception:  # whatever a template stumbles over
             return False
@@ -85,7 +100,7 @@ def _prompt(file: Path, chat: dict[str, Any], place: int) -> str:
         for message in chat["messages"][:place]
     ]
     text: str = build_template_tokenizer(file).apply_chat_template(
-        shown, tools=chat.get("tools"), tokenize=False, add_generation_prompt=True
+        _as_served(file, shown), tools=chat.get("tools"), tokenize=False, add_generation_prompt=True
     )
     return text
 
@@ -141,7 +156,10 @@ WRITTEN_BY_HAND = {
     "MiniMax-M1": "<think>\nTwo pairs.\n</think>\nFour",
     "deepseek-ai-DeepSeek-R1-Distill-Llama-8B": "Two pairs.\n</think>\n\nFour",
     "deepseek-ai-DeepSeek-V3.1": "Two pairs.</think>Four",
-    "google-gemma-4-31B-it": "<|channel>thought\nTwo pairs.\n<channel|>Four",
+    **dict.fromkeys(
+        ("gemma4", "gemma4_v2", "gemma4_v3", "gemma4_v4", "google-gemma-4-31B-it"),
+        "<|channel>thought\nTwo pairs.\n<channel|>Four",
+    ),
     "llama-cpp-deepseek-r1": "Two pairs.\n</think>\n\nFour",
     "llama-cpp-rwkv-world": "Two pairs.</think>Four",
     "mistralai-Ministral-3-14B-Reasoning-2512": "[THINK]Two pairs.[/THINK]Four",
@@ -163,7 +181,8 @@ def test_thinking_is_split_from_the_answer(file: Path) -> None:
         # Two end tokens that are ordinary text in this tokenizer, and the recipient of Functionary 3.2.
         return parts.reasoning or None, re.sub(r"<sep>|<end_of_sentence>|^all\n", "", parts.answer).strip()
 
-    options = {"chat_template_kwargs": {"enable_thinking": True, "thinking": True, "reasoning_effort": "high"}}
+    effort = "xhigh" if file.stem == "qwen3_8" else "high"
+    options = {"chat_template_kwargs": {"enable_thinking": True, "thinking": True, "reasoning_effort": effort}}
     thoughtful = None
     for reasoning in ("", "Two pairs."):
         chat = {"messages": [user("2 + 2?"), bot("Four", reasoning=reasoning)], **options}
@@ -180,16 +199,27 @@ def test_thinking_is_split_from_the_answer(file: Path) -> None:
 
 
 def test_the_table_in_the_docs_is_of_these_templates() -> None:
-    """The table has one line for all models with the same behavior. To update it, paste the output of this test."""
-    lines: dict[str, list[str]] = {}
-    for file in FILES:
+    """Models that behave the same share a line. Those from RAYLM_SHARED are only checked if it's set."""
+    table = DOCS.read_text().partition(f"| models | {' | '.join(CHATS)} |\n")[2].partition("\n\n")[0]
+    documented = {}
+    for line in table.splitlines()[1:]:
+        names, *cells = line.strip("| ").split(" | ")
+        documented |= dict.fromkeys(names.split(", "), cells)
+    for name, file in OFFICIAL_TEMPLATES.items():
         found = [_sequences(file, chat) for chat in CHATS.values()]
         cells = ["no" if one is None else "yes" if len(one) == 1 else "split" for one in found]
-        lines.setdefault(" | ".join(cells), []).append(file.stem)
-    table = [f"| {', '.join(names)} | {cells} |" for cells, names in lines.items()]
-    text = "\n".join([f"| models | {' | '.join(CHATS)} |", "|---" * (len(CHATS) + 1) + "|", *table])
-    print(text)
-    assert text in DOCS.read_text()
+        assert documented.get(name) == cells, name
+    if SHARED_TEMPLATES:
+        assert documented.keys() == OFFICIAL_TEMPLATES.keys()
+
+
+@pytest.mark.parametrize("name", TRL_TEMPLATES)
+def test_an_export_is_verified_on_whole_conversations(name: str) -> None:
+    tokenizer = build_template_tokenizer(TRL_TEMPLATES[name])
+    text = tokenizer.decode(make_probe_prompts(tokenizer)[0])
+    assert "What is the capital of France?" in text
+    assert "The capital of France is Paris." in text
+    assert "'type'" not in text
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
@@ -210,5 +240,5 @@ def test_an_export_renders_the_system_prompt_as_training_did(file: Path) -> None
             trained = template.render_prompt({"messages": default, "tools": tools})
         except RowProblem:
             continue  # training rejects such rows
-        assert render(turns, tools=tools) == trained
-        assert render(own, tools=tools) == template.render_prompt({"messages": own, "tools": tools})
+        assert render(_as_served(file, turns), tools=tools) == trained
+        assert render(_as_served(file, own), tools=tools) == template.render_prompt({"messages": own, "tools": tools})
