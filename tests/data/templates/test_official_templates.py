@@ -201,7 +201,7 @@ def test_thinking_is_split_from_the_answer(file: Path) -> None:
 def test_the_table_in_the_docs_is_of_these_templates() -> None:
     """Models that behave the same share a line. Those from RAYLM_SHARED are only checked if it's set."""
     table = DOCS.read_text().partition(f"| models | {' | '.join(CHATS)} |\n")[2].partition("\n\n")[0]
-    documented = {}
+    documented: dict[str, list[str]] = {}
     for line in table.splitlines()[1:]:
         names, *cells = line.strip("| ").split(" | ")
         documented |= dict.fromkeys(names.split(", "), cells)
