@@ -45,6 +45,7 @@ class TrainConfig(BaseConfig):
         "label_selector": "cluster.label_selector",
     }
     HINTS = {
+        "log_completions": "Remove it: samples are always shown. For more, use raylm explain RUN --step N.",
         "dry_run": "To check a run without starting it, use raylm plan with the same settings.",
         "batch_size": "Did you mean global_batch_size?",
         "dataset": "Did you mean data?",
@@ -373,6 +374,11 @@ class TrainConfig(BaseConfig):
         """Returns a copy with this value of `training.gradient_checkpointing`."""
         training = self.training.model_copy(update={"gradient_checkpointing": setting})
         return self.model_copy(update={"training": training})
+
+    @property
+    def needs_engines(self) -> bool:
+        """Whether the run starts vLLM. Recorded rollouts need no engine."""
+        return self.rollout is not None and (not self.rollout.replay or self.data.has_evaluation)
 
     def replace_layout(self, num_workers: NumWorkers, strategy: str, micro_batch_tokens: int | Literal["auto"]) -> Self:
         """Returns a copy with these values of the settings that `auto` fits to the machines."""
