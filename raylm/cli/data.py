@@ -6,12 +6,13 @@ import json
 import sys
 import textwrap
 from argparse import Namespace
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_group, add_settings
+from raylm.cli.arguments import MODEL_HELP, Commands, add_command, add_group, add_settings, format_override
 from raylm.cluster.ray_jobs import check_outlasts_job
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, DataError
 from raylm.storage.urls import to_local_path
 from raylm.utils.formatting import format_count, join_names
 
@@ -48,35 +49,54 @@ def add(commands: Commands) -> None:
         help="column mapping, such as question=problem",
     )
     add_command(data, "templates", _list_templates, "list chat templates and dataset formats", "")
+    first = ("MODEL", f"{MODEL_HELP}; or the dataset, followed by model=MODEL")
     for command in (preview, stats):
-        add_settings(command, "raylm.config.train:TrainConfig", raylm.train)
+        add_settings(command, "raylm.config.train:TrainConfig", raylm.train, first=first)
 
 
 def _load_config(options: Namespace) -> "TrainConfig":
-    from raylm.config.load import load_config
+    from raylm.config.load import DATA_FILE, is_yaml_file, load_config
     from raylm.config.train import TrainConfig
-    from raylm.data.sources.resolve import list_files
+    from raylm.data.sources.resolve import list_files, log_documents
     from raylm.data.thinking import resolve_thinking
     from raylm.training.resolve import make_inputs_absolute, resolve_lengths
 
-    config = resolve_lengths(make_inputs_absolute(load_config(TrainConfig, options.config, options.overrides)))
+    first = options.config
+    overrides = options.overrides
+    has_model = any(override.startswith(("model=", "model.path=")) for override in overrides)
+    if first and not is_yaml_file(first) and (has_model or DATA_FILE.search(first)):
+        overrides = [format_override("data", first), *overrides]
+        first = None
+    config = resolve_lengths(make_inputs_absolute(load_config(TrainConfig, first, overrides)))
+    files = list_files(config.data.train, by_line=config.objective.is_online)
+    log_documents(files)
     source = _locate_tokenizer(config)
-    return resolve_thinking(config, list_files(config.data.train), source, source.load())
+    return resolve_thinking(config, files, source, source.load())
 
 
 def _preview(options: Namespace) -> None:
+    from raylm.data.duplicates.texts import read_row_text
     from raylm.data.preview import preview_rows
+    from raylm.data.sources.readers import read_rows
     from raylm.data.sources.resolve import list_files
     from raylm.data.sources.rows import read_first_rows
 
     config = _load_config(options)
-    rows = list(preview_rows(config.data, _locate_tokenizer(config), count=options.rows))
+    is_online = config.objective.is_online
+    rows = list(preview_rows(config.data, _locate_tokenizer(config), count=options.rows, by_line=is_online))
     if not options.json:
         _print_rows(rows)
-    if not config.objective.is_online:  # else reward functions may use the other columns
-        first_files = {file.source: file for file in reversed(list_files(config.data.train))}
-        for file in reversed(first_files.values()):
-            read_first_rows(file, config.data.role_map)  # raises the error with which training would stop
+    files = list_files(config.data.train, by_line=is_online)
+    first_files = reversed({file.source: file for file in reversed(files)}.values())
+    if is_online:  # a prompt needs no completion, and reward functions may use the other columns
+        raw_rows = ((raw, file) for file in first_files for raw in read_rows(file.path, file.options))
+        has_row = any(read_row_text(raw, file, config.data.role_map) for raw, file in islice(raw_rows, options.rows))
+    else:  # raises the error with which training would stop
+        has_row = any([first.row for file in first_files for first in read_first_rows(file, config.data.role_map)])
+    if not rows:
+        raise DataError("data.train", "has no rows.", "Check that its files aren't empty.")
+    if all(row.problem for row in rows) and not has_row:
+        raise DataError(rows[0].where, rows[0].problem)
     if options.json:
         print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
 

@@ -47,7 +47,7 @@ def _extend(options: Namespace) -> None:
         if name == "tokens" and os.path.isfile(value):
             raise ConfigError(override, "would add the file's name as a token.", f"Use --tokens-file {value}.")
     if options.tokens_file:
-        tokens = iterate_texts([SourceConfig(path=file) for file in options.tokens_file])
+        tokens = iterate_texts([SourceConfig(path=file, format="lines") for file in options.tokens_file])
         options.overrides.insert(0, format_override("tokens", list(tokens)))
     result = raylm.extend_vocabulary(options.config, options.overrides)
     if options.json:

@@ -27,7 +27,7 @@ AUTO_SEQ_LEN = 4096
 AUTO_CHUNK_LEN = 1024
 _PIECES_PER_WINDOW = 16
 _SMALL_PIECE_BYTES = 2**15
-_DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv)\b|\*")
+_DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv|xlsx)\b|\*")
 
 
 def wrap_in_list(value: ValueT) -> ValueT | list[ValueT]:
@@ -47,7 +47,7 @@ class SourceConfig(BaseConfig):
     """File, folder, pattern with `*`, URL (`s3://`, `gs://`, `abfs://`, `https://`), or `hf://ORG/NAME`."""
     format: str = "auto"
     """Dataset format; `raylm data templates` lists them. `auto` detects it from each row's keys, and fails rather than
-    ignore a column with content."""
+    ignore a column with content. `lines` reads a text file as one example per line."""
     columns: dict[str, str | tuple[str, ...]] = {}
     """Maps the format's keys to your column names, such as {question: problem, answer: solution}. List several columns
     to join them, skipping any that a row lacks: {question: [context, problem]}."""
@@ -61,6 +61,8 @@ class SourceConfig(BaseConfig):
     the default is `train`, but evaluation requires an explicit split."""
     revision: str | None = Field(default=None, min_length=1)
     """Branch, tag or commit of a Hub dataset."""
+    sheet: str | None = Field(default=None, min_length=1)
+    """Name of the sheet to read, if an Excel workbook has several with data."""
 
     @property
     def stem(self) -> str:

@@ -75,7 +75,8 @@ class TaskFile(BaseConfig):
         for name, task in self.tasks.items():
             task.data.refuse("format", "columns", "weight", "name", reason=f"in the data of the task {name}")
             if task.data.path.startswith(HARNESS):
-                task.data.refuse("config", "split", "revision", reason=f"on {task.data.path}, which loads its own data")
+                reason = f"on {task.data.path}, which loads its own data"
+                task.data.refuse("config", "split", "revision", "sheet", reason=reason)
         return self
 
 

@@ -38,7 +38,7 @@ from raylm.errors import ConfigError, SettingFault
 from raylm.storage.urls import hide_secrets, to_local_path
 
 Overrides = Sequence[str] | Mapping[str, Any]
-_DATA_FILE = re.compile(r"\.(jsonl?|csv|tsv|parquet|xlsx|txt)(\.gz)?$")
+DATA_FILE = re.compile(r"\.(jsonl?|csv|tsv|ndjson|parquet|arrow|xls[xm]?|txt|md)(\.(gz|zst|bz2))?$")
 _COMMA_LIST = re.compile(r"[\w./-]+(, ?[\w./-]+)+")
 
 
@@ -182,7 +182,7 @@ def _name_first_argument(config_class: type[BaseConfig], path: str, overrides: S
     name = config_class.ARGUMENTS[0]
     key = qualify_name(config_class, name, path)
     shown = hide_secrets(path)
-    if name == "model" and _DATA_FILE.search(path):
+    if name == "model" and DATA_FILE.search(path):
         raise ConfigError(shown, "is not a model or a YAML file.", f"If it's a dataset, write data={shown}.")
     changes = [change for layer in overrides for change in _list_changes(config_class, layer)]
     if any(key in flatten_sections(config_class, change) for change in changes):

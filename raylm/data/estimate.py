@@ -213,7 +213,7 @@ def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer
         rows = file.options
         has_footer = get_suffix(file.path) == ".parquet" and get_scheme(file.path) not in WEB_SCHEMES
         if has_footer or rows.start or rows.stop:
-            size_factors[number] *= ((rows.stop or count_rows(file.path)) - rows.start) / sample_rows
+            size_factors[number] *= ((rows.stop or count_rows(file.path, rows)) - rows.start) / sample_rows
         elif size is None:
             origin = "beginning"
         else:

@@ -43,11 +43,13 @@ class PreviewRow:
     omitted: Sequence[str] = ()
 
 
-def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> Iterator[PreviewRow]:
+def preview_rows(
+    config: DataConfig, source: TokenizerSource, *, count: int, by_line: bool = False
+) -> Iterator[PreviewRow]:
     """Yields the untruncated sequences for the first `count` rows of data.train. Raises DataError and ModelError."""
     limits = {"max_seq_len": 2**31 - 1, "chunk_len": None, "max_rows": min(count, config.max_rows or count)}
     config = config.model_copy(update=limits)
-    files = list_files(config.train)
+    files = list_files(config.train, by_line=by_line)
     tokenizer = source.load()
     warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
     row_tokenizer = build_row_tokenizer(files, config, source, tokenizer)

@@ -13,7 +13,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.data.formats.content import PromptUse
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.parse_prompts import (
     PROMPT_SOURCE_KEYS,
     choose_prompt_format,
@@ -115,7 +115,7 @@ class PromptParser:
         reference = row.get("reference")
         parsed = self.parse(row, declared_format)
         expected = _get_separate_completion(parsed)
-        wants_chat = self.template != AUTO or bool(self.system)
+        wants_chat = self.template != AUTO or bool(self.system) or self._resolve_format(declared_format) == LINES
         if self.template == PLAIN or (parsed.kind == "text" and self.use.has_rewards and not wants_chat):
             return DatasetPrompt(get_row_id(row), text=_get_plain_text(parsed), reference=reference, expected=expected)
         if parsed.has_images and not self.accepts_images:

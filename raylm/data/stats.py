@@ -68,7 +68,7 @@ def compute_data_stats(
         DataError: The data can't be read or used.
         ModelError: The tokenizer or its template can't be used.
     """
-    files = list_files(config.train)
+    files = list_files(config.train, by_line=is_online)
     warn_about_unknown_variables(config.template, source.load(), source.name, config.chat_template_kwargs)
     show_progress = partial(show_phase, "tokenizing")
     all_heads = _read_heads(config.train, files, config, source, show_progress)
@@ -214,7 +214,7 @@ def _count_near_duplicates(
         keys = None if table is None else make_row_keys(table.stored["file"], table.stored["index"])
         results = {TRAIN: search.find_within(keys)}
         if config.eval:
-            others = {**_read_evaluation_rows(config, address), **others}
+            others = {**_read_evaluation_rows(config, address, by_line=table is None), **others}
         elif table is not None and keys is not None and config.eval_ratio:
             is_held_out = select_held_out(table, config.eval_ratio)[0].find(table)
             others = {"data.eval_ratio": texts.read_rows(keys[is_held_out]), **others}
@@ -227,12 +227,14 @@ def _count_near_duplicates(
         return results
 
 
-def _read_evaluation_rows(config: DataConfig, address: str | None) -> Mapping[str, Sequence[ComparedRow] | RaylmError]:
+def _read_evaluation_rows(
+    config: DataConfig, address: str | None, *, by_line: bool
+) -> Mapping[str, Sequence[ComparedRow] | RaylmError]:
     """Returns the rows of each dataset of data.eval, or the error of reading them."""
     names = [f"data.eval {name}" for name in config.eval_names] or ["data.eval"]
     datasets: dict[str, list[ComparedRow]] = {name: [] for name in names}
     try:
-        with open_texts(list_files(config.eval, "data.eval"), config, address=address) as texts:
+        with open_texts(list_files(config.eval, "data.eval", by_line=by_line), config, address=address) as texts:
             for row in texts.read_rows():
                 datasets[names[texts.get_file(row.id).source]].append(row)
     except RaylmError as error:

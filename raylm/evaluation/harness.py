@@ -37,7 +37,7 @@ def read_task(
         RaylmError: A row does not fit, or lm-eval cannot load its task.
     """
     if not task.data.path.startswith(HARNESS):
-        files = list_files([task.data], f"the data for task {name}")
+        files = list_files([task.data], f"the data for task {name}", by_line=True)
         return task, files, read_questions(name, task, files, limit)
     members = _load_harness_tasks(name, task.data.path.removeprefix(HARNESS), folder)
     kinds = {(member.OUTPUT_TYPE, str(member.config.generation_kwargs)) for member in members}

@@ -125,7 +125,7 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list
     jobs = []
     num_files = 0
     for source in config.data:
-        files = list_files([source], "the data setting")
+        files = list_files([source], "the data setting", by_line=bool(config.rewards))
         source_rows = read_source_rows(files, config.max_rows)
         if config.rewards:
             jobs.append(_build_generative_job(config, source, files, source_rows))

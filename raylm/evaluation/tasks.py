@@ -144,7 +144,8 @@ def _use_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskConf
     """Uses the file `NAME.*` or `NAME/*` in `task_data`, whatever its underscores are."""
     if folder is None or task.data.path.startswith(HARNESS):
         return task
-    files = [file for file in sorted(Path(folder).expanduser().rglob("*")) if get_suffix(str(file)) in READERS]
+    suffixes = READERS.keys() - {".md"}
+    files = [file for file in sorted(Path(folder).expanduser().rglob("*")) if get_suffix(str(file)) in suffixes]
     names = [{part.partition(".")[0].replace("_", "") for part in (file.name, file.parent.name)} for file in files]
     matches = [file for file, parts in zip(files, names, strict=True) if name.replace("_", "") in parts]
     if len(matches) != 1:

@@ -140,7 +140,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     """
     check_output(config.output)
     check_settings_apply(config)
-    files = list_files(config.data, "the data setting", for_training=False)
+    files = list_files(config.data, "the data setting", for_training=False, by_line=True)
     _check_output_is_no_input(config, files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)
     load = _measure_load(config, files)

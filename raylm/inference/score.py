@@ -92,7 +92,7 @@ def check_scoring(config: ScoreConfig) -> None:
 def run_scoring(config: ScoreConfig) -> ScoreResult:
     """Scores all rows. Raises RaylmError, before loading a model where possible."""
     check_output(config.output)
-    files = list_files(config.data, "the data setting", for_training=False)
+    files = list_files(config.data, "the data setting", for_training=False, by_line=True)
     config = resolve_models(config)
     folder = resolve_model_folder(config.model)
     max_seq_len = _check_model(config)

@@ -58,10 +58,20 @@ def test_conversions_that_cannot_be(tmp_path: Path) -> None:
 
 def test_preview_of_a_data_file(tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = str(_written(tmp_path / "a.jsonl", chat("hello", "yes")))
-    assert main(["data", "preview", file, f"model={tiny_model_dir}"]) == 2
-    assert f"write data={file}" in capsys.readouterr().err
-    assert main(["data", "preview", str(tiny_model_dir), f"data={file}"]) == 0
-    assert "⟦yes<|im_end|>" in capsys.readouterr().out
+    model = f"model={tiny_model_dir}"
+    for arguments in ([file, model], [str(tmp_path), model], [str(tiny_model_dir), f"data={file}"]):
+        assert main(["data", "preview", *arguments]) == 0
+        assert "⟦yes<|im_end|>" in capsys.readouterr().out
+    assert main(["data", "stats", file, model]) == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "fails"),
+    [("a.txt", "\n", True), ("a.pdf", "a", True), ("a.jsonl", "{", True), ("a.jsonl", '{\n{"text": "a"}', False)],
+)
+def test_a_preview_needs_a_row(tiny_model_dir: Path, tmp_path: Path, name: str, text: str, fails: bool) -> None:
+    (tmp_path / name).write_text(text)
+    assert bool(main(["data", "preview", str(tiny_model_dir), f"data={tmp_path / name}", "--rows=1"])) == fails
 
 
 def test_stats_count_everything(tiny_model_dir: Path, tmp_path: Path) -> None:

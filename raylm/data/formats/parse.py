@@ -63,6 +63,7 @@ from raylm.data.schema import (
 from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.errors import DataError, suggest_name
 
+LINES = "lines"
 Parser = Callable[[Mapping[str, Any], RoleMap], "ParsedRow"]
 
 RowValue = str | tuple[str, str] | tuple[list[int], list[int]] | Mapping[str, Any]
@@ -92,6 +93,7 @@ class ParsedRow:
         has_text_prompt: Whether its prompt is a text and not messages, so that it may already have a chat template.
         may_be_chat: Whether it's a `text2text` row that nobody declared as such. A chat template makes it one chat
             turn.
+        add_eos: False for a `text` row that stops in the middle of its document, and so gets no end token.
     """
 
     kind: str
@@ -102,6 +104,7 @@ class ParsedRow:
     content_columns: tuple[str, ...] = ()
     has_text_prompt: bool = field(default=False, compare=False)
     may_be_chat: bool = field(default=False, compare=False)
+    add_eos: bool = True
 
     @property
     def text(self) -> str:
@@ -226,6 +229,7 @@ def parse_row(
         content_columns=_find_content(row, unused) if unused else (),
         has_text_prompt=any(key in tracked.read_keys and isinstance(renamed.get(key), str) for key in _PROMPT_KEYS),
         may_be_chat=may_be_chat and row.kind == "text2text",
+        add_eos=row.add_eos,
     )
 
 
@@ -384,7 +388,7 @@ def _parse_prompt_completion_row(instance: Mapping[str, Any], role_map: RoleMap)
 
 
 def _parse_text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-    return ParsedRow("text", get_required_text(instance, "text"))
+    return ParsedRow("text", get_required_text(instance, "text"), add_eos=instance.get("add_eos") is not False)
 
 
 def _parse_text2text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
@@ -463,6 +467,7 @@ FORMATS: dict[str, FormatSpec] = {
     "tokens": FormatSpec(("input_ids",), _tokens, "pretokenized data: input_ids, labels, attention_mask"),
     "image_text": FormatSpec(("images",), _parse_image_text, "LMFlow: images with a text, or with messages"),
     "text": FormatSpec(("text",), _parse_text, "plain text, every token trained"),
+    LINES: FormatSpec(("text",), _parse_text, "a text file with one example per line, rather than a document"),
     "glaive": FormatSpec(("system", "chat"), _glaive, "Glaive: a transcript, with functions in the system prompt"),
     "text_to_textlist": FormatSpec(
         ("input", "output"), _ranked, "LMFlow: a text and several continuations, best first"

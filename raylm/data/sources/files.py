@@ -8,7 +8,7 @@ import hashlib
 import io
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,9 +31,13 @@ from raylm.storage.filesystem import (
 from raylm.storage.hub_files import HUB_SCHEME, get_commit, list_hub_files, split_hub_url
 from raylm.storage.remote_path import RemotePath
 from raylm.storage.streams import open_object, read_version
+from raylm.utils.formatting import join_names
 
 README = "README.md"
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
+_ABOUT_DATASET = re.compile(r"(^|/)(readme([._-][^/]*)?|licen[cs]e)\.(md|txt)$", re.IGNORECASE)
+_HIDDEN = re.compile(r"(^|/)(\.|~\$|_[^./]*$)")
+"""Also matches Excel's lock files, and markers such as _SUCCESS."""
 _SAMPLE_BYTES = 65536
 _DECOMPRESSED_BUFFER_BYTES = 2**20
 
@@ -45,11 +49,13 @@ class Listing:
     Attributes:
         where: The path, for messages.
         paths: Each file's absolute path or URL, by name. A folder's names are relative to it, and include its README.
+        unread: The names of the other files, unless they're hidden.
     """
 
     where: str
     paths: dict[str, str]
     is_folder: bool = False
+    unread: Sequence[str] = ()
 
     @property
     def is_on_hub(self) -> bool:
@@ -109,6 +115,8 @@ def expand_path(path: str, suffixes: tuple[str, ...], setting: str, *, revision:
             problem = f"the folder contains no {kinds}"
         else:
             problem = "there is no such file or folder"
+        if listing.unread:
+            problem = f"has no {kinds}, only {join_names(listing.unread)}"
         remedy = suggest_upload(path) or f"Check {setting}."
         if re.fullmatch(r"[\w-]+/[\w-]+(\.\d[\w.-]*)?", path) and not Path(path).parent.exists():
             remedy += f" For a dataset on the Hugging Face Hub, write hf://{path}."
@@ -126,14 +134,10 @@ def match_names(pattern: str, names: Iterable[str]) -> list[str]:
 def _expand_local(path: str, suffixes: tuple[str, ...]) -> Listing:
     local = Path(path).expanduser().absolute()
     if local.is_dir():
-        names = [str(file.relative_to(local)) for file in sorted(local.rglob("*"))]
-        files = {name: local / name for name in names if _is_dataset_file(name, suffixes)}
-    elif local.exists():
-        files = {str(local): local}
-    else:
-        files = {name: Path(name) for name in sorted(glob.glob(os.path.expanduser(path), recursive=True))}
-    paths = {name: _resolve_links(file) for name, file in files.items() if file.is_file()}
-    return Listing(format_path(path), paths, local.is_dir())
+        names = [str(file.relative_to(local)) for file in sorted(local.rglob("*")) if file.is_file()]
+        return _list_folder(path, names, lambda name: _resolve_links(local / name), suffixes)
+    names = [str(local)] if local.exists() else sorted(glob.glob(os.path.expanduser(path), recursive=True))
+    return _list_matches(path, {name: _resolve_links(Path(name)) for name in names if os.path.isfile(name)})
 
 
 def _resolve_links(file: Path) -> str:
@@ -153,9 +157,8 @@ def _expand_hub(path: str, suffixes: tuple[str, ...], revision: str | None) -> L
         raise DataError(format_path(path), f"cannot be listed: {error}.", "Check the name and `revision`.") from None
     prefix = f"{inner}/" if inner else ""
     if names := [name.removeprefix(prefix) for name in urls if name.startswith(prefix)]:
-        paths = {name: urls[prefix + name] for name in names if _is_dataset_file(name, suffixes)}
-        return Listing(format_path(path), paths, is_folder=True)
-    return Listing(format_path(path), {name: urls[name] for name in match_names(inner, urls)})
+        return _list_folder(path, names, lambda name: urls[prefix + name], suffixes)
+    return _list_matches(path, {name: urls[name] for name in match_names(inner, urls)})
 
 
 def _expand_remote(path: str, suffixes: tuple[str, ...]) -> Listing:
@@ -168,15 +171,23 @@ def _expand_remote(path: str, suffixes: tuple[str, ...]) -> Listing:
     names = sorted(folder.list_sizes())
     if pattern:
         names = [name for name in match_names(pattern, names) if "/." not in f"/{name}"]
-    else:
-        names = [name for name in names if _is_dataset_file(name, suffixes)]
-    return Listing(format_path(path), {name: (folder / name).url for name in names}, is_folder=not pattern)
+        return _list_matches(path, {name: (folder / name).url for name in names})
+    return _list_folder(path, names, lambda name: (folder / name).url, suffixes)
+
+
+def _list_folder(path: str, names: Sequence[str], locate: Callable[[str], str], suffixes: tuple[str, ...]) -> Listing:
+    visible = [name for name in names if not _HIDDEN.search(name)]
+    paths = {name: locate(name) for name in visible if name == README or _is_dataset_file(name, suffixes)}
+    return Listing(format_path(path), paths, is_folder=True, unread=[name for name in visible if name not in paths])
+
+
+def _list_matches(pattern: str, matches: dict[str, str]) -> Listing:
+    unread = [name for name in matches if len(matches) > 1 and _ABOUT_DATASET.search(name)]
+    return Listing(format_path(pattern), {name: matches[name] for name in matches if name not in unread}, unread=unread)
 
 
 def _is_dataset_file(relative: str, suffixes: tuple[str, ...]) -> bool:
-    if relative == README:
-        return True
-    return get_suffix(relative) in suffixes and not any(part.startswith((".", "_")) for part in Path(relative).parts)
+    return get_suffix(relative) in suffixes and "/_" not in f"/{relative}" and not _ABOUT_DATASET.search(relative)
 
 
 def open_bytes(path: str) -> io.BufferedReader:

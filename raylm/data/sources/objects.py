@@ -165,7 +165,7 @@ class _ObjectFinder:
         if isinstance(value, Mapping):  # a DatasetDict
             remedy = f"Choose one, such as dataset[{str(next(iter(value), 'train'))!r}]."
             raise ConfigError(data_object.where, f"has the splits {', '.join(map(str, value))}.", remedy)
-        for name in ("config", "split", "revision"):
+        for name in ("config", "split", "revision", "sheet"):
             if section.get(name) is not None:
                 remedy = "Remove it, and select the rows in Python."
                 raise ConfigError(data_object.where, f"`{name}` has no effect on a Python object.", remedy)

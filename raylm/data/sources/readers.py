@@ -1,5 +1,5 @@
 """Reads dataset files as rows of JSON text, each with its position. Memory use is bounded by the longest row, except
-for `.json` files, which are read whole.
+for `.json` files and workbooks, which are read whole.
 
 JSON Lines files are only split here, and the workers that render the rows parse them in batches. Errors are returned as
 rows too, so the driver can report the first one in file order, no matter which task finishes first.
@@ -12,14 +12,16 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from raylm.data.formats.parse import LMFLOW_TYPES
+from raylm.data.formats.parse import LINES, LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
+from raylm.data.sources.documents import DATASET_BLOCKS, cut_blocks
 from raylm.data.sources.files import get_suffix, open_bytes
 from raylm.data.sources.spreadsheets import read_sheet
 from raylm.data.sources.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
+from raylm.data.sources.workbooks import export_sheet
 from raylm.errors import DataError, suggest_name
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import as_os_error, describe_io_error, format_path
@@ -28,6 +30,9 @@ from raylm.storage.streams import open_random_access
 if TYPE_CHECKING:
     import pyarrow as pa
 
+TEXT_SUFFIXES = (".txt", ".md")
+WORKBOOK_SUFFIXES = (".xlsx", ".xlsm", ".xls")
+SHEET_SUFFIXES = (".csv", ".tsv", *WORKBOOK_SUFFIXES)
 PICKLES_PROBLEM = "has a column of pickled Python objects, and loading them can run code."
 MAX_ROW_BYTES = 64 * 2**20
 PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
@@ -42,6 +47,7 @@ _LMFLOW_END = re.compile(rf"\]\s*(?:,{_MEMBER})*\}}")
 _LIST = re.compile(r"\s*\[")
 _LIST_END = re.compile(r"\]")
 _END = re.compile(r"\Z")
+_INVALID_BYTE = re.compile(r"[\udc80-\udcff]")
 _VISIBLE = re.compile(r"\S")
 
 
@@ -71,6 +77,9 @@ class ReadOptions:
 
     start: int = 0
     stop: int | None = None
+    sheet: str | None = None
+    num_blocks: int | None = DATASET_BLOCKS
+    """About how many rows a text file is cut into. None makes each line a row."""
 
 
 def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
@@ -80,8 +89,8 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
         with as_os_error():
             reader = READERS.get(get_suffix(path))
             if reader is None:
-                raise RowProblem(f"has no known file extension ({', '.join(READERS)}).", "Rename or convert it.")
-            yield from itertools.islice(reader(path), options.start, options.stop)
+                raise RowProblem(f"has no known file extension ({', '.join(READERS)}).", "Convert it to one of these.")
+            yield from itertools.islice(reader(path, options), options.start, options.stop)
     except RowProblem as problem:
         yield RawRow(-1, 0, None, str(problem))
     except UnicodeDecodeError as error:
@@ -92,15 +101,15 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
         yield RawRow(-1, 0, None, f"cannot be read: {describe_io_error(error)}.", unread=unread)
 
 
-def count_rows(path: str) -> int:
-    """Returns the number of rows in a file. Reads all of it, unless it's Parquet. Raises DataError."""
+def count_rows(path: str, options: ReadOptions) -> int:
+    """Returns the number of rows in a whole file. Reads all of it, unless it's Parquet. Raises DataError."""
     if get_suffix(path) == ".parquet":
         import pyarrow.parquet as pq
 
         with suppress(OSError), as_os_error(), open_random_access(path) as stream:  # `read_rows` explains a failure
             return int(pq.read_metadata(stream).num_rows)
     num_rows = 0
-    for row in read_rows(path):
+    for row in read_rows(path, replace(options, start=0, stop=None)):
         if row.index < 0:
             raise DataError(format_path(path), row.problem)
         num_rows += 1
@@ -121,12 +130,12 @@ def name_row(path: str, index: int, line: int) -> str:
         return f"row {index}"
     if get_suffix(path) == ".json":
         return f"instance {index} (line {line})"
-    if get_suffix(path) in (".csv", ".tsv"):
+    if get_suffix(path) in SHEET_SUFFIXES:
         return f"row {line}"
     return f"line {line}"
 
 
-def _read_lines(path: str) -> Iterator[RawRow]:
+def _read_lines(path: str, options: ReadOptions) -> Iterator[RawRow]:
     with open_bytes(path) as stream:
         yield from split_lines(stream)
 
@@ -166,7 +175,7 @@ def read_line(stream: BinaryIO) -> bytes:
     return line
 
 
-def _read_json(path: str) -> Iterator[RawRow]:
+def _read_json(path: str, options: ReadOptions) -> Iterator[RawRow]:
     """Yields the rows of an LMFlow document, of a list, or of objects one after the other. The text is read at once."""
     with open_bytes(path) as stream:
         text = stream.read().decode("utf-8-sig")
@@ -225,28 +234,39 @@ def _skip_space(text: str, offset: int) -> int:
     return match.start() if match else len(text)
 
 
-def _read_csv(path: str) -> Iterator[RawRow]:
+def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     csv.field_size_limit(MAX_ROW_BYTES)
     separators = "\t" if get_suffix(path) == ".tsv" else ",;\t"
     with open_bytes(path) as stream:
-        text = io.TextIOWrapper(stream, encoding="utf-8-sig", newline="")
-        for index, (number, row) in enumerate(read_sheet(text, separators)):
+        if get_suffix(path) in WORKBOOK_SUFFIXES:
+            rows = read_sheet(export_sheet(stream.read(), options.sheet), ",")
+        else:
+            rows = read_sheet(io.TextIOWrapper(stream, encoding="utf-8-sig", newline=""), separators)
+        for index, (number, row) in enumerate(rows):
             if isinstance(row, RowProblem):
                 yield RawRow(index, number, None, str(row))
             else:
                 yield RawRow(index, number, json.dumps(row, ensure_ascii=False))
 
 
-def _read_text(path: str) -> Iterator[RawRow]:
-    """Yields each line that is not blank as a text."""
-    for row in _read_lines(path):
-        if row.text is None:
-            yield row
-        else:
-            yield RawRow(row.index, row.line, json.dumps({"text": row.text}))
+def _read_text(path: str, options: ReadOptions) -> Iterator[RawRow]:
+    """Yields a document's blocks, of which only the last gets an end token, or else each line that is not blank."""
+    if options.num_blocks is None:
+        for row in _read_lines(path, options):
+            yield replace(row, text=row.text and json.dumps({"text": row.text}), format=LINES)
+        return
+    with open_bytes(path) as stream:
+        blocks = cut_blocks(io.TextIOWrapper(stream, "utf-8-sig", errors="surrogateescape"), options.num_blocks)
+        for index, ((line, text), (_, following)) in enumerate(itertools.pairwise(itertools.chain(blocks, [(0, "")]))):
+            if invalid := _INVALID_BYTE.search(text):
+                bad_line = line + text.count("\n", 0, invalid.start())
+                yield RawRow(index, bad_line, None, "is not UTF-8 text. Save the file as UTF-8.")
+            else:
+                values = {"text": text, "add_eos": False} if following else {"text": text}
+                yield RawRow(index, line, json.dumps(values, ensure_ascii=False), format="text")
 
 
-def _read_parquet(path: str) -> Iterator[RawRow]:
+def _read_parquet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     import pyarrow.parquet as pq
 
     with open_random_access(path) as stream:
@@ -255,7 +275,7 @@ def _read_parquet(path: str) -> Iterator[RawRow]:
         yield from read_record_batches(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
 
 
-def _read_arrow(path: str) -> Iterator[RawRow]:
+def _read_arrow(path: str, options: ReadOptions) -> Iterator[RawRow]:
     """Yields the rows of a file in Arrow's streaming format, which `datasets` writes, or in its random-access
     format."""
     import pyarrow as pa
@@ -320,14 +340,13 @@ def _describe_long_row() -> str:
     return f"is longer than {MAX_ROW_BYTES // 2**20} MiB. Split or remove it."
 
 
-READERS: dict[str, Callable[[str], Iterator[RawRow]]] = {
+READERS: dict[str, Callable[[str, ReadOptions], Iterator[RawRow]]] = {
     ".json": _read_json,
     ".jsonl": _read_lines,
     ".ndjson": _read_lines,
     ".parquet": _read_parquet,
     ".arrow": _read_arrow,
-    ".csv": _read_csv,
-    ".tsv": _read_csv,
-    ".txt": _read_text,
+    **dict.fromkeys(SHEET_SUFFIXES, _read_spreadsheet),
+    **dict.fromkeys(TEXT_SUFFIXES, _read_text),
 }
 """File extension -> function that reads it."""

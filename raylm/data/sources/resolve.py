@@ -13,12 +13,13 @@ from raylm.data.formats.parse import check_format
 from raylm.data.formats.renaming import IMAGE_KEYS, Columns, get_mapped_columns
 from raylm.data.schema import parse_if_json
 from raylm.data.sources.copies import reject_incomplete_copy
-from raylm.data.sources.files import check_readable, fingerprint_file
-from raylm.data.sources.readers import ReadOptions, read_rows
+from raylm.data.sources.files import check_readable, fingerprint_file, get_suffix
+from raylm.data.sources.readers import TEXT_SUFFIXES, ReadOptions, read_rows
 from raylm.data.sources.selection import select_files
 from raylm.errors import DataError, suggest_name
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.hub_files import HUB_SCHEME
+from raylm.utils.formatting import format_count, format_labeled
 
 logger = logging.getLogger(__name__)
 
@@ -62,13 +63,18 @@ class SourceFile:
 
 
 def list_files(
-    sources: Sequence[SourceConfig], setting: str = "data.train and data.eval", *, for_training: bool = True
+    sources: Sequence[SourceConfig],
+    setting: str = "data.train and data.eval",
+    *,
+    for_training: bool = True,
+    by_line: bool = False,
 ) -> list[SourceFile]:
     """Returns the files of all datasets, in order.
 
     Args:
         setting: Name of the setting, for messages.
         for_training: False accepts a folder that holds only a test or validation split without an explicit `split`.
+        by_line: Whether text files have one row per line, as prompts do, instead of being documents.
 
     Raises:
         DataError: For files that are missing, unreadable or listed twice, for a setting that would have no effect, and
@@ -78,7 +84,7 @@ def list_files(
     for number, source in enumerate(sources):
         reject_incomplete_copy(source.path)
         check_format(source.format, format_path(source.path))
-        parts = select_files(source, setting, for_training=for_training).parts
+        parts = select_files(source, setting, for_training=for_training, by_line=by_line).parts
         for position, (path, options) in enumerate(parts):
             if position == 0 or get_scheme(path) != HUB_SCHEME:  # the Hub grants access to a whole repository
                 check_readable(path)
@@ -87,6 +93,13 @@ def list_files(
     for number, source in enumerate(sources):
         _check_listed_columns(source, [file for file in files if file.source == number])
     return files
+
+
+def log_documents(files: Sequence[SourceFile]) -> None:
+    """Logs the header line that says how text files are read, if any of them are documents."""
+    if count := sum(get_suffix(file.path) in TEXT_SUFFIXES for file in files if file.options.num_blocks):
+        text = f"{format_count(count, 'document')}, read in blocks. For one example per line, use"
+        logger.info("%s", format_labeled([("text", text), ("", "'data={path: FILE, format: lines}'")]))
 
 
 def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
@@ -115,9 +128,12 @@ def fingerprint_rows(file: SourceFile) -> str:
 
 
 def _check_no_overlap(files: Sequence[SourceFile]) -> None:
-    for first, second in pairwise(sorted(files, key=lambda file: (file.path, file.options.start))):
+    for first, second in pairwise(
+        sorted(files, key=lambda file: (file.path, file.options.sheet or "", file.options.start))
+    ):
         stop = first.options.stop
-        if first.path == second.path and (stop is None or second.options.start < stop):
+        is_same = first.path == second.path and first.options.sheet == second.options.sheet
+        if is_same and (stop is None or second.options.start < stop):
             remedy = "List each file once, or use slices that don't overlap. To repeat rows, set a weight above 1."
             raise DataError(format_path(first.path), "is listed twice.", remedy)
 

@@ -4,15 +4,18 @@ Each of these settings either takes effect or is refused. After this step, nothi
 """
 
 import logging
+import math
 import posixpath
 import sys
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
 from raylm.config.data import EvalSourceConfig, SourceConfig
-from raylm.data.sources.files import Listing, expand_path, fingerprint_file
-from raylm.data.sources.readers import READERS, ReadOptions, count_rows
+from raylm.data.formats.parse import LINES
+from raylm.data.sources.documents import DATASET_BLOCKS
+from raylm.data.sources.files import README, Listing, expand_path, fingerprint_file, get_suffix
+from raylm.data.sources.readers import READERS, TEXT_SUFFIXES, WORKBOOK_SUFFIXES, ReadOptions, count_rows
 from raylm.data.sources.splits import SAVED_STATE, Layout, guess_split, read_layout
 from raylm.errors import DataError, first_line
 from raylm.storage.hub_files import download_small_parquet, prepare_dataset
@@ -34,7 +37,7 @@ class Selection:
     split: str | None = None
 
 
-def select_files(source: SourceConfig, setting: str, *, for_training: bool = True) -> Selection:
+def select_files(source: SourceConfig, setting: str, *, for_training: bool = True, by_line: bool = False) -> Selection:
     """Returns the parts of files that make up a dataset. Arguments and errors: see `list_files`."""
     listing = expand_path(source.path, tuple(READERS), setting, revision=source.revision)
     if source.revision and not listing.is_on_hub:
@@ -44,15 +47,19 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
             remedy = f"Remove `{name}`, or use the dataset's top folder. To limit training rows, set data.max_rows."
             raise DataError(listing.where, f"has no {name}s.", remedy)
     layout = read_layout(listing, source.config) if listing.is_folder else Layout({}, list(listing.paths))
+    if unread := sorted([*listing.unread, *layout.unread]):
+        warn_once(logger, f"{listing.where}: these files aren't read as data: {join_names(unread)}.")
+    options = _choose_options(source, listing, by_line=by_line or source.format == LINES)
     if not layout.splits and not source.split:
-        selection = Selection([(listing.locate(name), ReadOptions()) for name in layout.others])
+        selection = Selection([(listing.locate(name), options[name]) for name in layout.others])
         if listing.is_folder and SAVED_STATE not in listing.paths:
             _warn_of_mixed_splits(listing, _TRAIN, layout.others)
     else:
         split = source.split or _choose_split(source, listing, layout, for_training=for_training)
         splits = layout.splits or {_TRAIN: list(layout.others)}
         terms = list(splits) if split == "all" and split not in splits else split.split("+")
-        selection = Selection([part for term in terms for part in _select_term(term.strip(), listing, splits)], split)
+        parts = [part for term in terms for part in _select_term(term.strip(), listing, splits, options)]
+        selection = Selection(parts, split)
     if not selection.parts:
         problem = f"split={selection.split} has no rows." if selection.split else "has no data files."
         raise DataError(listing.where, problem, f"Check {setting}.")
@@ -64,6 +71,18 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
         )
     prepare_dataset([path for path, _ in selection.parts])
     return selection
+
+
+def _choose_options(source: SourceConfig, listing: Listing, *, by_line: bool) -> dict[str, ReadOptions]:
+    """Returns how to read each file, by name. The more documents there are, the less each one needs to be cut."""
+    texts = [name for name, path in listing.paths.items() if get_suffix(path) in TEXT_SUFFIXES and name != README]
+    workbooks = [name for name, path in listing.paths.items() if get_suffix(path) in WORKBOOK_SUFFIXES]
+    if source.sheet and not workbooks:
+        raise DataError(listing.where, "is not an Excel workbook, so it has no sheets.", "Remove `sheet`.")
+    options = dict.fromkeys(listing.paths, ReadOptions())
+    for name in texts:
+        options[name] = ReadOptions(num_blocks=None if by_line else math.ceil(DATASET_BLOCKS / len(texts)))
+    return options | dict.fromkeys(workbooks, ReadOptions(sheet=source.sheet))
 
 
 def _suggest_patterns(folder: Listing, layout: Layout) -> str:
@@ -98,7 +117,9 @@ def _choose_split(source: SourceConfig, folder: Listing, layout: Layout, *, for_
     raise DataError(folder.where, f"{problem}. Its splits: {', '.join(layout.splits)}.", remedy)
 
 
-def _select_term(term: str, folder: Listing, splits: dict[str, list[str]]) -> list[FilePart]:
+def _select_term(
+    term: str, folder: Listing, splits: dict[str, list[str]], options: dict[str, ReadOptions]
+) -> list[FilePart]:
     """Returns the rows of one term of a split expression, such as `test` or `train[:10%]`."""
     name, _, bounds = term.partition("[")
     if name not in splits:
@@ -108,8 +129,9 @@ def _select_term(term: str, folder: Listing, splits: dict[str, list[str]]) -> li
         problem = f"the split {name} has no files of a supported type ({', '.join(READERS)})."
         raise DataError(folder.where, problem, "Download or convert its files.")
     _warn_of_mixed_splits(folder, name, splits[name])
+    files = [(folder.locate(file), options[file]) for file in splits[name]]
     if term == name:
-        return [(path, ReadOptions()) for path in paths]
+        return files
     from datasets import ReadInstruction
 
     try:
@@ -117,29 +139,29 @@ def _select_term(term: str, folder: Listing, splits: dict[str, list[str]]) -> li
         needs_total = "%" in bounds or "-" in bounds  # train[:1000] shouldn't open every file
         if needs_total:
             prepare_dataset(paths)
-        total = sum(_count_rows(path, fingerprint_file(path)) for path in paths) if needs_total else sys.maxsize
+        total = sum(_count_rows(*file, fingerprint_file(file[0])) for file in files) if needs_total else sys.maxsize
         (rows,) = instruction.to_absolute({name: total})
     except ValueError as error:
         problem = f"split={term} is invalid: {first_line(error).rstrip('.')}."
         raise DataError(folder.where, problem, f"Write a slice as {name}[:1000] or {name}[10%:20%].") from None
     if rows.from_:
         download_small_parquet(paths)  # an offline run must count the skipped rows too
-    return list(_slice_files(paths, rows.from_, rows.to))
+    return list(_slice_files(files, rows.from_, rows.to))
 
 
-def _slice_files(paths: Sequence[str], start: int, stop: int) -> Iterator[FilePart]:
+def _slice_files(files: Sequence[FilePart], start: int, stop: int) -> Iterator[FilePart]:
     """Yields the parts of consecutive files that hold the rows from `start` up to `stop`."""
-    for path in paths:
+    for path, options in files:
         if stop <= start:
             return
-        num_rows = _count_rows(path, fingerprint_file(path))
+        num_rows = _count_rows(path, options, fingerprint_file(path))
         if start < num_rows:
-            yield path, ReadOptions(start, stop if stop < num_rows else None)
+            yield path, replace(options, start=start, stop=stop if stop < num_rows else None)
         start = max(0, start - num_rows)
         stop -= num_rows
 
 
 # One command lists its datasets several times.
 @cache
-def _count_rows(path: str, version: str) -> int:
-    return count_rows(path)
+def _count_rows(path: str, options: ReadOptions, version: str) -> int:
+    return count_rows(path, options)

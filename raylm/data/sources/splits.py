@@ -16,6 +16,7 @@ from typing import Any
 import yaml
 
 from raylm.data.sources.files import README, Listing, get_suffix, match_names
+from raylm.data.sources.readers import TEXT_SUFFIXES
 from raylm.errors import DataError, first_line, suggest_name
 from raylm.storage.filesystem import as_os_error
 from raylm.storage.streams import open_object
@@ -37,10 +38,12 @@ class Layout:
     Attributes:
         splits: The files of each split; empty if the folder has no splits.
         others: Data files that belong to no split.
+        unread: Files that are left out because the data has another file type.
     """
 
     splits: dict[str, list[str]]
     others: Sequence[str] = ()
+    unread: Sequence[str] = ()
 
     @property
     def names(self) -> list[str]:
@@ -84,12 +87,14 @@ def _read_layout(folder: Listing, config: str | None) -> Layout:
     if settings.get("data_files"):
         patterns = sanitize_patterns(settings["data_files"])
         return Layout({split: _expand(patterns[split], data_dir, names) for split in patterns})
-    names = _expand(["**"], data_dir, names)
+    all_names = _expand(["**"], data_dir, names)
+    has_rows = any(get_suffix(name) not in TEXT_SUFFIXES for name in all_names)  # which Markdown files then describe
+    names = [name for name in all_names if not (has_rows and get_suffix(name) == ".md")]
     splits = {split: _keep_main_type(files) for split, files in _infer_splits(names, data_dir).items()}
-    if not splits:
-        return Layout({}, _keep_main_type(names) if folder.is_on_hub else names)
+    if not splits and folder.is_on_hub:
+        names = _keep_main_type(names)
     assigned = {name for files in splits.values() for name in files}
-    return Layout(splits, [name for name in names if name not in assigned])
+    return Layout(splits, [name for name in names if name not in assigned], sorted(set(all_names) - set(names)))
 
 
 def _read_config(folder: Listing, name: str | None) -> dict[str, Any] | None:

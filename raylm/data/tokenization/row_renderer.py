@@ -128,7 +128,7 @@ class RowRenderer:
         if row.kind == "text" and template is not None:
             chat_segments = template.split_rendered(row.text)
             if chat_segments:
-                return self._render_chat_text(chat_segments, end_tokens)
+                return self._render_chat_text(chat_segments, end_tokens if row.add_eos else [])
         return self._render_plain_text(row, end_tokens)
 
     def render_conversation(self, conversation: Mapping[str, Any], file: int) -> Rendering:
@@ -176,13 +176,14 @@ class RowRenderer:
         """Renders a row of kind `text` or `text2text` without a chat template."""
         texts = ("", row.text) if row.kind == "text" else row.text_pair
         prompt, completion = (text.removeprefix(self._bos_to_strip) for text in texts)
-        completion = self._written.strip_ends(completion, end_tokens)
+        if row.add_eos:
+            completion = self._written.strip_ends(completion, end_tokens)
         fragments = self._written.split_documents(completion) if row.kind == "text" else [completion]
         escaped, replaced = self._escaper.replace_tokens([prompt, *fragments[::2]])
         fragments[::2] = escaped[1:]
         segments = [
             Segment(self._bos + escaped[0], self._config.loss_on == "all"),
-            Segment("".join(fragments) + self._eos, True),
+            Segment("".join(fragments) + (self._eos if row.add_eos else ""), True),
         ]
         dropped = ""
         if not self._eos:

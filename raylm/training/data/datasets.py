@@ -21,6 +21,7 @@ from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
 from raylm.data.convert import format_standalone_rows
 from raylm.data.sources.raw_tables import make_row_keys
+from raylm.data.sources.resolve import log_documents
 from raylm.data.sources.windows import count_rows_before
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.progress import ShowProgress
@@ -203,6 +204,7 @@ def prepare_data(
     )
     part = "" if data.is_fully_read else f"window 1 of {len(dataset.windows):,}: "
     logger.info("%s", format_labeled([("data", part + data.report.describe())]))
+    log_documents(resolved.train_files)
     if data_config.train_ratio < 1:
         if len(dataset.windows) == 1 and not len(data.table.lengths):
             raise DataError("data.train_ratio", "leaves no rows to train on.", "Raise it, or add data.")

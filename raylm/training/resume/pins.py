@@ -43,10 +43,10 @@ class HubPins:
         self.commits = dict(commits)
 
     def pin_datasets(
-        self, sources: tuple[SourceConfig, ...], setting: str
+        self, sources: tuple[SourceConfig, ...], setting: str, *, by_line: bool
     ) -> tuple[tuple[SourceConfig, ...], tuple[SourceFile, ...]]:
         """Returns the datasets with commits as their revisions, and their files. Raises DataError."""
-        files = list_files(self._apply(sources), setting)
+        files = list_files(self._apply(sources), setting, by_line=by_line)
         for file in files:
             source = sources[file.source]
             self._record(source.path, source.revision, get_commit(file.path))

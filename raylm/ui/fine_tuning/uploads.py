@@ -3,6 +3,7 @@
 import re
 import shutil
 import time
+import zipfile
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO
 
@@ -14,8 +15,8 @@ from raylm.storage.files import write_atomically
 from raylm.ui.fine_tuning.state_folder import STATE_FOLDER, create_id, has_no_link, is_id
 from raylm.ui.folder import NotFoundError
 
-SUFFIXES = (".csv", ".tsv", ".jsonl", ".json")
-"""Allowed file types. Compressed and columnar files are left out because they can expand past any size limit."""
+SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".xlsx", ".txt", ".md")
+"""Allowed file types. Other compressed and columnar files are left out because they can expand past any size limit."""
 _ID_PREFIX = "file"
 _MAX_STEM_CHARS = 60
 
@@ -48,7 +49,6 @@ class UploadStore:
         """Stores a file. Raises DataError if it is empty, too large or of another type, and RunDirError."""
         filename = filename.encode(errors="replace").decode()  # it can have half of a surrogate pair
         num_bytes = content.seek(0, 2)
-        content.seek(0)
         upload = Upload(id=create_id(_ID_PREFIX), filename=filename, num_bytes=num_bytes, created_at=time.time())
         if not upload.stored_name.endswith(SUFFIXES):
             raise DataError(filename, "has an unsupported file type.", f"Use {', '.join(SUFFIXES)}.")
@@ -56,6 +56,9 @@ class UploadStore:
             raise DataError(filename, "is empty.")
         if num_bytes > max_mib * 2**20:
             raise DataError(filename, f"is larger than max_upload_mib={max_mib:g}.", "Upload a smaller file.")
+        if upload.stored_name.endswith(".xlsx") and _count_unpacked_bytes(filename, content) > max_mib * 2**20:
+            raise DataError(filename, f"unpacks to more than max_upload_mib={max_mib:g}.", "Save it as CSV UTF-8.")
+        content.seek(0)
         path = self.locate(upload)
         try:
             path.parent.mkdir(mode=0o700, parents=True)
@@ -112,3 +115,10 @@ class UploadStore:
             return None
         path = self.locate(upload)
         return upload if path.is_file() and has_no_link(path, self._folder) else None
+
+
+def _count_unpacked_bytes(filename: str, workbook: BinaryIO) -> int:
+    try:
+        return sum(member.file_size for member in zipfile.ZipFile(workbook).infolist())
+    except zipfile.BadZipFile:
+        raise DataError(filename, "is not a readable workbook.", "Save it as .xlsx, without a password.") from None

@@ -73,7 +73,7 @@ def read_upload_start(path: Path) -> FirstRows:
     roles = {}
     if not parsed_rows:
         roles = {name: _find_suggested_role(name, suggestion) for name in names_in_file}
-    elif path.suffix in (".csv", ".tsv"):
+    elif path.suffix in (".csv", ".tsv", ".xlsx"):
         unused = {name for row in parsed_rows for name in row.ignored_columns}
         used = {name for row in rows for name, value in row.items() if has_value(value)} - unused
         if used <= _ROLES.keys():

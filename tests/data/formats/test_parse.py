@@ -61,6 +61,7 @@ ROWS: list[tuple[str, dict[str, Any], ParsedRow]] = [
     ("xlam", {"query": "hi", "answers": "yes", "tools": "[]"}, ParsedRow("conversation", HI)),
     ("text2text", {"input": "hi", "output": "yes"}, ParsedRow("text2text", ("hi", "yes"))),
     ("text", {"text": "hi"}, ParsedRow("text", "hi")),
+    ("lines", {"text": "hi"}, ParsedRow("text", "hi")),
     ("tokens", {"input_ids": [5, 6], "labels": [-100, 6]}, ParsedRow("tokens", ([5, 6], [-100, 6]))),
     (
         "preference",

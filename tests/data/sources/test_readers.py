@@ -139,7 +139,7 @@ def test_csv_files_of_spreadsheets_have_other_separators(tmp_path: Path, separat
 
 
 def test_plain_text_is_a_row_a_line(tmp_path: Path) -> None:
-    assert _values(_read(tmp_path, "one\n\n two \n", "a.txt")) == [{"text": "one"}, {"text": "two"}]
+    assert _values(_read(tmp_path, "one\n\n two \n", "a.txt")) == [{"text": "one\n\n two \n"}]
 
 
 def test_compressed_files(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ def test_folders_patterns_and_lists_on_s3(bucket: Any) -> None:
     for key in ("in/b.jsonl", "in/a.json.md", "in/.hidden.jsonl", "in/_tmp.jsonl", "in/sub/c.jsonl", "inner.jsonl"):
         put(bucket, key)
     put(bucket, "in/a.csv", FORMATS["a.csv"][0])
-    put(bucket, "notes/a.md", b"")
+    put(bucket, "notes/README.md", b"")
     put(bucket, "in/empty/", b"")
     wanted = ["s3://data/in/a.csv", "s3://data/in/b.jsonl", "s3://data/in/sub/c.jsonl"]
     assert paths("s3://data/in") == paths("s3://data/in/") == wanted

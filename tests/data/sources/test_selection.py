@@ -120,7 +120,7 @@ EXPECTED = {
 
 
 def test_every_setting_with_every_kind_of_source(root: str) -> None:
-    assert {"path", "weight", *dict(SETTINGS)} == SourceConfig.model_fields.keys()
+    assert {"path", "weight", "sheet", *dict(SETTINGS)} == SourceConfig.model_fields.keys()
     for kind in ["splits/train.jsonl"] if root.startswith("http") else EXPECTED:
         path = f"{root}/{kind}"
         assert read_letters(path) == "abcd", kind
@@ -133,7 +133,7 @@ def test_every_setting_with_every_kind_of_source(root: str) -> None:
                 assert read_letters(path, **{name: value}) == expected, (kind, name)
 
 
-@pytest.mark.parametrize("name", ["split", "config", "revision", "template"])
+@pytest.mark.parametrize("name", ["split", "config", "revision", "sheet", "template"])
 def test_settings_that_python_objects_refuse(name: str) -> None:
     with pytest.raises(ConfigError, match=name):
         load_with_objects(DataConfig, {"train": {"path": make_rows("a"), name: "train"}})
@@ -201,6 +201,34 @@ def test_files_outside_the_splits_get_a_warning(tmp_path: Path, caplog: pytest.L
     assert not caplog.messages
     assert read_letters(write(tmp_path, {"more.jsonl": "c"})) == "a"
     assert "split=train skips more.jsonl, test.jsonl." in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("data", "unread"),
+    [
+        ({"a.md": "a", "sub/b.txt": "b"}, []),
+        ({"a.md": "a", "licensee.txt": "b"}, ["LICENSE.txt", "_draft.md", "c.pdf", "sub/readme.txt"]),
+        ({"a.jsonl": "ab"}, ["NOTES.md"]),
+        ({"train.jsonl": "ab"}, ["c.docx", "training.md"]),
+    ],
+)
+def test_unread_files_are_named(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, data: dict[str, str], unread: list[str]
+) -> None:
+    others = dict.fromkeys(["README.md", ".git/a.txt", "_SUCCESS", "~$a.xlsx", *unread], "x")
+    assert read_letters(write(tmp_path, data | others)) == "ab"
+    assert len(caplog.messages) == bool(unread)
+    assert [name for name in others if name in caplog.text] == unread
+
+
+def test_a_readme_is_data_only_on_request(tmp_path: Path) -> None:
+    folder = write(tmp_path, {"README.md": "r", "a.md": "a"})
+    assert read_letters(f"{folder}/*.md") == "a"
+    assert read_letters(f"{folder}/README.md") == "r"
+
+
+def test_slices_count_the_rows_of_the_chosen_format(tmp_path: Path) -> None:
+    assert read_letters(write(tmp_path, {"train.txt": "a\nb\nc\nd"}), format="lines", split="train[50%:]") == "cd"
 
 
 def test_accidental_splits_get_a_pattern_for_all_files(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -177,7 +177,8 @@ def _demo_rows() -> Iterator[Any]:
     names = ("alpaca_en_demo", "alpaca_zh_demo", "glaive_toolcall_en_demo", "identity")
     paths = [SHARED / "llamafactory-demo" / f"{name}.json" for name in names]
     paths += [SHARED / "llamafactory-demo" / "c4_demo.jsonl", SHARED / "llamafactory-demo" / "wiki_demo.txt"]
-    for found in iterate_rows([SourceConfig(path=str(path)) for path in paths], {}):
+    sources = [SourceConfig(path=str(path), format="lines" if path.suffix == ".txt" else "auto") for path in paths]
+    for found in iterate_rows(sources, {}):
         assert found.row is not None, (found.where, found.problem)
         yield found.row
 

@@ -6,7 +6,10 @@ from pathlib import Path
 import openai
 import pytest
 
+from raylm.errors import DataError
 from raylm.ui.fine_tuning.uploads import UploadStore
+from raylm.ui.new_run.first_rows import read_upload_start
+from tests.support.workbooks import build_workbook
 from tests.ui.api import open_api
 
 
@@ -33,6 +36,16 @@ def test_the_name_of_a_file_is_never_a_path_a_pattern_or_a_variable(tmp_path: Pa
             assert api.client.files.retrieve(api.upload("a\n", name)).filename == name
     stored = sorted(path.name for path in tmp_path.glob("runs/.raylm-ui/files/file-*/*"))
     assert stored == ["HOME.csv", "a.csv", "a_gz.csv", "root.csv", "x.csv", "x.csv", "x" * 60 + ".jsonl"]
+
+
+def test_a_workbook_is_accepted_unless_it_unpacks_past_the_limit(tmp_path: Path) -> None:
+    store = UploadStore(tmp_path)
+    content = build_workbook({"FAQ": [["question", "answer"], ["Why? " * 5000, 7]]})
+    start = read_upload_start(store.locate(store.add("a.xlsx", io.BytesIO(content), max_mib=1)))
+    assert [column.key for column in start.columns] == ["prompt", "response"]
+    for refused in (content, b"a,b"):
+        with pytest.raises(DataError):
+            store.add("a.xlsx", io.BytesIO(refused), max_mib=2 * len(content) / 2**20)
 
 
 def test_other_files_are_refused_and_not_stored(tmp_path: Path) -> None:

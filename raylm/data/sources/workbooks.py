@@ -1,0 +1,46 @@
+"""Converts a sheet of an Excel workbook to CSV text, so that both follow the same rules (spreadsheets.py)."""
+
+import csv
+import datetime
+import io
+from decimal import Decimal
+
+from raylm.data.schema import RowProblem
+from raylm.errors import suggest_name
+
+
+def export_sheet(content: bytes, name: str | None) -> io.StringIO:
+    """Returns the named sheet as CSV, or by default the only visible sheet that has a header and rows.
+
+    Raises:
+        RowProblem: The workbook can't be read, or it isn't clear which sheet is meant.
+    """
+    from python_calamine import CalamineError, SheetVisibleEnum, load_workbook
+
+    try:
+        workbook = load_workbook(io.BytesIO(content))
+        if name and name not in workbook.sheet_names:
+            raise RowProblem(f"has no sheet {name!r}.", suggest_name(name, workbook.sheet_names))
+        visible = [sheet.name for sheet in workbook.sheets_metadata if sheet.visible == SheetVisibleEnum.Visible]
+        sheets = [workbook.get_sheet_by_name(title, load_merged_cells=False) for title in ([name] if name else visible)]
+    except CalamineError as error:
+        raise RowProblem(f"is not a readable workbook: {error}.", "Save it as .xlsx, without a password.") from None
+    sheets = [sheet for sheet in sheets if sheet.height > 1]
+    if not sheets:
+        raise RowProblem("has no rows below a header.", "Put the column names in the sheet's first row.")
+    if len(sheets) > 1:
+        remedy = f'Choose one, as in {{path: FILE, sheet: "{sheets[0].name}"}}, or hide the others in Excel.'
+        raise RowProblem(f"has several sheets with data: {', '.join(sheet.name for sheet in sheets)}.", remedy)
+    text = io.StringIO(newline="")
+    csv.writer(text).writerows(map(_format_cell, cells) for cells in sheets[0].iter_rows())
+    text.seek(0)
+    return text
+
+
+def _format_cell(value: object) -> str:
+    """Returns a value as a person would type it. Excel stores every number as a float, and shows 15 digits."""
+    if isinstance(value, float):
+        return format(Decimal(f"{value:.15g}"), "f")
+    if isinstance(value, datetime.datetime | datetime.time):
+        return str(value).removesuffix(":00")
+    return str(value).upper() if isinstance(value, bool) else str(value)

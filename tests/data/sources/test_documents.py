@@ -1,0 +1,103 @@
+"""Text files are documents, unless they hold prompts or have `format: lines`."""
+
+import gzip
+import io
+from pathlib import Path
+
+import pytest
+
+from raylm.config.data import DataConfig
+from raylm.config.evaluation import EvaluateConfig
+from raylm.data.convert import convert_dataset
+from raylm.data.estimate import estimate_dataset
+from raylm.data.preview import preview_rows
+from raylm.data.sources.documents import cut_blocks
+from raylm.data.tokenization.source import TokenizerSource
+from raylm.evaluation.jobs import read_dataset_jobs
+from tests.data.remote_support import read, values_of
+
+DIALOGUE = "".join(f"User: When does shop {number} open?\nChatbot: At nine.\n\n" for number in range(60))
+LAYOUTS = {
+    "dialogue.txt": DIALOGUE,
+    "book.txt": "The ferry left before the fog had lifted, and nobody on the\npier knew why.\n" * 9,
+    "code.txt": "def double(x):\n    return 2 * x\n" * 20,
+    "tides.md": "# Tides\n\nHigh water is at noon.\n",
+}
+
+
+@pytest.fixture
+def source(tiny_model_dir: Path) -> TokenizerSource:
+    return TokenizerSource(str(tiny_model_dir), "tiny")
+
+
+def read_trained(source: TokenizerSource, path: Path, **settings: str) -> list[str]:
+    rows = list(preview_rows(DataConfig(train={"path": str(path), **settings}), source, count=100))
+    assert all(has_loss for row in rows for _, _, has_loss in row.tokens[1:])
+    assert not any(row.omitted for row in rows)
+    return ["".join(text for _, text, _ in row.tokens).replace("<|im_end|>", "$") for row in rows]
+
+
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_a_document_is_trained_as_written_and_ends_once(source: TokenizerSource, tmp_path: Path, name: str) -> None:
+    file = tmp_path / f"{name}.gz"
+    file.write_bytes(gzip.compress(LAYOUTS[name].replace("\n", "\r\n").encode("utf-8-sig")))
+    blocks = read_trained(source, file)
+    assert "".join(blocks) == LAYOUTS[name] + "$"
+    convert_dataset(DataConfig(train=str(file)), tmp_path / "a.jsonl")  # held-out rows are saved the same way
+    assert read_trained(source, tmp_path / "a.jsonl") == blocks
+
+
+def test_lines_are_examples_on_request_and_prompts_always(source: TokenizerSource, tmp_path: Path) -> None:
+    file = tmp_path / "a.txt"
+    file.write_text("one\n\n two\n")
+    assert read_trained(source, file, format="lines") == ["one$", "two$"]
+    (job,) = read_dataset_jobs(EvaluateConfig(model=source.folder, data=str(file), rewards="builtins:len"))
+    assert [row.prompts[0] for row in job.rows] == [[{"role": "user", "content": text}] for text in ("one", "two")]
+
+
+@pytest.mark.parametrize(
+    "unit",
+    [
+        "User: Hello.\nChatbot: Hi.\n",
+        "Q: Hello.\n\nA: Hi.\n\nCome in.\n\n",
+        "User: Hello.\nBot: Hi.\nUser: Bye.\nBot: Bye.\n\n",
+        "When do you open?\nAt nine.\n",
+        "    A wrapped\nparagraph.\n\n\n",
+        "Only questions?\n",
+    ],
+)
+def test_blocks_keep_exchanges_and_paragraphs_whole(unit: str) -> None:
+    for padding in range(len(unit)):
+        text = f"Title: {'a' * padding}\n\n{unit * 100}"
+        first, *blocks = cut_blocks(io.StringIO(text), 64)
+        assert len(blocks) > 3
+        assert not any(block.replace(unit, "") for _, block in blocks)
+        assert blocks[0][0] == 1 + first[1].count("\n")
+
+
+@pytest.mark.parametrize("unit", ["word ", "潮", "a line\n"])
+def test_a_large_document_is_streamed_even_if_it_is_one_line(unit: str) -> None:
+    text = unit * (400_000 // len(unit))
+    stream = io.StringIO(text)
+    blocks = (block for _, block in cut_blocks(stream, 2))
+    first = next(blocks)
+    assert stream.tell() < 200_000
+    assert first + "".join(blocks) == text
+
+
+def test_a_small_file_has_a_validation_split(source: TokenizerSource, tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text(DIALOGUE)
+    config = DataConfig(train=str(tmp_path / "a.txt"), eval_ratio=0.1, cache=False)
+    estimate = estimate_dataset(config.train, config, source, where="data.train")
+    assert 5 < len(estimate.table.lengths) < estimate.report.used
+
+
+def test_many_documents_stay_whole(tmp_path: Path) -> None:
+    for number in range(64):
+        (tmp_path / f"{number}.md").write_text(DIALOGUE)
+    assert values_of(read(str(tmp_path))) == [{"text": DIALOGUE}] * 64
+
+
+def test_an_invalid_byte_spoils_only_its_block(tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_bytes(f"{DIALOGUE}a\ncafé\n{DIALOGUE}".encode("cp1252"))
+    assert [row.line for row in read(str(tmp_path / "a.txt")) if row.problem] == [182]
