@@ -203,7 +203,7 @@ def test_the_judge_takes_two_files() -> None:
         ("train M f.jsonl", "f.jsonl: is not a setting. Write settings as key=value"),
         ("train M --data a.jsonl b.jsonl", "b.jsonl: is not a setting."),
         ("train M --output --data f", "--output: needs a value."),
-        ("data preview f.jsonl", "If it's a dataset, write data=f.jsonl."),
+        ("train f.jsonl", "If it's a dataset, write data=f.jsonl."),
         ("train M https://h/f?token=SECRET", "https://h/f?REMOVED: is not a setting."),
         ("train M data=f dtype=bf16", "Did you mean precision or export.dtype?"),
         ("train M data=f --config ds.json", "write deepspeed=FILE"),
