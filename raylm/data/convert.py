@@ -10,7 +10,7 @@ import pyarrow as pa
 from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
 from raylm.data.formats.images import as_content_parts, locate_image
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import rename_columns
 from raylm.data.schema import load_json
@@ -67,8 +67,13 @@ def format_standalone_rows(rows: pa.Table, files: Sequence[SourceFile], role_map
 
 def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile]) -> str:
     """Returns RAW_SCHEMA rows as JSON Lines with `columns` applied. They keep their other columns for the rewards."""
-    renamed = (rename_columns(load_json(raw["text"]), files[raw["file"]].columns) for raw in rows.to_pylist())
-    return "".join(json.dumps(row) + "\n" for row in renamed)
+    lines = []
+    for raw in rows.to_pylist():
+        row = rename_columns(load_json(raw["text"]), files[raw["file"]].columns)
+        if raw["format"] == LINES and "text" in row:  # `text` alone would no longer be a user message
+            row["prompt"] = row["text"]
+        lines.append(json.dumps(row) + "\n")
+    return "".join(lines)
 
 
 def _to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:

@@ -8,10 +8,11 @@ import pytest
 
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig
-from raylm.data.convert import convert_dataset
+from raylm.data.convert import convert_dataset, format_prompt_rows
 from raylm.data.estimate import estimate_dataset
 from raylm.data.preview import preview_rows
 from raylm.data.sources.documents import cut_blocks
+from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.evaluation.jobs import read_dataset_jobs
 from tests.data.remote_support import read, values_of
@@ -53,6 +54,10 @@ def test_lines_are_examples_on_request_and_prompts_always(source: TokenizerSourc
     assert read_trained(source, file, format="lines") == ["one$", "two$"]
     (job,) = read_dataset_jobs(EvaluateConfig(model=source.folder, data=str(file), rewards="builtins:len"))
     assert [row.prompts[0] for row in job.rows] == [[{"role": "user", "content": text}] for text in ("one", "two")]
+    held_out = tmp_path / "held_out.jsonl"
+    held_out.write_text(format_prompt_rows(build_raw_table(0, [row.raw for row in job.source_rows]), job.files))
+    (saved,) = read_dataset_jobs(EvaluateConfig(model=source.folder, data=str(held_out), rewards="builtins:len"))
+    assert [row.prompts for row in saved.rows] == [row.prompts for row in job.rows]
 
 
 @pytest.mark.parametrize(
