@@ -10,11 +10,11 @@ import pyarrow as pa
 from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
 from raylm.data.formats.images import as_content_parts, locate_image
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
 from raylm.data.schema import load_json
-from raylm.data.sources.resolve import SourceFile, list_files, log_aliases
+from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
 from raylm.data.sources.rows import check_unused_content, iterate_rows, parse_text
 from raylm.errors import DataError
 from raylm.storage.locks import work_folder
@@ -38,7 +38,7 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
         raise DataError("weight", "has no effect on a conversion.", "Remove it.")
     files = list_files(config.train, for_training=False)
     check_unused_content(files, config.role_map)
-    log_aliases(files)
+    log_layouts(files)
     num_rows = 0
     try:
         with work_folder(target) as work_dir:
@@ -77,6 +77,8 @@ def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile]) -> str:
         name = find_own_names(row, file.aliases).get("prompt")
         if name and fold_name(name) != "text":  # these few rows might not give the same guess
             row["prompt"] = row[name]
+        if raw["format"] == LINES and "text" in row:  # `text` alone would no longer be a user message
+            row["prompt"] = row["text"]
         lines.append(json.dumps(row) + "\n")
     return "".join(lines)
 
@@ -112,7 +114,7 @@ def _locate_images(message: Mapping[str, Any], path: str) -> dict[str, Any]:
 
 def _to_json_object(row: ParsedRow, where: str) -> dict[str, Any]:
     if row.kind == "text":
-        return {"text": row.text}
+        return {"text": row.text} if row.add_eos else {"text": row.text, "add_eos": False}
     if row.kind == "text2text":
         pair = {"input": row.text_pair[0], "output": row.text_pair[1]}
         return pair if row.may_be_chat else {"type": "text2text", **pair}

@@ -112,7 +112,7 @@ def estimate_dataset(
         DataError: The data can't be read or used.
         ModelError: The tokenizer or its template can't be used.
     """
-    files = list_files(sources)
+    files = list_files(sources, by_line=prompts is not None)
     if where == "data.eval":
         config = config.model_copy(update={"train_ratio": 1.0})
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as folder:
@@ -230,7 +230,7 @@ def _sample_files(
         rows = file.options
         has_footer = get_suffix(file.path) == ".parquet" and get_scheme(file.path) not in WEB_SCHEMES
         if has_footer or rows.start or rows.stop:
-            size_factors[number] *= ((rows.stop or count_rows(file.path)) - rows.start) / sample_rows
+            size_factors[number] *= ((rows.stop or count_rows(file.path, rows)) - rows.start) / sample_rows
         elif size is None:
             origin = "beginning"
         else:

@@ -21,7 +21,7 @@ from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, Near
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import SourceFile, list_files, log_aliases
+from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_unused_content
 from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.progress import ShowProgress
@@ -69,8 +69,7 @@ def compute_data_stats(
         DataError: The data can't be read or used.
         ModelError: The tokenizer or its template can't be used.
     """
-    files = list_files(config.train)
-    log_aliases(files)
+    files = list_files(config.train, by_line=is_online)
     if not is_online:
         check_unused_content(files, config.role_map)
     warn_about_unknown_variables(config.template, source.load(), source.name, config.chat_template_kwargs)
@@ -216,7 +215,7 @@ def _count_near_duplicates(
         keys = None if table is None else make_row_keys(table.stored["file"], table.stored["index"])
         results = {TRAIN: search.find_within(keys)}
         if config.eval:
-            others = {**_read_evaluation_rows(config, address), **others}
+            others = {**_read_evaluation_rows(config, address, by_line=table is None), **others}
         elif table is not None and keys is not None and config.eval_ratio:
             is_held_out = select_held_out(table, config.eval_ratio)[0].find(table)
             others = {"data.eval_ratio": texts.read_rows(keys[is_held_out]), **others}
@@ -229,12 +228,14 @@ def _count_near_duplicates(
         return results
 
 
-def _read_evaluation_rows(config: DataConfig, address: str | None) -> Mapping[str, Sequence[ComparedRow] | RaylmError]:
+def _read_evaluation_rows(
+    config: DataConfig, address: str | None, *, by_line: bool
+) -> Mapping[str, Sequence[ComparedRow] | RaylmError]:
     """Returns the rows of each dataset of data.eval, or the error of reading them."""
     names = [f"data.eval {name}" for name in config.eval_names] or ["data.eval"]
     datasets: dict[str, list[ComparedRow]] = {name: [] for name in names}
     try:
-        with open_texts(list_files(config.eval, "data.eval"), config, address=address) as texts:
+        with open_texts(list_files(config.eval, "data.eval", by_line=by_line), config, address=address) as texts:
             for row in texts.read_rows():
                 datasets[names[texts.get_file(row.id).source]].append(row)
     except RaylmError as error:

@@ -17,7 +17,7 @@ from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import SourceFile, list_files, log_aliases
+from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
 from raylm.data.sources.rows import parse_text, read_first_rows
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.data.templates.written_tokens import starts_with_markup
@@ -125,8 +125,8 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list
     jobs = []
     num_files = 0
     for source in config.data:
-        files = list_files([source], "the data setting")
-        log_aliases(files)
+        files = list_files([source], "the data setting", by_line=bool(config.rewards))
+        log_layouts(files)
         source_rows = read_source_rows(files, config.max_rows)
         if config.rewards:
             jobs.append(_build_generative_job(config, source, files, source_rows))

@@ -57,7 +57,7 @@ def check_content(
     Raises:
         DataError: A column with content is unused.
     """
-    sample = [raw for raw in read_sample(file.path) if file.is_guessed(raw.format)]
+    sample = [raw for raw in read_sample(file) if file.is_guessed(raw.format)]
     rows = {raw: (row, load_json(raw.text)) for raw in sample if raw.text and (row := parse(raw, file))}
     counts = _count_unused_content(rows.values(), prompt_use)
     if not counts:

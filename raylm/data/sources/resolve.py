@@ -15,13 +15,13 @@ from raylm.data.formats.parse import check_format
 from raylm.data.formats.renaming import IMAGE_KEYS, Aliases, Columns, get_mapped_columns, respell_columns
 from raylm.data.schema import parse_if_json
 from raylm.data.sources.copies import reject_incomplete_copy
-from raylm.data.sources.files import check_readable, fingerprint_file
-from raylm.data.sources.readers import RawRow, ReadOptions, read_rows
+from raylm.data.sources.files import check_readable, fingerprint_file, get_suffix
+from raylm.data.sources.readers import TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.sources.selection import select_files
 from raylm.errors import DataError, suggest_name
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.hub_files import HUB_SCHEME
-from raylm.utils.formatting import format_labeled
+from raylm.utils.formatting import format_count, format_labeled
 
 logger = logging.getLogger(__name__)
 
@@ -70,13 +70,18 @@ class SourceFile:
 
 
 def list_files(
-    sources: Sequence[SourceConfig], setting: str = "data.train and data.eval", *, for_training: bool = True
+    sources: Sequence[SourceConfig],
+    setting: str = "data.train and data.eval",
+    *,
+    for_training: bool = True,
+    by_line: bool = False,
 ) -> list[SourceFile]:
     """Returns the files of all datasets, in order, with their columns decided.
 
     Args:
         setting: Name of the setting, for messages.
         for_training: False accepts a folder that holds only a test or validation split without an explicit `split`.
+        by_line: Whether text files have one row per line, as prompts do, instead of being documents.
 
     Raises:
         DataError: For files that are missing, unreadable or listed twice, for a setting that would have no effect, and
@@ -86,7 +91,7 @@ def list_files(
     for number, source in enumerate(sources):
         reject_incomplete_copy(source.path)
         check_format(source.format, format_path(source.path))
-        parts = select_files(source, setting, for_training=for_training).parts
+        parts = select_files(source, setting, for_training=for_training, by_line=by_line).parts
         for position, (path, options) in enumerate(parts):
             if position == 0 or get_scheme(path) != HUB_SCHEME:  # the Hub grants access to a whole repository
                 check_readable(path)
@@ -106,24 +111,27 @@ def decide_columns(file: SourceFile) -> SourceFile:
 
     Every command therefore reads a file the same way, and so does a resumed run.
     """
-    sample = read_sample(file.path)
+    sample = read_sample(file)
     rows = [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
     columns = respell_columns(file.columns, set(list_columns(rows)))
     roles = guess_roles(rows) if rows and file.is_guessed(sample[0].format) else {}
     return replace(file, columns=columns, aliases=roles or match_spelling(rows, columns))
 
 
-def read_sample(path: str) -> list[RawRow]:
+def read_sample(file: SourceFile) -> list[RawRow]:
     """Returns a file's first rows, whichever slice of it is used. Raises DataError if the disk or network fails."""
-    version = fingerprint_file(path)
-    return _read_sample(path, version) if version else _read_sample.__wrapped__(path, version)
+    if get_suffix(file.path) in TEXT_SUFFIXES:  # it has no columns to decide
+        return []
+    version = fingerprint_file(file.path)
+    read = _read_sample if version else _read_sample.__wrapped__
+    return read(file.path, file.options.sheet, version)
 
 
 @lru_cache(maxsize=2 * _MAX_REMOTE_SAMPLES)
-def _read_sample(path: str, version: str) -> list[RawRow]:
+def _read_sample(path: str, sheet: str | None, version: str) -> list[RawRow]:
     sample = []
     num_chars = 0
-    for raw in islice(read_rows(path), NUM_FIRST_ROWS):
+    for raw in islice(read_rows(path, ReadOptions(sheet=sheet)), NUM_FIRST_ROWS):
         if raw.unread:
             raise DataError(format_path(path), raw.problem)
         sample.append(raw)
@@ -145,11 +153,14 @@ def _is_sampled(file: SourceFile, position: int) -> bool:
     return position < _MAX_REMOTE_SAMPLES or not get_scheme(file.path)
 
 
-def log_aliases(files: Sequence[SourceFile]) -> None:
-    """Shows each mapping that raylm has chosen as a line of the command's header."""
+def log_layouts(files: Sequence[SourceFile]) -> None:
+    """Logs the header lines with the column mappings that raylm has chosen, and with how it reads text files."""
     mappings = (", ".join(f"{key}: {name.strip()}" for name, key in file.aliases.items()) for file in files)
     for mapping in filter(None, dict.fromkeys(mappings)):
         logger.info("%s", format_labeled([("columns", mapping)]))
+    if count := sum(get_suffix(file.path) in TEXT_SUFFIXES for file in files if file.options.num_blocks):
+        text = f"{format_count(count, 'document')}, read in blocks. For one example per line, use"
+        logger.info("%s", format_labeled([("text", text), ("", "'data={path: FILE, format: lines}'")]))
 
 
 def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
@@ -178,9 +189,12 @@ def fingerprint_rows(file: SourceFile) -> str:
 
 
 def _check_no_overlap(files: Sequence[SourceFile]) -> None:
-    for first, second in pairwise(sorted(files, key=lambda file: (file.path, file.options.start))):
+    for first, second in pairwise(
+        sorted(files, key=lambda file: (file.path, file.options.sheet or "", file.options.start))
+    ):
         stop = first.options.stop
-        if first.path == second.path and (stop is None or second.options.start < stop):
+        is_same = first.path == second.path and first.options.sheet == second.options.sheet
+        if is_same and (stop is None or second.options.start < stop):
             remedy = "List each file once, or use slices that don't overlap. To repeat rows, set a weight above 1."
             raise DataError(format_path(first.path), "is listed twice.", remedy)
 

@@ -22,7 +22,7 @@ from raylm.data.cache import Cache, compute_key, resolve_cache_root
 from raylm.data.convert import format_prompt_rows, format_standalone_rows
 from raylm.data.prompts import check_prompt_content
 from raylm.data.sources.raw_tables import make_row_keys
-from raylm.data.sources.resolve import log_aliases
+from raylm.data.sources.resolve import log_layouts
 from raylm.data.sources.windows import count_rows_before
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.progress import ShowProgress
@@ -171,7 +171,6 @@ def prepare_data(
     if prompts:
         for files in (resolved.train_files, resolved.eval_files):
             check_prompt_content(files, data_config.role_map, prompts.use)
-    log_aliases(resolved.train_files + resolved.eval_files)
     EventsWriter(folder).write(Phase.TOKENIZING)
     dataset = open_dataset(
         data_config.train,
@@ -209,6 +208,7 @@ def prepare_data(
     )
     part = "" if data.is_fully_read else f"window 1 of {len(dataset.windows):,}: "
     logger.info("%s", format_labeled([("data", part + data.report.describe())]))
+    log_layouts(resolved.train_files + resolved.eval_files)
     if data_config.train_ratio < 1:
         if len(dataset.windows) == 1 and not len(data.table.lengths):
             raise DataError("data.train_ratio", "leaves no rows to train on.", "Raise it, or add data.")

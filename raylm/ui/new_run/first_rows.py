@@ -3,6 +3,7 @@
 import json
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, get_args
 
@@ -59,9 +60,10 @@ def read_upload_start(path: Path) -> FirstRows:
     from raylm.data.formats.content import has_value
     from raylm.data.formats.preference_pairs import classify_row
     from raylm.data.schema import parse_if_json
-    from raylm.data.sources.resolve import SourceFile, decide_columns, read_sample
+    from raylm.data.sources.readers import read_rows
+    from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, decide_columns
 
-    values = (parse_if_json(raw.text) for raw in read_sample(str(path)))
+    values = (parse_if_json(raw.text) for raw in islice(read_rows(str(path)), NUM_FIRST_ROWS))
     rows = [value for value in values if isinstance(value, dict)]
     names_in_file = list_columns(rows)
     if len(names_in_file) > _MAX_COLUMNS:  # the time of a suggestion grows with the square of their number
@@ -73,7 +75,9 @@ def read_upload_start(path: Path) -> FirstRows:
     roles = {}
     if not parsed_rows:
         roles = {name: _find_suggested_role(name, suggestion) for name in names_in_file}
-    elif path.suffix in (".csv", ".tsv") or (file.aliases and all(row.keys() == rows[0].keys() for row in rows)):
+    elif path.suffix in (".csv", ".tsv", ".xlsx") or (
+        file.aliases and all(row.keys() == rows[0].keys() for row in rows)
+    ):
         unused = {name for row in parsed_rows for name in row.ignored_columns}
         used = {name for row in rows for name, value in row.items() if has_value(value)} - unused
         keys = {name: file.aliases.get(name, name) for name in used}

@@ -16,7 +16,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.convert import format_prompt_rows, format_standalone_rows
 from raylm.data.formats.content import NO_REWARDS, PromptUse
 from raylm.data.sources.raw_tables import read_files
-from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files, log_aliases
+from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files, log_layouts
 from raylm.data.tokenization.piece_tokenizer import TokenizerSettings
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.source import TokenizerSource
@@ -152,7 +152,7 @@ def test_the_mapping_is_in_the_header_the_cache_key_and_held_out_rows(
     config = DataConfig(train=(SourceConfig(path=path),), template="qwen2_5", max_rows=1)
     files = list_files(config.train)
     caplog.set_level("INFO", "raylm")
-    log_aliases(files)
+    log_layouts(files)
     assert "prompt: customer_message, response: agent_reply" in caplog.text
     keys = TokenizerSettings((*files, SourceFile(path)), config, TokenizerSource("m", "m")).compute_keys(tokenizer)
     assert keys[0] != keys[1]

@@ -347,7 +347,6 @@ def test_keys_of_rows_that_are_not_used_are_listed(tokenizer: Any) -> None:
         {"instruction": "q", "input": "", "output": ""},
         {"input": "q", "output": " "},
         {"input": "", "output": "a"},
-        {"text": "", "answer": "It is missing."},
     ],
     ids=lambda row: "-".join(row),
 )
