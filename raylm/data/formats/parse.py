@@ -264,14 +264,13 @@ def find_content(row: ParsedRow, instance: Mapping[str, Any], prompt_use: Prompt
     if not unused or row.kind == "tokens":  # the other columns are the texts that were tokenized
         return []
     names = [name for name, value in unused.items() if is_content(name, value)]
-    if names:
-        used = _collect_used_texts(row)
-        names = [name for name in names if not is_repeated(name, unused[name], used)]
+    used = _collect_used_texts(row)
+    names = [name for name in names if not is_repeated(name, unused[name], used)]
     if row.kind in ("conversation", "text2text"):  # without their label, bad completions would be trained
         labels = [name for name in unused if fold_name(name) in LABEL_COLUMNS]
-        names += [name for name in labels if is_label(name, unused[name], _collect_used_texts(row).completions)]
+        names += [name for name in labels if is_label(name, unused[name], used.completions)]
     if options := find_option_columns(unused):
-        prompt = "\n".join(_collect_used_texts(row).prompt)
+        prompt = "\n".join(used.prompt)
         names += [name for name in options if str(unused[name]).strip() not in prompt]
     if row.kind != "text":  # articles and web pages are complete without their images
         media = [name for name, value in unused.items() if is_media(name, value)]
