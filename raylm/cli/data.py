@@ -6,7 +6,6 @@ import json
 import sys
 import textwrap
 from argparse import Namespace
-from itertools import islice
 from typing import TYPE_CHECKING
 
 import raylm
@@ -19,6 +18,7 @@ from raylm.utils.formatting import format_count, join_names
 if TYPE_CHECKING:
     from raylm.config.train import TrainConfig
     from raylm.data.preview import PreviewRow
+    from raylm.data.tokenization.piece_tokenizer import PromptOptions
     from raylm.data.tokenization.source import TokenizerSource
 
 _EXAMPLE = "Qwen/Qwen3-0.6B data=chats.jsonl"
@@ -59,7 +59,8 @@ def _load_config(options: Namespace) -> "TrainConfig":
     from raylm.config.train import TrainConfig
     from raylm.data.sources.resolve import list_files, log_layouts
     from raylm.data.thinking import resolve_thinking
-    from raylm.training.resolve import make_inputs_absolute, resolve_lengths
+    from raylm.rollouts.lengths import choose_rollout_lengths
+    from raylm.training.resolve import find_context, make_inputs_absolute, resolve_lengths
 
     first = options.config
     overrides = options.overrides
@@ -67,31 +68,41 @@ def _load_config(options: Namespace) -> "TrainConfig":
     if first and not is_yaml_file(first) and (has_model or DATA_FILE.search(first)):
         overrides = [format_override("data", first), *overrides]
         first = None
-    config = resolve_lengths(make_inputs_absolute(load_config(TrainConfig, first, overrides)))
+    config = make_inputs_absolute(load_config(TrainConfig, first, overrides))
     files = list_files(config.data.train, by_line=config.objective.is_online)
     log_layouts(files)
     source = _locate_tokenizer(config)
-    return resolve_thinking(config, files, source, source.load())
+    tokenizer = source.load()
+    config = resolve_thinking(config, files, source, tokenizer)
+    if config.objective.is_online:
+        return choose_rollout_lengths(config, [files], source, tokenizer, context=find_context(config))
+    return resolve_lengths(config)
+
+
+def _make_prompt_options(config: "TrainConfig") -> "PromptOptions | None":
+    """Returns how an online run reads its prompts. Its rewards aren't imported, so they may use any other column."""
+    from raylm.data.formats.content import PromptUse
+    from raylm.data.tokenization.piece_tokenizer import PromptOptions
+
+    if not (config.rollout and config.objective.is_online):
+        return None
+    use = PromptUse(has_rewards=bool(config.rollout.reward_names))
+    return PromptOptions(config.max_seq_len - config.rollout.completion_tokens, use)
 
 
 def _preview(options: Namespace) -> None:
-    from raylm.data.duplicates.texts import read_row_text
     from raylm.data.preview import preview_rows
-    from raylm.data.sources.readers import read_rows
     from raylm.data.sources.resolve import list_files
     from raylm.data.sources.rows import read_first_rows
 
     config = _load_config(options)
-    is_online = config.objective.is_online
-    rows = list(preview_rows(config.data, _locate_tokenizer(config), count=options.rows, by_line=is_online))
+    prompts = _make_prompt_options(config)
+    rows = list(preview_rows(config.data, _locate_tokenizer(config), count=options.rows, prompts=prompts))
     if not options.json:
         _print_rows(rows)
-    files = list_files(config.data.train, by_line=is_online)
-    first_files = reversed({file.source: file for file in reversed(files)}.values())
-    if is_online:  # a prompt needs no completion, and reward functions may use the other columns
-        raw_rows = ((raw, file) for file in first_files for raw in read_rows(file.path, file.options))
-        has_row = any(read_row_text(raw, file, config.data.role_map) for raw, file in islice(raw_rows, options.rows))
-    else:  # raises the error with which training would stop
+    has_row = False
+    if prompts is None:  # raises the error with which training would stop
+        first_files = reversed({file.source: file for file in reversed(list_files(config.data.train))}.values())
         has_row = any([first.row for file in first_files for first in read_first_rows(file, config.data.role_map)])
     if not rows:
         raise DataError("data.train", "has no rows.", "Check that its files aren't empty.")
@@ -129,7 +140,7 @@ def _show_stats(options: Namespace) -> None:
         stats = compute_data_stats(
             config.data,
             source,
-            is_online=config.objective.is_online,
+            prompts=_make_prompt_options(config),
             tasks=tasks,
             address=config.cluster.address,
             show_phase=show_phase,

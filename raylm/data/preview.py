@@ -12,7 +12,8 @@ from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position, name_row
 from raylm.data.sources.resolve import list_files
 from raylm.data.templates.resolve import warn_about_unknown_variables
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.piece_tokenizer import PromptOptions, choose_row_tokenizer
+from raylm.data.tokenization.source import TokenizerSource
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerFast
@@ -44,15 +45,15 @@ class PreviewRow:
 
 
 def preview_rows(
-    config: DataConfig, source: TokenizerSource, *, count: int, by_line: bool = False
+    config: DataConfig, source: TokenizerSource, *, count: int, prompts: PromptOptions | None = None
 ) -> Iterator[PreviewRow]:
     """Yields the untruncated sequences for the first `count` rows of data.train. Raises DataError and ModelError."""
     limits = {"max_seq_len": 2**31 - 1, "chunk_len": None, "max_rows": min(count, config.max_rows or count)}
     config = config.model_copy(update=limits)
-    files = list_files(config.train, by_line=by_line)
+    files = list_files(config.train, by_line=prompts is not None)
     tokenizer = source.load()
     warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
-    row_tokenizer = build_row_tokenizer(files, config, source, tokenizer)
+    row_tokenizer = choose_row_tokenizer(files, config, source, tokenizer, prompts)
     for raw in read_files(range(len(files)), files, config):
         for row in row_tokenizer.tokenize(raw.slice(0, count)).to_pylist():
             where = format_position(files[row["file"]].path, row["index"], row["line"])

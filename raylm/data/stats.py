@@ -24,6 +24,7 @@ from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_unused_content
 from raylm.data.templates.resolve import warn_about_unknown_variables
+from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.progress import ShowProgress
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import TokenizerSource
@@ -42,7 +43,7 @@ def compute_data_stats(
     config: DataConfig,
     source: TokenizerSource,
     *,
-    is_online: bool = False,
+    prompts: PromptOptions | None = None,
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError] | None = None,
     address: str | None = None,
     show_phase: Callable[[str, str], None] = lambda phase, detail: None,
@@ -50,7 +51,7 @@ def compute_data_stats(
     """Describes data.train before the data.eval_ratio split. Fills the token cache, for data.eval too.
 
     Args:
-        is_online: Whether the rows are prompts of online training, whose rewards may use other columns.
+        prompts: How online training reads the rows, if they are its prompts.
         tasks: Name -> the questions that are searched for in the training rows, or the error of reading them.
         address: `cluster.address`. Large datasets are searched for near duplicates with Ray Data.
         show_phase: Called with what's being done, and how far it has come.
@@ -69,12 +70,13 @@ def compute_data_stats(
         DataError: The data can't be read or used.
         ModelError: The tokenizer or its template can't be used.
     """
+    is_online = prompts is not None
     files = list_files(config.train, by_line=is_online)
     if not is_online:
         check_unused_content(files, config.role_map)
     warn_about_unknown_variables(config.template, source.load(), source.name, config.chat_template_kwargs)
     show_progress = partial(show_phase, "tokenizing")
-    all_heads = _read_heads(config.train, files, config, source, show_progress)
+    all_heads = _read_heads(config.train, files, config, source, show_progress, prompts)
     table, report = make_table([all_heads], files, config.train)
     if not is_online and config.eval:
         with suppress(DataError):  # the search for near duplicates reports it
@@ -121,11 +123,12 @@ def _read_heads(
     config: DataConfig,
     source: TokenizerSource,
     show_progress: ShowProgress,
+    prompts: PromptOptions | None = None,
 ) -> pa.Table:
     """Tokenizes datasets the way training does, and returns HEAD_SCHEMA for all rows, in file order."""
     in_order = config.model_copy(update={"shuffle": False})
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch:
-        dataset = open_dataset(sources, files, in_order, source, scratch=Path(scratch))
+        dataset = open_dataset(sources, files, in_order, source, scratch=Path(scratch), prompts=prompts)
         return WindowReader(dataset, "raylm-stats", show_progress=show_progress).read_heads()
 
 

@@ -284,7 +284,11 @@ def test_batch_keys_translate_into_the_global_batch_size_only(content: dict[str,
             {"warmup_min_lr": 0, "warmup_max_lr": "auto", "total_num_steps": "auto"},
             ["schedule=linear"],
         ),
-        ("WarmupCosineLR", {"total_num_steps": "auto", "warmup_type": "log"}, ["schedule.warmup_type=log"]),
+        (
+            "WarmupCosineLR",
+            {"total_num_steps": "auto", "warmup_type": "log"},
+            ["schedule=cosine", "schedule.warmup_type=log"],
+        ),
     ],
 )
 def test_a_scheduler_with_auto_values_selects_the_schedule(

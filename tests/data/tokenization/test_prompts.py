@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from raylm.cli import main
 from raylm.config.data import DataConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.resolve import SourceFile
@@ -69,3 +70,18 @@ def test_plain_text_is_continued_unless_there_is_a_system_prompt(tmp_path: Path,
     row = read_rewarded(tmp_path, {"text": "The film was"})
     assert (row["text"], row["uses_fallback_template"]) == ("The film was", False)
     assert read_rewarded(tiny_model_dir, {"text": "hi"}, system="Be brief.")["text"].endswith("assistant\n")
+
+
+def test_data_commands_show_the_prompt_that_an_online_run_uses(
+    tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    prompt = [{"role": "system", "content": "Use tags."}, {"role": "user", "content": "who?"}]
+    (tmp_path / "a.jsonl").write_text(json.dumps({"prompt": prompt, "question": "who?", "answer": "4"}))
+    settings = [f"{tmp_path}/a.jsonl", f"model={tiny_model_dir}", "objective=grpo", "rewards=a.py:f", "--json"]
+    expected = build_tokenizer().apply_chat_template(prompt, add_generation_prompt=True, return_dict=False)
+    assert main(["data", "preview", *settings]) == 0
+    [row] = json.loads(capsys.readouterr().out)
+    assert [token for token, _, _ in row["tokens"]] == expected
+    assert main(["data", "stats", *settings]) == 0
+    assert json.loads(capsys.readouterr().out)["percentiles"]["100%"] == len(expected)
+    assert main(["data", "stats", *settings[:-1]]) == 0
