@@ -76,7 +76,7 @@ def test_the_rate_is_constant_unless_a_schedule_is_set(tmp_path: Path) -> None:
 
 def test_a_sweeps_trials_get_the_same_lengths(tmp_path: Path) -> None:
     base = load(build_tiny_model(tmp_path / "model"), "eval_ratio=0.5")
-    settings = {"space": {"optimizer.learning_rate": {"choice": [1e-3]}}, "output": tmp_path / "sweep"}
+    settings = {"space": {"optimizer.learning_rate": {"choice": [1e-3]}}, "search": "grid"}
     trials = TrialConfigs(
         load_config(SweepConfig, {"base": dump_stored_settings(base), **settings}), tmp_path / "sweep"
     )
