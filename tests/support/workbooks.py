@@ -10,7 +10,9 @@ _RELATIONS = "http://schemas.openxmlformats.org/officeDocument/2006/relationship
 _STYLES = '<styleSheet><cellXfs><xf numFmtId="0"/><xf numFmtId="22"/></cellXfs></styleSheet>'
 
 
-def build_workbook(sheets: Mapping[str, Sequence[Sequence[object]]], hidden: str = "") -> bytes:
+def build_workbook(
+    sheets: Mapping[str, Sequence[Sequence[object]]], hidden: str = "", merged: Sequence[str] = ()
+) -> bytes:
     """Returns an .xlsx file with each sheet's rows."""
     content = io.BytesIO()
     entries = ""
@@ -20,7 +22,9 @@ def build_workbook(sheets: Mapping[str, Sequence[Sequence[object]]], hidden: str
             entries += f'<sheet name="{name}" r:id="{name}" state="{"hidden" if name == hidden else "visible"}"/>'
             links += f'<Relationship Id="{name}" Type="{_RELATIONS}/worksheet" Target="worksheets/{name}.xml"/>'
             body = "".join(f"<row>{''.join(map(_write_cell, row))}</row>" for row in rows)
-            archive.writestr(f"xl/worksheets/{name}.xml", f"<worksheet><sheetData>{body}</sheetData></worksheet>")
+            ranges = "".join(f'<mergeCell ref="{cells}"/>' for cells in merged)
+            sheet = f"<worksheet><sheetData>{body}</sheetData><mergeCells>{ranges}</mergeCells></worksheet>"
+            archive.writestr(f"xl/worksheets/{name}.xml", sheet)
         root = f'<Relationship Id="root" Type="{_RELATIONS}/officeDocument" Target="xl/workbook.xml"/>'
         archive.writestr("_rels/.rels", f"<Relationships>{root}</Relationships>")
         archive.writestr("xl/_rels/workbook.xml.rels", f"<Relationships>{links}</Relationships>")

@@ -9,6 +9,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TextIO
 
+from raylm.data.formats.content import PROMPT_PARTS, read_name
+
 DATASET_BLOCKS = 64
 """Enough rows for a validation split and a few hundred steps."""
 _MIN_CHARS = 2**8
@@ -17,8 +19,10 @@ _SEARCH_CHARS = 2**14
 """How much a block may grow to reach a boundary."""
 _MAX_MEAN_GAP = 2**12
 """A boundary that occurs less often than once in this many characters isn't part of the document's structure."""
-_SPEAKER = re.compile(r"^[^\n:\uff1a]{1,24}[:\uff1a]", re.MULTILINE)
-_STATEMENT_END = r"[^\s?:\uff1f\uff1a][^\S\n]*\n"
+_TURN_MARKER = r"<(?!/|[\w|]*end)[\w|]+>(?:\w+$)?|\[INST\]"
+_SPEAKER = re.compile(rf"^(?:{_TURN_MARKER}|[^\n:\uff1a]{{1,24}}[:\uff1a])", re.MULTILINE)
+_STATEMENT = r"(?m:^)(?!#).*[^\s?:\uff1f\uff1a*_][*_]*[^\S\n]*\n"
+"""A line that isn't a heading and doesn't end with a question mark or colon, even in bold."""
 _BLANK_LINE = r"(?:[^\S\n]*\n)"
 
 
@@ -47,13 +51,24 @@ def cut_blocks(document: TextIO, num_blocks: int) -> Iterator[tuple[int, str]]:
 def _list_boundaries(sample: str) -> list[re.Pattern[str]]:
     """Returns patterns for the end of a block, best first. Each also matches the end of the text.
 
-    To keep answers with their questions, a dialogue is cut before its first speaker's turns, and other text preferably
-    not after a question mark or colon.
+    To keep answers with their questions, a dialogue is cut before the asker's turns, and other text after a statement,
+    preferably before a heading.
     """
-    patterns = [f"{_STATEMENT_END}{_BLANK_LINE}+", f"{_STATEMENT_END}{_BLANK_LINE}*"]
-    if speakers := Counter(_SPEAKER.findall(sample)):
-        most_turns = max(speakers.values())
-        first = re.escape(next(name for name, turns in speakers.items() if turns > most_turns / 2))
-        patterns = [rf"\n{_BLANK_LINE}(?={first})", rf"\n(?={first})", *patterns]
+    paragraph = f"{_STATEMENT}{_BLANK_LINE}+"
+    patterns = [f"{paragraph}(?=#)", paragraph, f"{_STATEMENT}{_BLANK_LINE}*"]
+    if asker := _find_asker(sample):
+        label = re.escape(asker).replace("0", r"\d+")
+        patterns = [rf"\n{_BLANK_LINE}(?={label})", rf"\n(?={label})", *patterns]
     regular = [pattern for pattern in patterns if len(re.findall(pattern, sample)) > 1 + len(sample) / _MAX_MEAN_GAP]
     return [re.compile(rf"{pattern}|\Z") for pattern in (*regular, r"\n", r"(?= )")]
+
+
+def _find_asker(sample: str) -> str | None:
+    """Returns the label that starts a dialogue's exchanges, with 0 for any number, or None if there's no dialogue."""
+    turns = Counter(_SPEAKER.findall(re.sub(r"\d+", "0", sample)))
+    most_turns = max(turns.values(), default=0)
+    speakers = [name for name in turns if turns[name] > most_turns / 2]
+    askers = [name for name in speakers if read_name(name).part in PROMPT_PARTS or name in ("<s>", "[INST]")]
+    if askers and len(speakers) <= 2:  # the other speaker may open with a greeting
+        return askers[0]
+    return speakers[0] if len(speakers) > 1 else None

@@ -48,7 +48,8 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
             raise DataError(listing.where, f"has no {name}s.", remedy)
     layout = read_layout(listing, source.config) if listing.is_folder else Layout({}, list(listing.paths))
     if unread := sorted([*listing.unread, *layout.unread]):
-        warn_once(logger, f"{listing.where}: these files aren't read as data: {join_names(unread)}.")
+        remedy = f"To choose files, use a pattern such as {posixpath.join(listing.where, '**/*.md')}."
+        warn_once(logger, f"{listing.where}: these files aren't read as data: {join_names(unread)}. {remedy}")
     options = _choose_options(source, listing, by_line=by_line or source.format == LINES)
     if not layout.splits and not source.split:
         selection = Selection([(listing.locate(name), options[name]) for name in layout.others])
@@ -69,6 +70,7 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
         warn_once(
             logger, f"{listing.where}: split={selection.split} skips {skipped}. {_suggest_patterns(listing, layout)}"
         )
+    _warn_of_exports([path for path, _ in selection.parts])
     prepare_dataset([path for path, _ in selection.parts])
     return selection
 
@@ -90,6 +92,14 @@ def _suggest_patterns(folder: Listing, layout: Layout) -> str:
     suffixes = sorted({posixpath.splitext(name)[1] for name in layout.names})
     patterns = " and ".join(posixpath.join(folder.where, f"**/*{suffix}") for suffix in suffixes)
     return f"If the file names aren't meant as splits, read all files with {patterns}."
+
+
+def _warn_of_exports(paths: Sequence[str]) -> None:
+    stems = {posixpath.splitext(path)[0] for path in paths if get_suffix(path) in WORKBOOK_SUFFIXES}
+    others = (path for path in paths if get_suffix(path) not in WORKBOOK_SUFFIXES)
+    if exports := [path for path in others if posixpath.splitext(path)[0] in stems]:
+        problem = "a workbook with the same name is read too, so rows may be duplicated."
+        warn_once(logger, f"{join_names(exports)}: {problem} To read only one, set the path to a file or a pattern.")
 
 
 def _warn_of_mixed_splits(folder: Listing, split: str, names: Sequence[str]) -> None:

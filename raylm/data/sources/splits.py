@@ -90,7 +90,10 @@ def _read_layout(folder: Listing, config: str | None) -> Layout:
     all_names = _expand(["**"], data_dir, names)
     has_rows = any(get_suffix(name) not in TEXT_SUFFIXES for name in all_names)  # which Markdown files then describe
     names = [name for name in all_names if not (has_rows and get_suffix(name) == ".md")]
-    splits = {split: _keep_main_type(files) for split, files in _infer_splits(names, data_dir).items()}
+    # Markdown pages are named after topics, such as `training.md` and `testing.md`.
+    has_train = any("train" in name.removesuffix(".md").split("/") for name in names)
+    candidates = [name for name in names if has_train or get_suffix(name) != ".md"]
+    splits = {split: _keep_main_type(files) for split, files in _infer_splits(candidates, data_dir).items()}
     if not splits and folder.is_on_hub:
         names = _keep_main_type(names)
     assigned = {name for files in splits.values() for name in files}

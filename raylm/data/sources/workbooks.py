@@ -22,7 +22,7 @@ def export_sheet(content: bytes, name: str | None) -> io.StringIO:
         if name and name not in workbook.sheet_names:
             raise RowProblem(f"has no sheet {name!r}.", suggest_name(name, workbook.sheet_names))
         visible = [sheet.name for sheet in workbook.sheets_metadata if sheet.visible == SheetVisibleEnum.Visible]
-        sheets = [workbook.get_sheet_by_name(title, load_merged_cells=False) for title in ([name] if name else visible)]
+        sheets = [workbook.get_sheet_by_name(title, load_merged_cells=True) for title in ([name] if name else visible)]
     except CalamineError as error:
         raise RowProblem(f"is not a readable workbook: {error}.", "Save it as .xlsx, without a password.") from None
     sheets = [sheet for sheet in sheets if sheet.height > 1]
@@ -31,8 +31,13 @@ def export_sheet(content: bytes, name: str | None) -> io.StringIO:
     if len(sheets) > 1:
         remedy = f'Choose one, as in {{path: FILE, sheet: "{sheets[0].name}"}}, or hide the others in Excel.'
         raise RowProblem(f"has several sheets with data: {', '.join(sheet.name for sheet in sheets)}.", remedy)
+    rows = sheets[0].to_python(skip_empty_area=False)
+    for (top, column), (bottom, _) in sheets[0].merged_cell_ranges:
+        for cells in rows[top + 1 : bottom + 1]:
+            if column < len(cells) and any(cell != "" for cell in cells):  # an empty row would become a duplicate
+                cells[column] = rows[top][column]
     text = io.StringIO(newline="")
-    csv.writer(text).writerows(map(_format_cell, cells) for cells in sheets[0].iter_rows())
+    csv.writer(text).writerows(map(_format_cell, cells) for cells in rows)
     text.seek(0)
     return text
 

@@ -68,6 +68,13 @@ def test_lines_are_examples_on_request_and_prompts_always(source: TokenizerSourc
         "User: Hello.\nBot: Hi.\nUser: Bye.\nBot: Bye.\n\n",
         "When do you open?\nAt nine.\n",
         "    A wrapped\nparagraph.\n\n\n",
+        "A: Hello.\nB: Hi.\n",
+        "<|im_start|>user\nHello.<|im_end|>\n<|im_start|>assistant\nHi.<|im_end|>\n",
+        "<|user|>\nHello.\n<|end|>\n<|assistant|>\nHi.\n<|end|>\n",
+        "[INST] Hello. [/INST]\nHi.\n\nCome in.\n",
+        "<s>[INST] Hello. [/INST]\nHi.</s>\n",
+        "## Hours\n\nFrom nine.\n\nUntil five.\n\n",
+        "**When do you open?**\n\nAt nine.\n\n",
         "Only questions?\n",
     ],
 )
@@ -78,6 +85,15 @@ def test_blocks_keep_exchanges_and_paragraphs_whole(unit: str) -> None:
         assert len(blocks) > 3
         assert not any(block.replace(unit, "") for _, block in blocks)
         assert blocks[0][0] == 1 + first[1].count("\n")
+
+
+@pytest.mark.parametrize("question", ["User: Shop {}.", "Q{}: Hours.", "{}. When?", "\n{}. Name the hours."])
+@pytest.mark.parametrize("answer", ["Chatbot: Hello!\n", "Answer: At nine.\n"])
+def test_a_greeting_or_numbering_does_not_separate_answers(question: str, answer: str) -> None:
+    text = answer + "".join(f"{question.format(number)}\n{answer}" for number in range(100))
+    blocks = [block for _, block in cut_blocks(io.StringIO(text), 64)]
+    assert len(blocks) > 3
+    assert all(block.strip().endswith(answer.strip()) for block in blocks)
 
 
 @pytest.mark.parametrize("unit", ["word ", "潮", "a line\n"])

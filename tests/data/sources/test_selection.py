@@ -219,6 +219,12 @@ def test_unread_files_are_named(
     assert read_letters(write(tmp_path, data | others)) == "ab"
     assert len(caplog.messages) == bool(unread)
     assert [name for name in others if name in caplog.text] == unread
+    assert (f"{tmp_path}/**/*.md" in caplog.text) == bool(unread)
+
+
+def test_markdown_topics_are_not_splits(tmp_path: Path) -> None:
+    assert read_letters(write(tmp_path / "a", {"dev/faq.md": "a", "testing.md": "b", "training.md": "c"})) == "abc"
+    assert read_letters(write(tmp_path / "b", {"train.md": "a", "test.md": "b"})) == "a"
 
 
 def test_a_readme_is_data_only_on_request(tmp_path: Path) -> None:

@@ -53,3 +53,18 @@ def test_other_files_have_no_sheets(tmp_path: Path) -> None:
         read({"path": str(file), "sheet": "New"})
     assert refusal.value.where == str(file)
     assert [row.index for row in read(str(file.rename(tmp_path / "a.xlsx")))] == [-1]
+
+
+def test_a_merged_cell_counts_for_each_row_with_content(tmp_path: Path) -> None:
+    table = [[], ["", "topic", "text"], ["", "Tides", "a"], ["", "", "b"], [], ["", "", "c"]]
+    (tmp_path / "a.xlsx").write_bytes(build_workbook({"FAQ": table}, merged=["B3:B5", "Z1:Z99"]))
+    assert [row["topic"] for row in values_of(read(str(tmp_path / "a.xlsx")))] == ["Tides", "Tides", ""]
+
+
+def test_a_workbook_beside_its_export_gets_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "faq.xlsx").write_bytes(build_workbook(SHEETS, hidden="Old"))
+    for name in ("faq.csv", "faq2.csv"):
+        (tmp_path / name).write_text("text\na\n")
+    assert len(read(str(tmp_path))) == 3
+    assert "faq.csv" in caplog.text
+    assert "faq2.csv" not in caplog.text
