@@ -104,6 +104,8 @@ class JobRequest(_ClosedModel):
     lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """vLLM can't serve higher ranks."""
     columns: dict[ColumnKey, _Text | Annotated[list[_Text], Field(min_length=1, max_length=100)]] = {}
+    format: Literal["lines"] | None = None
+    """Applies only to text files."""
     system: Annotated[str, Field(max_length=100_000)] | None = None
     eval_ratio: Annotated[float, Field(ge=0, lt=1)] | None = None
     learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None

@@ -97,8 +97,8 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
     model_path = str(model.absolute()) if model.exists() else request.model  # a job has another working directory
     sources: list[JsonValue] = []
     for path in paths:
-        columns = request.model_dump(include={"columns"}, exclude_defaults=True)
-        sources.append({"path": str(path), **columns})
+        keys = {"columns", "format"} if path.suffix in (".txt", ".md") else {"columns"}
+        sources.append({"path": str(path), **request.model_dump(include=keys, exclude_defaults=True)})
     settings: Settings = {
         "model.path": model_path,
         "data.train": sources[0],

@@ -19,6 +19,7 @@ class NewRunForm extends HTMLElement {
     this.#clonedColumns = JSON.parse(this.dataset.columns)
     await this.#changeFile(this.fields.training_file)
     this.#showClonedRoles()
+    if (this.fields.format) this.fields.format.value = this.dataset.format
     this.#scheduleUpdate()
   }
 
@@ -83,7 +84,7 @@ class NewRunForm extends HTMLElement {
       if (upload.files.length) await this.#upload(upload.files[0], select)
       part.replaceChildren()
       if (select === training_file && select.value) await showFragment(part, `views/new/rows?file=${select.value}`)
-      if (!this.#clonedColumns) method.value = part.querySelector("table")?.dataset.objective ?? method.value
+      if (!this.#clonedColumns) method.value = part.querySelector("[data-objective]")?.dataset.objective ?? method.value
     } catch (error) {
       showError(part, error)
     }
@@ -154,6 +155,7 @@ class NewRunForm extends HTMLElement {
       ...read("training_file", "validation_file", "recipe", "system", "suffix", "seed"),
       ...read("learning_rate", "lora_rank", "eval_ratio", "max_seq_len", "max_steps", "num_workers"),
       method: {type, [type]: {hyperparameters: read("n_epochs", "batch_size", "beta")}},
+      format: this.fields.format?.value || undefined,
       columns: this.#clonedColumns ?? this.#readColumns(),
     }
   }

@@ -66,8 +66,9 @@ def create_router(config: UiConfig) -> APIRouter:
 
     @router.get("/rows")
     def show_first_rows(file: str) -> str:
-        start = read_upload_start(store.locate(store.find(file)))
-        return render("ui/new_run/rows.html.jinja", start=start, keys=get_args(ColumnKey))
+        path = store.locate(store.find(file))
+        start = read_upload_start(path)
+        return render("ui/new_run/rows.html.jinja", start=start, suffix=path.suffix, keys=get_args(ColumnKey))
 
     @router.post("/preview")
     def show_preview(request: JobRequest) -> str:

@@ -48,6 +48,14 @@ def test_a_workbook_is_accepted_unless_it_unpacks_past_the_limit(tmp_path: Path)
             store.add("a.xlsx", io.BytesIO(refused), max_mib=2 * len(content) / 2**20)
 
 
+def test_a_tiny_workbook_cannot_exhaust_the_memory(tmp_path: Path) -> None:
+    content = build_workbook({"FAQ": [["a"] * 1000, *[[]] * 50_000, ["b"]]})  # 1.6 GB of empty cells
+    with pytest.raises(DataError) as refusal:
+        UploadStore(tmp_path).add("a.xlsx", io.BytesIO(content), max_mib=512)
+    assert refusal.value.where == "a.xlsx"
+    assert not list(tmp_path.iterdir())
+
+
 def test_other_files_are_refused_and_not_stored(tmp_path: Path) -> None:
     with open_api(tmp_path, max_upload_mib=1) as api:
         for name in ("a.parquet", "a.jsonl.gz", "a.py", "a.yaml", "a.$HOME"):

@@ -83,6 +83,14 @@ def test_the_preview_explains_each_kind_of_skipped_row(api: Api) -> None:
     assert re.search(r"Skipped row 104, which has .* tokens.*Max sequence length", preview)
 
 
+@pytest.mark.parametrize(("name", "is_text"), [("a.txt", True), ("a.csv", False)])
+def test_only_a_text_file_can_be_read_by_line(api: Api, name: str, is_text: bool) -> None:
+    file_id = api.upload("text\nOne joke.\nAnother joke.\n", name)
+    assert ('name="format"' in api.http.get(f"/views/new/rows?file={file_id}").text) == is_text
+    request = {"model": api.config.models[0], "training_file": file_id, "format": "lines"}
+    assert ("format: lines" in find_yaml(api.http.post("/views/new/preview", json=request).text)) == is_text
+
+
 def test_an_invalid_number_is_named_by_its_label(api: Api) -> None:
     request = {"model": "m", "training_file": "f", "hyperparameters": {"batch_size": 0}}
     assert api.http.post("/views/new/preview", json=request).json()["error"]["message"].startswith("Batch size: ")
