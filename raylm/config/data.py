@@ -146,6 +146,9 @@ def _refuse_weights(sources: tuple[SourceConfig, ...]) -> tuple[SourceConfig, ..
 def _add_columns(sources: tuple[SourceConfig, ...], info: ValidationInfo) -> tuple[SourceConfig, ...]:
     """Gives each dataset its section's `columns`, which must be declared before the datasets."""
     if columns := (info.data or {}).get("columns"):
+        for source in sources:
+            if keys := [key for key in columns if source.columns.get(key, columns[key]) != columns[key]]:
+                raise ValueError(f"columns.{keys[0]} conflicts with a dataset's own `columns`. Remove one of them")
         return tuple(source.model_copy(update={"columns": source.columns | columns}) for source in sources)
     return sources
 

@@ -14,14 +14,20 @@ from pydantic import JsonValue
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.parse_prompts import (
-    PROMPT_SOURCE_KEYS,
     choose_prompt_format,
     has_turns,
     parse_prompt_column,
     parse_prompt_row,
 )
 from raylm.data.formats.preferences import build_exchange
-from raylm.data.formats.renaming import Columns, find_own_names, fold_name, name_columns_in, rename_columns
+from raylm.data.formats.renaming import (
+    PROMPT_SOURCE_KEYS,
+    Columns,
+    find_own_names,
+    fold_name,
+    name_columns_in,
+    rename_columns,
+)
 from raylm.data.schema import LayoutProblem, Message, RowProblem, Tool, load_json
 from raylm.data.sources.advice import add_advice, check_content
 from raylm.data.sources.readers import RawRow

@@ -41,8 +41,16 @@ from raylm.data.formats.content import (
 )
 from raylm.data.formats.labels import find_label_columns, find_option_columns, is_row_id, refers_to_unmarked_options
 from raylm.data.formats.parse import FORMATS, find_content, parse_row
-from raylm.data.formats.parse_prompts import PROMPT_COLUMN_KEYS, PROMPT_SOURCE_KEYS
-from raylm.data.formats.renaming import COMPLETION_KEYS, IMAGE_KEYS, Aliases, Columns, fold_name, get_mapped_columns
+from raylm.data.formats.parse_prompts import PROMPT_COLUMN_KEYS
+from raylm.data.formats.renaming import (
+    COMPLETION_KEYS,
+    IMAGE_KEYS,
+    PROMPT_SOURCE_KEYS,
+    Aliases,
+    Columns,
+    fold_name,
+    get_mapped_columns,
+)
 from raylm.data.formats.transcripts import parse_transcript
 from raylm.data.schema import LayoutProblem, RowProblem
 
@@ -57,6 +65,8 @@ _KEYS = {"history", "functions", "margin", *PROMPT_COLUMN_KEYS}.union(*(spec.key
 
 def match_spelling(rows: Rows, columns: Columns) -> Aliases:
     """Returns aliases for the columns that are a format's keys but for case and spaces, unless `columns` maps them."""
+    if columns.keys() & PROMPT_SOURCE_KEYS and any(columns.keys() >= set(spec.keys) for spec in FORMATS.values()):
+        return {}  # the user's mapping is complete
     taken = _KEYS | get_mapped_columns(columns) | columns.keys()
     aliases = {name: fold_name(name) for row in rows for name in row if name not in taken and fold_name(name) in _KEYS}
     return {name: key for name, key in aliases.items() if key not in columns}
@@ -78,6 +88,15 @@ def guess_roles(rows: Rows) -> Aliases:
     if not roles or any(isinstance(value, list | dict) or is_media(name, value) for name, value in values):
         return {}
     return roles if 2 * sum(map(_has_known_format, rows)) < len(rows) else {}
+
+
+def guess_response(rows: Rows, columns: Columns) -> Aliases:
+    """Returns an alias for the response to a mapped prompt, if exactly one other column is named like a completion."""
+    values = _find_longest_values(rows)
+    names = [name for name in values.keys() - get_mapped_columns(columns) if _read_role(name) in COMPLETION_PARTS]
+    if len(names) != 1 or fold_name(names[0]) in ("response", "completion") or _read_role(names[0]) != COMPLETION:
+        return {}
+    return {name: "response" for name in names if _can_be_turn(name, values[name])}
 
 
 def list_columns(rows: Rows) -> list[str]:
@@ -103,12 +122,13 @@ def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str
     elif not parts[PROMPT] and not parts[_CHAT]:
         parts[PROMPT] = parts.pop(CONTEXT, [])
     if prompt_use is None:
-        parts[CONTEXT] += _find_third_column(rows, parts, values)
+        parts[CONTEXT] += _find_short_context(rows, parts, values)
     if _has_alternatives(parts, values) or _loses_option_letters(rows, parts, values):
         return {}
     columns: dict[str, str | tuple[str, ...]] = {}
     keys = _choose_keys(parts, values, needs_completion=prompt_use is None)
     images = [name for name in media if read_name(name).names_images]
+    images += [name for name in list_columns(rows) if fold_name(name) in IMAGE_KEYS and _collect_values(name, rows)]
     has_images = any(_collect_values(key, rows) for key in IMAGE_KEYS)
     if len(images) == 1 and keys and "text" not in keys and not has_images:
         keys["images"] = images
@@ -155,6 +175,8 @@ def _is_turn(prompt: str, response: str, rows: Rows, *, is_in_order: bool) -> bo
     if _read_role(response) in (COMPLETION, REASONING):
         is_clear = read_name(response).is_clear or fold_name(response) in LABEL_COLUMNS
         return names_prompt or (_read_role(prompt) == OTHER and (is_in_order or is_clear))
+    if _read_role(prompt) == CONTEXT and not _has_content(response, rows):  # a corpus, such as `Story,Writer`
+        return False
     is_unnamed = _read_role(response) == OTHER and not read_name(response).is_short_metadata
     return names_prompt and is_in_order and is_unnamed and _has_content(prompt, rows) and _is_words(values[response])
 
@@ -301,7 +323,12 @@ def _complete_turn(parts: _Names, values: Mapping[str, Any], *, needs_completion
     elif lacks_completion and spare_completions:
         parts[COMPLETION] = spare_completions[:1]
     elif lacks_completion and not lacks_prompt:
-        parts[COMPLETION] = unnamed[:1]
+        pair = _sort_like_row([*parts[PROMPT], *parts[CONTEXT], *unnamed[:1]], values)
+        is_reading_task = any(read_name(name).is_clear or name == pair[0] for name in parts[CONTEXT])
+        if len(pair) == 2 and not is_reading_task:
+            parts.update({CONTEXT: [], PROMPT: pair[:1], COMPLETION: pair[1:]})
+        elif parts[PROMPT] or any(_read_role(name) == PROMPT for name in parts[CONTEXT]):  # not a corpus
+            parts[COMPLETION] = unnamed[:1]
     elif lacks_completion:
         candidates = [*parts.pop(OTHER, []), *spare_prompts, *unnamed][:2]
         ordered = _sort_like_row(candidates, values)
@@ -316,13 +343,13 @@ def _complete_turn(parts: _Names, values: Mapping[str, Any], *, needs_completion
             parts[part] = [name for name in parts[part] if name not in parts[PROMPT]]
 
 
-def _find_third_column(rows: Rows, parts: _Names, values: Mapping[str, Any]) -> list[str]:
-    """Returns the only column besides a prompt, a completion and IDs, such as `tone`, unless it's named as metadata."""
-    turn = [*parts[PROMPT], *parts[COMPLETION]]
-    others = [name for name in values if name not in turn and not _is_id_or_blank(name, rows)]
-    if len(turn) != 2 or len(others) != 1 or any(others[0] in names for names in parts.values()):
+def _find_short_context(rows: Rows, parts: _Names, values: Mapping[str, Any]) -> list[str]:
+    """Returns the columns left beside a turn and IDs, such as `tone`, unless a name shows that they're metadata."""
+    taken = {name for names in parts.values() for name in names}
+    others = [name for name in values if name not in taken and not _is_id_or_blank(name, rows)]
+    if not parts[PROMPT] or not parts[COMPLETION] or not all(_can_be_turn(name, values[name]) for name in others):
         return []
-    return [name for name in others if _can_be_turn(name, values[name]) and read_name(name).part != COMPLETION]
+    return [name for name in others if read_name(name).part != COMPLETION]
 
 
 def _can_be_turn(name: str, value: JsonValue) -> bool:

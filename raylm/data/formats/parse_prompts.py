@@ -6,7 +6,7 @@ from typing import Any
 
 from raylm.data.formats.content import flatten_texts, has_value
 from raylm.data.formats.parse import ParsedRow, choose_format, detect_format, parse_row
-from raylm.data.formats.renaming import IMAGE_KEYS, Columns
+from raylm.data.formats.renaming import IMAGE_KEYS, PROMPT_SOURCE_KEYS, Columns
 from raylm.data.schema import RowProblem
 
 _COMPLETION_KEYS = {
@@ -28,18 +28,6 @@ _FORMATS_BY_PROMPT_KEY = (
     ("query", "query_response"),
 )
 """Key of a row that has only a prompt -> format of the row."""
-PROMPT_SOURCE_KEYS = (
-    "prompt",
-    "question",
-    "query",
-    "instruction",
-    "input",
-    "text",
-    "messages",
-    "conversations",
-    "turns",
-)
-"""Keys that can hold the prompt, across all formats."""
 PROMPT_COLUMN_KEYS = ("prompt", "system", "tools", "chat_template_kwargs", *IMAGE_KEYS)
 
 

@@ -27,6 +27,18 @@ IMAGE_KEYS = ("images", "image")
 MESSAGE_COLUMNS = ("messages", "conversations", "chosen_messages", "rejected_messages")
 TEXT_OR_MESSAGE_COLUMNS = ("prompt", "completion", "chosen", "rejected", "preferred_output", "non_preferred_output")
 COMPLETION_KEYS = ("answer", "completion", "output", "response", "chosen", "rejected")
+PROMPT_SOURCE_KEYS = (
+    "prompt",
+    "question",
+    "query",
+    "instruction",
+    "input",
+    "text",
+    "messages",
+    "conversations",
+    "turns",
+)
+"""Keys that can hold the prompt, across all formats."""
 _NO_TEXT_KEYS = (*IMAGE_KEYS, "history", "tools", "functions", "label")
 
 
@@ -40,7 +52,8 @@ def rename_columns(
     if columns:
         row = _apply_columns(row, columns)
     if aliases:
-        row = {name if aliases.get(name, name) in row else aliases[name]: value for name, value in row.items()}
+        keys = {name: key for key, name in find_own_names(row, aliases).items()}
+        row = {keys.get(name, name): value for name, value in row.items()}
     if "images" in row or "image" in row:
         row = _collect_images(row)
     lists = {key: _parse_list(key, text) for key, text in row.items() if type(text) is str and text[:1] == "["}
@@ -69,8 +82,10 @@ def respell_columns(columns: Columns, names: Collection[str]) -> Columns:
 
 
 def find_own_names(row: Mapping[str, Any], aliases: Aliases) -> dict[str, str]:
-    """Returns the row's column for each key that an alias has given it."""
-    return {key: name for name, key in aliases.items() if name in row and key not in row}
+    """Returns the row's column for each key that an alias has given it. Of several columns, the first wins."""
+    if not aliases.keys() <= row.keys() and any(fold_name(name) in PROMPT_SOURCE_KEYS for name in row):
+        aliases = {name: fold_name(name) for name in aliases}  # guessed roles don't apply to another layout
+    return {key: name for name, key in reversed(list(aliases.items())) if name in row and key not in row}
 
 
 def get_mapped_columns(columns: Columns) -> set[str]:

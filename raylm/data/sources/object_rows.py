@@ -15,7 +15,7 @@ from pydantic import JsonValue
 
 from raylm.config.data import find_object_type
 from raylm.data.formats.images import locate_image
-from raylm.data.formats.renaming import IMAGE_KEYS, Columns, get_mapped_columns
+from raylm.data.formats.renaming import IMAGE_KEYS, Columns, fold_name, get_mapped_columns
 from raylm.data.schema import IMAGE_PART_KEYS, RowProblem, parse_if_json
 from raylm.data.sources.table_rows import (
     SLICE_ROWS,
@@ -46,12 +46,12 @@ def encode_object(value: object, columns: Columns, working_dir: str) -> Iterator
         RowProblem: A row can't be encoded.
     """
     image_columns = get_mapped_columns({key: columns[key] for key in IMAGE_KEYS if key in columns})
-    image_columns |= set(IMAGE_KEYS) - get_mapped_columns(columns)
-    locator = _ImageLocator(frozenset(image_columns), working_dir)
+    image_columns |= set(IMAGE_KEYS) - set(map(fold_name, get_mapped_columns(columns)))
+    locator = _ImageLocator(frozenset(map(fold_name, image_columns)), working_dir)
     for row in _iterate_rows(value):
         if not isinstance(row, Mapping):
             raise RowProblem(f"has the type {type(row).__name__}.", "Each row must be a dict.")
-        images = {column: _as_images(row[column]) for column in image_columns if column in row}
+        images = {column: _as_images(row[column]) for column in row if fold_name(str(column)) in locator.image_columns}
         converted = convert_row({**row, **images})
         yield dump_row({column: locator.locate(column, cell) for column, cell in converted.items()})
 
@@ -110,7 +110,7 @@ class _ImageLocator:
 
     def locate(self, column: str, value: JsonValue) -> JsonValue:
         """Returns a column's value with absolute image paths."""
-        if column in self.image_columns:
+        if fold_name(column) in self.image_columns:
             return self._locate_images(value)
         if isinstance(value, str) and value[:1] == "[" and '"image' in value:  # messages as JSON text
             parsed = parse_if_json(value)

@@ -9,7 +9,7 @@ import os
 import re
 import tempfile
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Generic
 
@@ -106,7 +106,8 @@ def load_with_objects(
     config = load_config(config_class, source, *layers)
     # An override may have replaced an object of the configuration.
     objects = tuple(item for item in finder.objects.values() if item.placeholder in repr(config))
-    return LoadedConfig(config, objects)
+    shared = config.data.columns if isinstance(config, TrainConfig) else getattr(config, "columns", {})
+    return LoadedConfig(config, tuple(replace(item, columns={**item.columns, **shared}) for item in objects))
 
 
 class _ObjectFinder:

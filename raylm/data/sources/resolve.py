@@ -10,7 +10,7 @@ from itertools import groupby, islice, pairwise
 from typing import Any
 
 from raylm.config.data import SourceConfig
-from raylm.data.formats.columns import guess_roles, list_columns, match_spelling
+from raylm.data.formats.columns import guess_response, guess_roles, list_columns, match_spelling
 from raylm.data.formats.parse import check_format
 from raylm.data.formats.renaming import IMAGE_KEYS, Aliases, Columns, get_mapped_columns, respell_columns
 from raylm.data.schema import parse_if_json
@@ -115,6 +115,8 @@ def decide_columns(file: SourceFile) -> SourceFile:
     rows = [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
     columns = respell_columns(file.columns, set(list_columns(rows)))
     roles = guess_roles(rows) if rows and file.is_guessed(sample[0].format) else {}
+    if file.format == "auto" and columns.keys() - NEUTRAL_KEYS == {"prompt"}:
+        roles = {**match_spelling(rows, columns), **guess_response(rows, columns)}
     return replace(file, columns=columns, aliases=roles or match_spelling(rows, columns))
 
 

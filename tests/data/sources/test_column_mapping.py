@@ -15,12 +15,14 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.convert import format_prompt_rows, format_standalone_rows
 from raylm.data.formats.content import NO_REWARDS, PromptUse
+from raylm.data.sources.object_rows import encode_object
+from raylm.data.sources.objects import load_with_objects
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files, log_layouts
 from raylm.data.tokenization.piece_tokenizer import TokenizerSettings
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.errors import DataError
+from raylm.errors import ConfigError, DataError
 from tests.data.advice_support import ANSWER, CONTEXT, QUESTION, Row, name_of, train_on, write
 from tests.data.support import chat
 from tests.support.tables import save_object
@@ -44,6 +46,7 @@ def write_table(folder: Path, header: str, cells: str) -> Path:
         ("source,target", "q,a"),
         ("question,sql", "q,a"),
         ("Text,Summary", "q,a"),
+        ("article,highlights", "q,a"),
         ("label,text", "a,q"),
         (",Unnamed: 0,Context,Response", "n,n,q,a"),
         ("ticket_id,customer_message,agent_reply,notes", "T-1,q,a,"),
@@ -67,6 +70,8 @@ def test_a_clear_table_is_one_turn(header: str, cells: str, tokenizer: Tokenizer
         ("act,prompt", "guide,q"),
         ("user,tweet", "anna,a"),
         ("Story,Title", "a,Tides"),
+        ("Story,Writer", "a,Jane Doe"),
+        ("Question,Answer,Answer ", "q,a,Ask the office."),
         ("question,context", "q,a"),
         ("question,difficulty", "q,easy"),
         ("source,target,answer_no_hint", "q,a,It is at twelve."),
@@ -110,6 +115,62 @@ def test_a_mapping_ignores_case_and_wins_over_the_guess(tokenizer: Tokenizer, tm
     assert train_on({"path": str(path), "columns": {"prompt": "target", "response": "source"}}, tokenizer)[0].endswith(
         TURN
     )
+
+
+@pytest.mark.parametrize(
+    ("header", "cells", "columns"),
+    [
+        ("Image,System,Tools,ask,reply", "a.jpg,CRM,Hammer,q,a", {"prompt": "ask", "response": "reply"}),
+        ("Question,Answer", "q,a", {"prompt": "Question"}),
+        ("source,target", "q,a", {"prompt": "source"}),
+        ("Prompt,Ziel", "q,a", {"response": "Ziel"}),
+    ],
+)
+def test_only_a_partial_mapping_is_completed(
+    header: str, cells: str, columns: dict[str, str], tokenizer: Tokenizer, tmp_path: Path
+) -> None:
+    text = train_on({"path": str(write_table(tmp_path, header, cells)), "columns": columns}, tokenizer)[0]
+    assert text.endswith(TURN)
+    assert "CRM" not in text
+
+
+def test_a_mapped_prompt_with_two_answers_stops(tokenizer: Tokenizer, tmp_path: Path) -> None:
+    path = write_table(tmp_path, "ask,reply,target", "q,a,a")
+    with pytest.raises(DataError):
+        train_on({"path": str(path), "columns": {"prompt": "ask"}}, tokenizer)
+
+
+def test_the_columns_setting_cannot_contradict_a_dataset() -> None:
+    data = "data={path: a.csv, columns: {prompt: own}}"
+    load_config(TrainConfig, "model", [data, "columns.prompt=own", "columns.response=other"])
+    with pytest.raises(ConfigError) as error:
+        load_config(TrainConfig, "model", [data, "columns.prompt=other"])
+    assert "data.train" in error.value.where
+
+
+@pytest.mark.parametrize(("name", "columns"), [("Photo", {"images": "photo"}), ("Image", {})])
+def test_image_paths_of_objects_become_absolute(name: str, columns: dict[str, str], tmp_path: Path) -> None:
+    (tmp_path / "a.jpg").touch()
+    rows = [{name: "a.jpg", "text": "a.jpg"}]
+    (item,) = load_with_objects(TrainConfig, "model", {"data": rows, "columns": columns}).objects
+    (line,) = encode_object(rows, item.columns, str(tmp_path))
+    assert json.loads(line) == {name: str(tmp_path / "a.jpg"), "text": "a.jpg"}
+
+
+@pytest.mark.parametrize(
+    ("names", "other"),
+    [
+        (("instruction", "response"), {"instruction": QUESTION, "input": CONTEXT, "output": ANSWER}),
+        (("Text", "Summary"), {"Text": CONTEXT}),
+    ],
+)
+def test_guessed_roles_leave_other_layouts_alone(
+    names: tuple[str, str], other: Row, tokenizer: Tokenizer, tmp_path: Path
+) -> None:
+    row = dict(zip(names, (QUESTION, ANSWER), strict=True))
+    texts = train_on(write(tmp_path / "a.jsonl", [*[row] * NUM_FIRST_ROWS, other]), tokenizer)
+    assert texts[0].endswith(TURN)
+    assert texts[-1:] == train_on(write(tmp_path / "b.jsonl", [other]), tokenizer)
 
 
 def test_files_objects_and_rows_can_mix_layouts(tokenizer: Tokenizer, tmp_path: Path) -> None:
