@@ -145,7 +145,7 @@ def test_the_columns_setting_cannot_contradict_a_dataset() -> None:
     load_config(TrainConfig, "model", [data, "columns.prompt=own", "columns.response=other"])
     with pytest.raises(ConfigError) as error:
         load_config(TrainConfig, "model", [data, "columns.prompt=other"])
-    assert "data.train" in error.value.where
+    assert error.value.where == "settings"
 
 
 @pytest.mark.parametrize(("name", "columns"), [("Photo", {"images": "photo"}), ("Image", {})])
