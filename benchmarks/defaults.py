@@ -92,7 +92,7 @@ CASES = {
     "kto": Case(COMVE, "better", objective="kto", file="rated.jsonl"),
     "reward": Case(COMVE, "better", objective="reward"),
     "e2e": Case(E2E, "better chrF, 95% finished"),
-    "grpo": Case(TOPICS, "70%", objective="grpo", max_steps=40),
+    "grpo": Case(TOPICS, "70%", objective="grpo"),
     "raft": Case(OPENINGS, "better", objective="raft", max_steps=30),
 }
 

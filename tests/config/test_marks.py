@@ -41,6 +41,7 @@ UNMARKED = {
     "outputs": "run.output run.storage_path data.cache metrics.mlflow.tracking_uri",
     "replaced by its content when loaded": "deepspeed.config",
     "only the description mentions a file": (
+        "data.train.format data.eval.format "
         "data.train.config data.train.split data.eval.config data.eval.split data.eval.name data.on_bad_row "
         "metrics.report_to"
     ),

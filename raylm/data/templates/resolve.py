@@ -106,7 +106,7 @@ def _warn_once_about_token(name: str, token: str, setting: str) -> None:
 
 def log_fallback_template(name: str) -> None:
     """Logs how conversations are rendered for a model without a chat template."""
-    logger.info('%s has no chat template, so raylm uses "User: ... Assistant: ..." and its own end token', name)
+    logger.info('%s has no chat template, so any chats use "User: ... Assistant: ..." and its own end token', name)
 
 
 def warn_about_unknown_variables(
