@@ -64,7 +64,7 @@ def chat_in_terminal(
     read: Callable[[str], str] = input,
     write: Callable[[str], None] = _write,
 ) -> None:
-    """Runs a conversation until /quit or the end of the input. images: data: URLs for the first message."""
+    """Runs a conversation until /quit or EOF, attaching `images` (data URLs) to the first message."""
     from raylm.inference.chat import attach_images, read_images
 
     history: list[Mapping[str, Any]] = []

@@ -45,7 +45,7 @@ def _serve_ui(options: Namespace) -> None:
 
 
 def _describe_page(page: "UiEndpoint", token_file: str | None) -> str:
-    """Returns how to open the web UI. token_file: named in place of the token, unless it is None."""
+    """Returns instructions for opening the web UI. Given a `token_file`, they show its path instead of the token."""
     if token_file is None:
         return f"Web UI for {page.folder} (Ctrl-C to stop):\n{page.login_url}"
     return f"Web UI for {page.folder}: {page.url}/\nThe token is in {token_file}, to keep it out of logs."

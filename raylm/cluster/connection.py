@@ -111,7 +111,11 @@ def connect_when_needed(address: str | None, *, num_cpus: int | None = None) -> 
 
 
 def require_ray() -> None:
-    """Opens the connection that `connect_when_needed` deferred, if any. Raises ClusterError."""
+    """Opens the connection that `connect_when_needed` deferred, if any.
+
+    Raises:
+        ClusterError: The cluster is unreachable, or a local Ray instance fails to start.
+    """
     _CONNECT.get()()
 
 
@@ -336,7 +340,11 @@ def is_on_cluster() -> bool:
 
 
 def _start_local(ray: ModuleType, num_cpus: int) -> None:
-    """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
+    """Starts Ray locally. Tries twice, because a busy machine can exceed Ray's 30-second startup timeout.
+
+    Raises:
+        ClusterError: Both attempts fail.
+    """
     user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
     temp_dir = shorten_for_socket(user_folder, _LONGEST_SOCKET)
     python = make_shell_safe_python()

@@ -32,7 +32,7 @@ _ROUNDING = 1e-9
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Node:
-    """A node of a cluster. resources: its total resources, by Ray's names."""
+    """A cluster node and its total resources, keyed by Ray's resource names."""
 
     resources: Mapping[str, float]
     labels: Mapping[str, str] = field(default_factory=dict)
@@ -150,7 +150,7 @@ class Demand:
 
 @dataclass(frozen=True, slots=True)
 class GpuAddress:
-    """One GPU in a cluster. device: its entry in CUDA_VISIBLE_DEVICES."""
+    """One GPU in a cluster, identified by its node and its entry in CUDA_VISIBLE_DEVICES."""
 
     node_id: str
     device: str
@@ -277,7 +277,11 @@ def describe_resources(resources: Mapping[str, float]) -> str:
 
 
 def _compare_totals(demand: Demand, rivals: Sequence[Demand], nodes: set[Node]) -> ClusterError | None:
-    """rivals: the demands that can run only on the nodes of `demand`, including itself."""
+    """Returns an error if the competing demands need more of a resource than the nodes have in total.
+
+    Args:
+        rivals: All demands that can run only on `nodes`, including `demand` itself.
+    """
     for name in demand.per_process:
         users = [rival for rival in rivals if name in rival.per_process]
         needed = sum(user.count * user.per_process[name] for user in users)

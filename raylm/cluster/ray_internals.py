@@ -121,7 +121,12 @@ def read_started_cluster_address(temp_dir: str | None = None) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Raylet:
-    """A Ray node on this machine. address: its cluster's `HOST:PORT`. is_own: whether this user started it."""
+    """A Ray node on this machine.
+
+    Attributes:
+        address: Its cluster's `HOST:PORT`.
+        is_own: Whether the current user started it.
+    """
 
     address: str
     session_name: str

@@ -74,7 +74,7 @@ class SourceConfig(BaseConfig):
         return next(filter(None, reversed(names)), "")
 
     def refuse(self, *names: str, reason: str) -> None:
-        """Raises ValueError if any of these settings is set. reason: completes "`name` has no effect …"."""
+        """Raises ValueError ("<name> has no effect <reason>") if any of these settings differs from its default."""
         for name in self.model_dump(include=set(names), exclude_defaults=True):
             raise ValueError(f"`{name}` has no effect {reason}. Remove it")
 

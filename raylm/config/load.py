@@ -413,7 +413,7 @@ def _get_nested(tree: Mapping[str, Any], key: str) -> Any:
 
 
 def _describe_expectation(fault: Mapping[str, Any], section_class: type[BaseConfig] | None) -> str:
-    """Describes what a value should be. section_class: the section that was expected, if any."""
+    """Describes what a value should be. If a section was expected, lists the keys of `section_class`."""
     section_keys = ", ".join(section_class.model_fields) if section_class else ""
     texts = {
         "model_type": f"expected a section with keys {section_keys}",

@@ -55,7 +55,7 @@ class RewardConfig(ActorPlacementConfig):
         return 0.0 if self.is_function else self.num_gpus
 
     def make_demand(self, where: str) -> Demand:
-        """Returns the cluster resources this source needs. where: the setting that lists it."""
+        """Returns the cluster resources this source needs, attributed to the setting named by `where`."""
         remedy = f"Lower num_gpus for {self.path}, or select other nodes."
         return Demand("reward source", 1, {"GPU": self.reserved_gpus}, self.placement, where, remedy)
 

@@ -106,7 +106,7 @@ class SpeculationConfig(BaseConfig):
         return None if use_gpu else OFF_ABOVE_ON_CPU
 
     def build_speculative_config(self, draft: str | None = None, *, use_gpu: bool) -> dict[str, Any]:
-        """Returns vLLM's `speculative_config`. draft: Hub ID or folder of the draft model, if the method needs one."""
+        """Returns vLLM's `speculative_config`. If the method needs a `draft` model, pass its Hub ID or folder."""
         settings: dict[str, Any] = {"method": self.method, "num_speculative_tokens": self.num_tokens}
         if use_gpu and self.spec.gpu_method:
             settings["method"] = self.spec.gpu_method

@@ -46,7 +46,7 @@ class Cache:
         return f"{format_path(self.root).rstrip('/')}/{self.key}"
 
     def create(self) -> None:
-        """Creates the folder. Raises DataError."""
+        """Creates the cache folder, or raises DataError if its location is unreachable or read-only."""
         try:
             with as_os_error():
                 folder = self._open()
@@ -60,7 +60,7 @@ class Cache:
             raise DataError(format_path(self.root), f"cannot be used for the cache: {error}.", remedy) from None
 
     def list_names(self) -> list[str]:
-        """Returns the names of all files, sorted. Raises OSError."""
+        """Returns the sorted file names, or raises OSError if the folder can't be listed."""
         with as_os_error():
             return [name for name in list_names(self._open()) if not name.startswith(".")]
 
@@ -97,7 +97,7 @@ class Cache:
 
 
 def resolve_cache_root(setting: bool | str) -> str | None:
-    """Returns the cache folder, or None if caching is disabled. setting: the value of `data.cache`."""
+    """Returns the cache folder for a `data.cache` setting, or None if caching is disabled."""
     if setting is False:
         return None
     default = os.environ.get(FOLDER_VARIABLE) or DEFAULT_FOLDER

@@ -196,7 +196,7 @@ def _estimate_from_sample(
 
 
 def _thin_out(table: TokenTable, counts: np.ndarray) -> TokenTable:
-    """Returns a random part of the rows, each with a probability proportional to its count. counts: (sequences,)."""
+    """Samples rows with probability proportional to `counts`, which has shape (sequences,)."""
     draws = np.random.default_rng(0).random(len(counts))[table.rows]
     return table.take(draws * counts.max(initial=0) < counts)
 

@@ -47,7 +47,12 @@ class PreviewRow:
 def preview_rows(
     config: DataConfig, source: TokenizerSource, *, count: int, prompts: PromptOptions | None = None
 ) -> Iterator[PreviewRow]:
-    """Yields the untruncated sequences for the first `count` rows of data.train. Raises DataError and ModelError."""
+    """Yields the untruncated sequences for the first `count` rows of data.train.
+
+    Raises:
+        DataError: The dataset can't be found or read.
+        ModelError: The tokenizer or its chat template can't be loaded.
+    """
     limits = {"max_seq_len": 2**31 - 1, "chunk_len": None, "max_rows": min(count, config.max_rows or count)}
     config = config.model_copy(update=limits)
     files = list_files(config.train, by_line=prompts is not None)
@@ -72,12 +77,12 @@ def preview_rows(
 
 
 def mark_trained(texts: Iterable[str], loss_mask: Iterable[bool]) -> str:
-    """Returns a text with brackets around the tokens that carry loss. texts: the text of each token."""
+    """Joins the tokens' texts, with brackets around the tokens that carry loss."""
     return format_spans(join_spans(texts, loss_mask))
 
 
 def join_spans(texts: Iterable[str], loss_mask: Iterable[bool]) -> list[Span]:
-    """Merges adjacent tokens that have the same loss flag. texts: each token's text."""
+    """Merges the texts of adjacent tokens that have the same loss flag."""
     groups = groupby(zip(texts, loss_mask, strict=True), key=lambda token: token[1])
     return [("".join(text for text, _ in group), bool(has_loss)) for has_loss, group in groups]
 

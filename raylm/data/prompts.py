@@ -95,7 +95,14 @@ class PromptParser:
         return rename_columns(load_json(text), self.columns)
 
     def parse(self, row: Mapping[str, Any], declared_format: str = "") -> ParsedRow:
-        """Parses a row that `load` has returned. declared_format: see `build_prompt`. Raises RowProblem."""
+        """Parses a row returned by `load`.
+
+        Args:
+            declared_format: The row's format if its file declares one.
+
+        Raises:
+            RowProblem: The row matches no format, has a malformed value, or would ignore the prompt set in `columns`.
+        """
         format_name = self._resolve_format(declared_format)
         aliases = self.file.aliases if self.file else {}
         if self.use.has_rewards:  # a plain `text` is continued, whatever is next to it

@@ -177,7 +177,11 @@ def parse_conversation(instance: Mapping[str, Any], role_map: Mapping[str, str])
 
 
 def build_conversation(messages: list[Message], instance: Mapping[str, Any]) -> Conversation:
-    """Returns messages with the system prompt, tools and template variables of their row. Raises RowProblem."""
+    """Combines messages with their row's system prompt, tools and template variables.
+
+    Raises:
+        RowProblem: One of these fields is malformed, or a system message is out of place or conflicts with `system`.
+    """
     conversation: Conversation = {"messages": messages}
     if system := get_optional_text(instance, "system"):
         if not messages or messages[0]["role"] != "system":
@@ -196,7 +200,7 @@ def build_conversation(messages: list[Message], instance: Mapping[str, Any]) -> 
 
 
 def get_messages(key: str, instance: Mapping[str, Any]) -> list[Any]:
-    """Returns the list of messages under a key. Raises RowProblem."""
+    """Returns the messages under `key`, or raises RowProblem if the value isn't a non-empty list."""
     raw = instance.get(key)
     if isinstance(raw, list) and raw:
         return raw
@@ -264,14 +268,14 @@ def guess_role(name: str) -> str:
 
 
 def get_required_text(instance: Mapping[str, Any], key: str) -> str:
-    """Returns the text under a key. Raises RowProblem."""
+    """Returns the text under `key`, or raises RowProblem if it's missing or isn't valid text."""
     if key not in instance:
         raise RowProblem(f"has no {key}.")
     return check_text(instance[key], key)
 
 
 def get_optional_text(instance: Mapping[str, Any], key: str) -> str:
-    """Returns the text under a key; empty if it is missing or null. Raises RowProblem."""
+    """Returns the text under `key`, or "" if it's missing or null. Any other non-text value raises RowProblem."""
     value = instance.get(key)
     return "" if value is None else check_text(value, key)
 
@@ -282,7 +286,7 @@ def format_as_text(value: JsonValue) -> str:
 
 
 def check_text(value: JsonValue, where: str) -> str:
-    """Returns the value if it is valid text. Raises RowProblem."""
+    """Returns the value unchanged, or raises RowProblem if it isn't a valid Unicode string."""
     if not isinstance(value, str):
         raise WrongType(where, value, "text")
     try:
@@ -394,7 +398,7 @@ def _is_trained(message: Mapping[str, Any], where: str) -> bool:
 
 @dataclass(slots=True)
 class _MessageContent:
-    """The parsed content of a message. images: see Message. calls: tool calls, not yet validated."""
+    """A message's parsed content, with images as in `Message` and tool calls that haven't been validated yet."""
 
     text: str = ""
     reasoning: str = ""
@@ -451,7 +455,11 @@ def parse_image_reference(value: JsonValue) -> str:
 
 
 def parse_tool_calls(raw: JsonValue, where: str) -> list[dict[str, Any]]:
-    """Returns tool calls in OpenAI's format, with their arguments as objects. Raises RowProblem."""
+    """Returns tool calls in OpenAI's format, with their arguments as objects.
+
+    Raises:
+        RowProblem: `raw` isn't a list, or a call has no function name, non-object arguments or invalid Unicode.
+    """
     raw = parse_if_json(raw)
     if not isinstance(raw, list):
         raise RowProblem(f"{where}: tool_calls is {describe_type(raw)}, not a list.")

@@ -32,7 +32,7 @@ def find_probe(model: str, revision: str | None = None) -> Probe | None:
 
 
 def needs_more_than_bf16(model: str) -> bool:
-    """Returns whether bf16 would lose an update that the model's files preserve. model: folder or Hub ID."""
+    """Returns whether running a model (folder or Hub ID) in bf16 would lose an update that its files preserve."""
     probe = find_probe(model)
     return probe is not None and probe.loses_change_in("bf16")
 
@@ -103,7 +103,7 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
 
 
 def warn_if_adapter_is_lost(name: str, probe: Probe | None, dtype: str) -> None:
-    """Warns if the engine's dtype may round away an adapter's update. dtype: can be `auto`."""
+    """Warns if the engine's dtype may round away an adapter's update. Treats `auto` as bf16."""
     engine_dtype = "bfloat16" if dtype == "auto" else dtype
     if probe and probe.loses_change_in(SHORT_NAMES[engine_dtype]):
         kept = format_percent(probe.dtype_ratios[SHORT_NAMES[engine_dtype]])

@@ -111,7 +111,7 @@ def plan_split(
 
 
 def _list_sizes(needs: EngineNeeds, nodes: Sequence[int], num_replicas: int, max_gpus: float) -> list[int]:
-    """Returns the possible sizes in ascending order. nodes: each node's number of GPUs."""
+    """Returns the possible tensor-parallel sizes in ascending order, given each node's GPU count in `nodes`."""
     sizes = [size for size in _SIZES if size <= max_gpus and needs.can_split(size)]
     return [size for size in sizes if sum(num_gpus // size for num_gpus in nodes) >= num_replicas] or [1]
 

@@ -106,7 +106,10 @@ def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
 
 
 def lacks_chat_template(model: str, engine: Mapping[str, Any]) -> bool:
-    """Returns whether a server has no chat template. model: folder or Hub ID. False if its files are not available."""
+    """Returns whether a model (folder or Hub ID) would be served without a chat template.
+
+    Returns False if the tokenizer files aren't available to check.
+    """
     folder = find_tokenizer_folder(model, engine)
     return Path(folder).is_dir() and not read_chat_template(engine, folder)
 

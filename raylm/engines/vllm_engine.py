@@ -218,7 +218,11 @@ def add_hf_overrides(engine: Mapping[str, Any], overrides: Mapping[str, Any]) ->
 
 
 def load_engine_tokenizer(folder: str, engine: Mapping[str, Any]) -> "PreTrainedTokenizerFast":
-    """Returns the tokenizer that an engine with these vLLM arguments uses. Raises ModelError."""
+    """Returns the tokenizer that an engine with these vLLM arguments uses.
+
+    Raises:
+        ModelError: The tokenizer can't be loaded or isn't a fast tokenizer.
+    """
     return load_tokenizer(
         str(engine.get("tokenizer") or folder),
         revision=engine.get("tokenizer_revision") or engine.get("revision"),

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 async def init_weight_transfer(engine: "AsyncLLM", init_info: dict[str, str]) -> None:
-    """Prepares the backend in each worker, once before the first update. init_info: the backend's arguments."""
+    """Initializes each worker's transfer backend with `init_info`. Call it once, before the first update."""
     from vllm.distributed.weight_transfer.base import WeightTransferInitRequest
 
     await engine.init_weight_transfer_engine(WeightTransferInitRequest(init_info))

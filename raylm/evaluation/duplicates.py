@@ -91,7 +91,10 @@ def store_near_duplicates(config: EvaluateConfig, runs: Sequence[Ancestor], jobs
 
 
 def read_near_duplicates(folders: Mapping[str, Path], models: Mapping[str, Results]) -> DuplicatesByTask:
-    """Returns `DuplicateReport.rows`. folders, models: name -> the folder with its results, and these results."""
+    """Reads the near duplicates stored with each model's results, for use as `DuplicateReport.rows`.
+
+    Both mappings are keyed by model name.
+    """
     rows: DuplicatesByTask = {}
     for model, folder in folders.items():
         for task, entry in _read_stored(folder).items():
@@ -110,7 +113,7 @@ def collect_trained_ids(rows: DuplicatesByTask) -> dict[str, set[int]]:
 def summarize_without_duplicates(
     rows: DuplicatesByTask, models: Mapping[str, Results], results: Sequence[TaskResult], metrics: Sequence[str]
 ) -> DuplicateReport:
-    """Returns the near duplicates and the results without them. results: the unfiltered results."""
+    """Returns a report of the near duplicates, with the affected `results` recomputed without them."""
     too_few = {}
     reduced_tasks = set()
     remaining: dict[str, Results] = {model: {} for model in models}

@@ -233,7 +233,11 @@ def _check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -
 
 
 def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile]) -> ParsedRow | None:
-    """Returns the first usable row, which decides how a dataset is scored. Raises DataError."""
+    """Returns the first usable row, which decides how a dataset is scored.
+
+    Raises:
+        DataError: The row is a labeled completion, or a malformed row comes before it.
+    """
     for first in read_first_rows(files[0], config.role_map):
         if first.is_malformed:
             raise DataError(first.where, first.problem)

@@ -106,7 +106,13 @@ class JudgeResult(ReadableResult):
 
 
 def run_judge(config: JudgeConfig) -> JudgeResult:
-    """Judges all pairs, resuming if an earlier call was interrupted. Raises RaylmError."""
+    """Judges all pairs, resuming if an earlier call was interrupted.
+
+    Raises:
+        ConfigError: A setting doesn't apply to this kind of judge (local model or server).
+        DataError: The completion files are missing or have different prompts.
+        RaylmError: The judge model can't be loaded or reached.
+    """
     check_settings_apply(config)
     files = list_files([SourceConfig(path=path) for path in (config.old, config.new)], "the completion files")
     old, new = ([json.loads(row.raw.text or "{}") for row in read_source_rows([file], None)] for file in files)
@@ -242,7 +248,7 @@ def _is_negative_label(line: str) -> bool:
 
 
 def _build_judge_prompt(config: JudgeConfig, pair: Line, first: str, second: str) -> str:
-    """Returns the prompt for the judge. first, second: `old` or `new`, the order of the completions."""
+    """Returns the judge's prompt. `first` and `second` are each `old` or `new`, and set the completions' order."""
     reference = pair["reference"]
     text = "\n\n".join(map(str, reference)) if isinstance(reference, list) else reference
     shown = f"\nCorrect answer, for comparison:\n{text}\n" if text else ""

@@ -104,7 +104,7 @@ class LocalScorer(LoglikelihoodScorer):
     def use_module(
         self, module: "LossModule", forward: Callable[["PackedBatch"], Any], precision: str, device: "torch.device"
     ) -> None:
-        """Uses a model that is already loaded, such as one in training. forward: runs the module on a batch."""
+        """Uses an already loaded model, such as one being trained, and calls `forward` to run it on each batch."""
         self._module = module
         self._packs_sequences = module.packs_sequences
         self._shares_prefixes = module.shares_prefixes

@@ -50,7 +50,7 @@ class LoglikelihoodScorer(ABC):
     """Turns rows and questions into tokens, and their log-likelihoods into results. A subclass runs the model."""
 
     def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile]) -> None:
-        """files: files of all datasets."""
+        """Sets up scoring. `files` must include the files from every dataset."""
         self._config = config
         self._files = files
         self._packs_sequences = True
@@ -161,7 +161,7 @@ class LoglikelihoodScorer(ABC):
 
     @abstractmethod
     def _generate(self, prompts: Sequence[np.ndarray], ends: set[int]) -> list[np.ndarray]:
-        """Returns the token ids of a short greedy completion for each prompt. ends: the tokens that end one."""
+        """Returns token IDs for a short greedy completion of each prompt, stopping at any token in `ends`."""
 
     def _use_tokenizer(self, source: "TokenizerSource", max_seq_len: int, *, needs_chat: bool, text_only: bool) -> None:
         """Loads the model's tokenizer and chat template.

@@ -20,7 +20,7 @@ TEMPLATE = "evaluation/report.html.jinja"
 
 @dataclass(frozen=True, slots=True)
 class ShownAnswers:
-    """The answers to a question. texts: `expected` or the name of a model -> its answer."""
+    """The answers to a question. `texts` is keyed by model name, with the reference answer under `expected`."""
 
     question: str
     texts: dict[str, str]
@@ -70,7 +70,7 @@ def write_evaluation_report(
 
 
 def read_evaluation_report(folder: Path) -> EvaluationReport:
-    """Reads the report in a folder. Raises DataError."""
+    """Reads the evaluation report in a folder. Raises DataError if it's missing, unreadable or invalid."""
     try:
         return _JSON.validate_json((folder / REPORT_DATA_FILE).read_bytes())
     except (OSError, ValidationError):

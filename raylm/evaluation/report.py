@@ -320,7 +320,7 @@ def _format_interval(metric: str, estimate: Estimate, *, sign: str = "") -> str:
 
 
 def format_metric(metric: str, value: float, *, sign: str = "") -> str:
-    """Formats the value of a metric. sign: `+` to show the sign of positive values too."""
+    """Formats a metric's value. Pass `sign="+"` to prefix positive values with a plus sign."""
     if metric in METRICS and METRICS[metric].is_accuracy:
         return f"{value:{sign}.1%}"
     return f"{value:{sign}.4g}"

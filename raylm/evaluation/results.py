@@ -71,7 +71,11 @@ def write_results(folder: Path, results: Results) -> None:
 
 
 def read_results(folder: Path, tasks: Sequence[str] = ()) -> dict[str, list[RowResult]]:
-    """Returns a model's results. tasks: defaults to every task in the folder. Raises DataError."""
+    """Returns a model's results for the given tasks, or for every task in the folder by default.
+
+    Raises:
+        DataError: A results file is damaged, or no tasks are given and the folder has no results.
+    """
     files = [folder / f"{task}.jsonl" for task in tasks] or sorted(folder.glob("*.jsonl"))
     if not files:
         raise DataError(str(folder), "has no results (*.jsonl).", "Use a folder written by `raylm evaluate`.")

@@ -145,7 +145,12 @@ class ServerScorer(LoglikelihoodScorer):
         ]
 
     def _read_likelihood(self, sequence: TokenSequence, positions: Sequence[Any]) -> Likelihood:
-        """positions: for each token but the first, token id -> `logprob` and `rank`, for it and the likeliest token."""
+        """Computes a sequence's likelihood from the prompt log-probabilities that the server returned.
+
+        Args:
+            positions: One entry per token; the first is ignored. Each maps the IDs of the actual token and the most
+                likely token to their `logprob` and `rank`.
+        """
         if len(positions) != len(sequence.input_ids):
             problem = "returns no log-probabilities for prompt tokens."
             raise ServingError(self._url, problem, "Use the server's own URL, not a proxy that drops them.")

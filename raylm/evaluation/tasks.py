@@ -238,7 +238,11 @@ def check_tests_can_fail(name: str, questions: Sequence[Question]) -> None:
 def build_dataset_questions(
     config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
 ) -> list[Question]:
-    """Returns the rows of a dataset as questions of a generative task. Raises DataError."""
+    """Converts a dataset's rows into questions for a generative task.
+
+    Raises:
+        DataError: A row is malformed, has images, or already has the chat template applied.
+    """
     questions = []
     for row in rows:
         file = files[row.file]

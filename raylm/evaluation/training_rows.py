@@ -69,7 +69,7 @@ def convert_questions(questions: Sequence[Question]) -> EvaluatedRows:
 
 
 def convert_rows(rows: Sequence[SourceRow], files: Sequence[SourceFile], role_map: Mapping[str, str]) -> EvaluatedRows:
-    """Returns a dataset's well-formed rows. files: the files that the rows refer to."""
+    """Converts the rows read from `files` for comparison with training data, skipping malformed rows."""
     converted = (read_compared_row(row.number, row.raw, files[row.file], role_map) for row in rows)
     return EvaluatedRows([row for row in converted if row])
 

@@ -16,7 +16,7 @@ Verdict = Literal["better", "worse", "within noise", "cannot tell"]
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """Whether the new model is no worse than the old one. reasons: why the check didn't pass."""
+    """Whether the new model is no worse than the old one, with the reasons if the check didn't pass."""
 
     outcome: Literal["passes", "fails", "cannot tell"]
     reasons: list[str]
@@ -40,13 +40,13 @@ class UnusedRows:
     problem: str
 
     def describe(self, noun: str) -> str:
-        """Returns a line for a terminal. noun: the word for a row."""
+        """Returns a one-line summary for the terminal, using `noun` as the word for a row."""
         ids = join_names([str(row) for row in self.ids])
         return f"{format_count(len(self.ids), noun)} not used, {self.kind} (id {ids}): {self.problem}"
 
 
 def decide_verdict(p_value: float, *, is_better: bool, num_rows: int, num_tests: int = 1) -> Verdict:
-    """Returns the verdict about a difference. p_value: already corrected for `num_tests` comparisons."""
+    """Returns the verdict on a difference. `p_value` must already be corrected for `num_tests` comparisons."""
     if p_value < SIGNIFICANCE:
         return "better" if is_better else "worse"
     smallest_p_value = compute_mcnemar_p_value(0, num_rows) * num_tests  # if all rows had become worse

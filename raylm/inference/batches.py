@@ -123,7 +123,10 @@ def _make_batch(file: int, stop: int, rows: Sequence[RawRow]) -> RowBatch:
 def read_unfinished_batches(
     files: Sequence[SourceFile], result_log: ResultLog, *, batch_size: int, max_rows: int | None
 ) -> "Dataset":
-    """Returns the unfinished rows as a Ray Dataset of batches (`split_into_batches`). max_rows: total across files."""
+    """Returns the unfinished rows as a Ray Dataset of batches (see `split_into_batches`).
+
+    The `max_rows` limit applies to all files combined.
+    """
     import ray.data
 
     unfinished_files = result_log.list_unfinished_files(range(len(files)))

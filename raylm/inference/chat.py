@@ -81,7 +81,7 @@ def free_chat_model() -> None:
 
 
 def attach_images(message: Mapping[str, Any], images: Sequence[str]) -> Mapping[str, Any]:
-    """Returns a message with images before its content. images: results of `read_images`."""
+    """Returns the message with images (data URLs from `read_images`) inserted before its content."""
     if not images:
         return message
     content = message["content"]
@@ -90,7 +90,14 @@ def attach_images(message: Mapping[str, Any], images: Sequence[str]) -> Mapping[
 
 
 def read_images(paths: Sequence[str], where: str) -> list[str]:
-    """Returns image files as data: URLs. where: the argument's name, for messages. Raises ConfigError."""
+    """Reads image files and returns them as data URLs.
+
+    Args:
+        where: The argument name to show in error messages.
+
+    Raises:
+        ConfigError: A file can't be read or decoded as an image.
+    """
     try:
         return [as_data_url(path) for path in paths]
     except RowProblem as problem:

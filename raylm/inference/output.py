@@ -64,7 +64,7 @@ def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
 
 
 def upload_output(file: Path, target: RemotePath) -> None:
-    """Moves a written output to object storage. Raises StorageError."""
+    """Moves a finished output file to object storage. Raises StorageError if the upload keeps failing."""
     earlier = target.read_version() if retry(target.is_file) else None
     try:
         retry(copy_file, file, target)

@@ -19,7 +19,13 @@ class ProgressLogger:
         interval_s: float = 10.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """num_rows: rows of the full input, if known. rows, tokens: finished by earlier attempts."""
+        """Starts tracking progress from where earlier attempts left off.
+
+        Args:
+            num_rows: The total number of input rows, if known.
+            rows: The number of rows already finished.
+            tokens: The number of tokens already generated.
+        """
         self.num_rows = num_rows
         self._interval_s = interval_s
         self._clock = clock
@@ -60,7 +66,11 @@ class ProgressLogger:
         return line
 
     def tokens_per_second(self, tokens: int) -> float | None:
-        """Returns the speed since the first request, or None if no batch has finished. tokens: total so far."""
+        """Returns the throughput since the first request, or None if no batch has finished.
+
+        Args:
+            tokens: The total so far, including earlier attempts.
+        """
         if self._start_time is None:
             return None
         return (tokens - self._initial_tokens) / max(1e-9, self._clock() - self._start_time)

@@ -51,7 +51,7 @@ class ResultBatch(TypedDict):
 
 @dataclass(slots=True)
 class Totals:
-    """Sums over the finished rows. failed: kind of error -> number of rows."""
+    """Totals for the finished rows. `failed` counts the rows with each kind of error."""
 
     rows: int = 0
     completions: int = 0

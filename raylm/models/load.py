@@ -282,7 +282,11 @@ def read_stored_dtype(config: ModelConfig, *, download: bool = True) -> torch.dt
 def select_attention(
     config: ModelConfig, hf_config: "PreTrainedConfig", device: torch.device, *, precision: str
 ) -> str:
-    """Returns Transformers' name for the attention implementation to use. Raises ModelError."""
+    """Returns Transformers' name for the attention implementation to use.
+
+    Raises:
+        ModelError: The requested implementation isn't installed or doesn't support this model, device or precision.
+    """
     text_config = hf_config.get_text_config()
     traits = AttentionTraits(
         unsupported=_find_unsupported_attention(hf_config),

@@ -43,7 +43,7 @@ def decompress_on_call(model: "PreTrainedModel") -> None:
 
 
 def decompress_layers(model: nn.Module, dtype: torch.dtype) -> None:
-    """Decompresses all quantized layers permanently, which makes calls faster. dtype: the compute dtype."""
+    """Permanently decompresses all quantized layers to the compute dtype, which speeds up forward passes."""
     for layer in filter(_is_compressed, find_quantized_layers(model).values()):
         from compressed_tensors.quantization import QuantizationStatus
 

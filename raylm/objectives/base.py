@@ -81,7 +81,7 @@ def compute_sequence_log_probs(model: "PreTrainedModel", hidden: Tensor, batch: 
 
 
 def sum_by_sequence(values: Tensor, batch: PackedBatch) -> Tensor:
-    """Returns each sequence's sum and count, (sequences, 2) fp32. values: (labels,) fp32."""
+    """Reduces per-label values, (labels,) fp32, to each sequence's sum and count, (sequences, 2) fp32."""
     columns = torch.stack([values, torch.ones_like(values)], dim=1)
     return values.new_zeros(len(batch.seq_lengths), 2).index_add(0, map_labels_to_sequences(batch), columns)
 

@@ -265,7 +265,7 @@ class OutputGradients:
 
 
 def compute_logits(states: Tensor, head: OutputLayer) -> Tensor:
-    """Returns the logits in fp32, (n, vocab_size). states: (n, hidden_size), in the weight's dtype."""
+    """Returns fp32 logits, (n, vocab_size). `states` must be (n, hidden_size) and match the weight's dtype."""
     logits = (states @ head.weight.t()).float()
     if head.bias is not None:
         logits = logits.add_(head.bias)

@@ -41,7 +41,7 @@ class DistillObjective:
     """Fraction of labels where both models have the same top token."""
 
     def __init__(self, settings: DistillationSettings, temperature: float = 1.0) -> None:
-        """temperature: the sampling temperature of the completions, which also applies to both distributions."""
+        """Takes the temperature that the completions were sampled at, and applies it to both distributions."""
         self._is_reverse = settings.divergence == "reverse"
         self._temperature = temperature
         self.teacher: TeacherModel | None = None

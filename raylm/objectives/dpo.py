@@ -27,7 +27,7 @@ class PairObjective(ABC):
     metrics: tuple[str, ...] = PAIR_METRICS
 
     def __init__(self, nll_weight: float) -> None:
-        """nll_weight: the weight of an added term, the chosen completion's mean next-token loss."""
+        """Takes the weight of an extra loss term, the chosen completion's mean next-token loss."""
         self._nll_weight = nll_weight
         self.reference: Callable[[PackedBatch], Tensor] | None = None
         """Returns s0, (sequences,) fp32 on the batch's device. Set by a callback."""

@@ -67,7 +67,7 @@ class GradientSketches:
         """(parameters, SKETCH_SIZE, SKETCH_SIZE) fp32, in the order of `names`."""
 
     def add(self, name: str, gradient: Tensor, start: int) -> None:
-        """Adds a gradient, or some of its rows. start: index of their first element in the parameter."""
+        """Adds a gradient, or a range of its rows that begins at element `start` of the flattened parameter."""
         if not gradient.numel():
             return
         num_columns = gradient.shape[-1] if gradient.ndim > 1 else 1
@@ -192,7 +192,7 @@ def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float
 def _compute_loss(
     model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, *, fuses: bool, is_sft: bool, smoothing: float
 ) -> Tensor:
-    """Returns the summed cross-entropy, (1,). fuses: use the function of cross_entropy.py that the objective uses."""
+    """Returns the summed cross-entropy, (1,). With `fuses`, it uses the objective's function from cross_entropy.py."""
     states, labels = select_labeled(hidden, batch)
     if model.get_output_embeddings() is None:
         # A new score head is 0, and would give the decoder no gradient. So the hidden states serve as logits.

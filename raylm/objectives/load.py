@@ -57,7 +57,7 @@ Placed = TypeVar("Placed", bound=PlacedModel)
 
 @dataclass(slots=True)
 class FrozenModel:
-    """A model that is not trained. release: frees gathered weights; all ranks must call it after each use."""
+    """A model that isn't trained. All ranks must call `release` after each use to free the gathered weights."""
 
     module: LossModule
     release: Callable[[], None] = lambda: None

@@ -53,7 +53,7 @@ class PolicyGradientObjective:
     """
 
     def __init__(self, settings: PolicyGradientSettings, temperature: float) -> None:
-        """temperature: the sampling temperature of the rollouts, which also applies to the log-probabilities."""
+        """Takes the temperature that the rollouts were sampled at, and applies it to the log-probabilities."""
         self._settings = settings
         self._temperature = temperature
 

@@ -33,7 +33,7 @@ class SftObjective:
     def __call__(
         self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None
     ) -> Tensor:
-        """Returns the loss summed over a batch's labels, (1,). dtype: the matmul dtype."""
+        """Returns the loss summed over a batch's labels, (1,). The matmuls run in `dtype`."""
         smoothing = self._config.label_smoothing if model.training else 0.0
         self.losses = torch.empty(batch.loss_tokens, device=hidden.device)
         states, labels = select_labeled(hidden, batch)

@@ -100,13 +100,13 @@ class _LowRank(MatrixRule):
 
     @abstractmethod
     def _make_projection(self, gradient: Tensor, rank: int, projection_index: int) -> Tensor:
-        """Returns (…, short, rank), or (short, rank) for all matrices. projection_index: counted from 0."""
+        """Returns the projection with this 0-based index, (…, short, rank), or (short, rank) for all matrices."""
 
     @abstractmethod
     def _compute_full_update(
         self, group: dict[str, Any], gradient: Tensor, projected: Tensor, direction: Tensor, state: dict[str, Any]
     ) -> Tensor:
-        """Returns the update, (…, short, long). direction: Adam's update for the projected gradient."""
+        """Returns the full-size update, (…, short, long), given Adam's `direction` for the projected gradient."""
 
 
 class GaLore(_LowRank):

@@ -18,7 +18,7 @@ _PACKAGE = Path(__file__).parents[1]
 
 
 def render(template: str, /, **variables: object) -> str:
-    """Returns the HTML of a template. template: its path below raylm/, such as `ui/views/runs.html.jinja`."""
+    """Renders a template to HTML. Its path is relative to raylm/, such as `ui/views/runs.html.jinja`."""
     return _create_environment().get_template(template).render(variables)
 
 
@@ -54,7 +54,7 @@ def render_document(title: str, body: str, *, scripts: Sequence[str] = (), libra
 
 
 def write_report(folder: Path, title: str, body: str, *, has_charts: bool = False) -> Path:
-    """Writes a self-contained report.html and returns its path. body: a result of `render`."""
+    """Writes HTML from `render` to a self-contained report.html and returns the file's path."""
     scripts = ["pages/charts.js"] if has_charts else []
     library = read_chart_library() if has_charts else ""
     page = render_document(title, f"<main>\n{body}</main>", scripts=scripts, library=library, is_served=False)

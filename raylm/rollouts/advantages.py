@@ -29,7 +29,7 @@ def has_signal(rewards: np.ndarray) -> np.ndarray:
 
 
 def compute_advantages(rewards: np.ndarray, estimator: str) -> np.ndarray:
-    """Returns the advantages. estimator: see `ObjectiveConfig.advantages`. Rollouts without a reward get 0."""
+    """Returns the advantages, using an estimator from `ObjectiveConfig.advantages`. Unscored rollouts get 0."""
     is_scored = np.isfinite(rewards)
     counts = is_scored.sum(1, keepdims=True)
     values = np.where(is_scored, rewards, 0.0)

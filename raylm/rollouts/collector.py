@@ -264,7 +264,7 @@ class RolloutCollector:
     def _generate_and_score(
         self, prompts: Sequence[Prompt], keys: Sequence[str], weights: PolicyWeights, number: int
     ) -> list[_ScoredGroup]:
-        """Returns the scored rollouts for prompts of a generation batch. keys: see RolloutRequest."""
+        """Generates and scores rollouts for prompts in a generation batch, with one `RolloutRequest.key` per prompt."""
         digest = hashlib.blake2b(repr(([prompt.row for prompt in prompts], keys)).encode(), digest_size=8).hexdigest()
         with self._measure("generation"):
             groups = self._generate(prompts, keys, weights, self._folder / f"partial-{number:06d}-{digest}.jsonl")

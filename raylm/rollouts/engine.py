@@ -96,7 +96,7 @@ class Rollout(NamedTuple):
 
 
 class PolicyWeights(NamedTuple):
-    """The weights after a step. folder: a checkpoint, named so that newer ones sort last."""
+    """The checkpoint with the policy's weights after a step. Folders are named so that the newest sorts last."""
 
     step: int
     folder: Path
@@ -166,7 +166,7 @@ class EnginePool:
     """Distributes work to the engines of a run."""
 
     def __init__(self, actors: "Sequence[ActorHandle]") -> None:
-        """actors: RolloutEngine handles."""
+        """Takes handles to RolloutEngine actors."""
         self._actors = actors
 
     def close(self) -> None:
@@ -224,7 +224,12 @@ class RolloutEngine:
     """A vLLM engine that starts with the weights of the base model. Runs in a Ray actor."""
 
     def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
-        """gpu_fraction, run_dir: see `start_engines`. gpu_fraction is None without a GPU."""
+        """Loads the tokenizer and sets up logging, without starting vLLM yet.
+
+        Args:
+            gpu_fraction: The engine's share of a GPU. Below 1 if it's colocated with a worker, and None on CPUs.
+            run_dir: The run directory where warnings are logged.
+        """
         from raylm.objectives.load import locate_tokenizer
 
         log_actor_to_events(run_dir, "engine")

@@ -69,7 +69,7 @@ class FunctionScorer:
         self._names = None if has_kwargs else {parameter.name for parameter in parameters}
 
     def score(self, group: RolloutGroup, state: TrainerState | None = None) -> list[Score]:
-        """Returns a score for each of a prompt's completions. state: None outside training."""
+        """Returns a score for each of a prompt's completions. Outside training, `state` is None."""
         count = len(group.completions)
         try:
             values = self._call(group, state)
@@ -181,7 +181,7 @@ class ScorerPool:
     def score(
         self, groups: Sequence[RolloutGroup], state: TrainerState | None, on_call: Callable[[], None]
     ) -> list[list[Score]]:
-        """Returns the result of FunctionScorer.score for each group. on_call: called after each group."""
+        """Returns each group's scores from `FunctionScorer.score`, calling `on_call` whenever a group finishes."""
         import ray
 
         with self._lock:
@@ -265,7 +265,12 @@ class CombinedRewards:
     def __init__(
         self, config: RolloutConfig, markers: Sequence[ReasoningMarkers] = (), *, run_dir: Path | None = None
     ) -> None:
-        """markers: the policy's thinking markers (data/templates/reasoning.py). run_dir: where warnings go."""
+        """Creates a scorer pool for each reward source.
+
+        Args:
+            markers: The policy's thinking markers (see data/templates/reasoning.py).
+            run_dir: The run directory where warnings are logged.
+        """
         self._config = config
         self._scorers = [ScorerPool(source, config.reward_timeout_s, markers, run_dir) for source in config.rewards]
         self._agent_setting = "rollout.agent" if config.agent else "rollout.environment"

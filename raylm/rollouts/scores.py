@@ -113,7 +113,7 @@ class UnscoredLimit:
     """Stops a run in which too many rollouts have no reward."""
 
     def __init__(self, max_ratio: float, *, needs_rewards: bool) -> None:
-        """max_ratio: `rollout.max_unscored_ratio`. needs_rewards: if false, only errors count."""
+        """Takes `rollout.max_unscored_ratio` as the limit. Without `needs_rewards`, only errors count toward it."""
         self._max_ratio = max_ratio
         self._needs_rewards = needs_rewards
         self._ratios: dict[int, float] = {}

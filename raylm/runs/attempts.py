@@ -153,5 +153,5 @@ def describe_changes(before: Attempt, now: Attempt) -> list[str]:
 
 
 def describe_code_changes(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
-    """Returns one sentence for each setting whose code has changed. before, now: see `Attempt.code`."""
+    """Compares two `Attempt.code` mappings and returns a sentence for each setting whose code has changed."""
     return [f"the code of {setting} has changed" for setting in before if before[setting] != now.get(setting)]

@@ -58,7 +58,7 @@ _MAX_VALUE_CHARS = 200
 
 
 def list_changes(before: Mapping[str, object], now: Mapping[str, object], ignored: Collection[str] = ()) -> list[str]:
-    """Returns a clause with both values for each setting that differs. ignored: patterns for `matches`."""
+    """Describes each changed setting with its old and new values, skipping the `ignored` patterns (see `matches`)."""
     old = flatten(before, keep_empty=True)
     new = flatten(now, keep_empty=True)
     changed = [key for key in old | new if key not in old or key not in new or old[key] != new[key]]

@@ -35,7 +35,7 @@ class Interruption:
 
 
 def find_stop_reason(run_dir: Path, deadline: float | None) -> str | None:
-    """Returns why a run should stop now, or None. deadline: Unix time."""
+    """Returns why a run should stop now, or None. The deadline is a Unix timestamp."""
     if (run_dir / STOP_FILE).exists():
         return REQUESTED
     return TIME_LIMIT if deadline is not None and time.time() >= deadline else None

@@ -186,7 +186,11 @@ def _fingerprint_code(names: Sequence[str]) -> str:
 
 
 def digest_rewards(sources: Sequence[RewardConfig], weights: Literal["all", "sample"] = "sample") -> str:
-    """Returns a digest of the code of reward functions and the content of reward models. weights: see `Model`."""
+    """Returns a digest of the reward functions' code and the reward models' content.
+
+    Args:
+        weights: Whether to hash each model's weights in full or only one row per tensor (see `Model`).
+    """
     functions = [source.path for source in sources if source.is_function]
     code = fingerprint_content(Code(functions)) if functions else ""
     models = [

@@ -163,7 +163,11 @@ class EventsWriter:
         self.write_message(phase=phase, **details)
 
     def write_start(self, start_time: float) -> None:
-        """Appends an attempt's first phase, which began before the run directory was opened. start_time: Unix time."""
+        """Appends an attempt's first phase, which began before the run directory was opened.
+
+        Args:
+            start_time: When the attempt began, as a Unix timestamp.
+        """
         self.write(Phase.STARTING, time=round(start_time, 3))
 
     def write_message(self, **details: JsonValue) -> None:

@@ -163,7 +163,7 @@ class RunProgress:
     """Reads the progress of a run from its files."""
 
     def __init__(self, run_dir: Path, *, trial: int | None = None) -> None:
-        """trial: the run's number in a sweep, which logs only its warnings."""
+        """Starts following a run. For a sweep's trial, pass its number as `trial` to log only its warnings."""
         self._is_trial = trial is not None
         self._events = JsonlTail(run_dir / EVENTS_FILE, from_start=False)
         self._metrics = JsonlTail(run_dir / METRICS_FILE, from_start=False)

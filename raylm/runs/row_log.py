@@ -127,7 +127,7 @@ def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
 
 
 def format_row_names(run: RunDir, rows: np.ndarray) -> list[str]:
-    """Returns row names such as `data.jsonl:57`, adding the folder only if file names collide. rows: ROW."""
+    """Returns names such as `data.jsonl:57` for a ROW array, adding the folder only if file names collide."""
     paths = list_row_files(run)
     names = [path.rpartition("/")[2] for path in paths]
     names = [name if names.count(name) == 1 else path for name, path in zip(names, paths, strict=True)]
@@ -135,5 +135,5 @@ def format_row_names(run: RunDir, rows: np.ndarray) -> list[str]:
 
 
 def get_row_numbers(rows: np.ndarray) -> np.ndarray:
-    """Returns line numbers, or 1-based row numbers if the file has at most one line. rows: ROW."""
+    """Returns the line numbers in a ROW array, or 1-based row numbers if the file has at most one line."""
     return np.maximum(rows["line"], rows["index"] + 1)

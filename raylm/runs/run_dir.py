@@ -154,7 +154,11 @@ class RunDir:
         return config.model_copy(update={"data": config.data.model_copy(update=sources)})
 
     def read_config(self) -> TrainConfig:
-        """Returns the run's settings, with the rows that it held out as `data.eval`. Raises ConfigError."""
+        """Returns the run's settings, with the rows that it held out as `data.eval`.
+
+        Raises:
+            ConfigError: The run's config.yaml is missing, unreadable or invalid.
+        """
         config = self.find_copies(load_config(TrainConfig, self.path / CONFIG_FILE, is_stored=True))
         held_out = self.store / HELD_OUT_FILE
         if config.data.eval or not held_out.is_file():

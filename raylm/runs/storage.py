@@ -62,7 +62,7 @@ def is_working_copy(folder: Path) -> bool:
 
 
 def restore_history(run: RunDir, names: Collection[str] = HISTORY_NAMES) -> None:
-    """Replaces the working copy with the stored history. Raises StorageError."""
+    """Replaces the working copy with the stored history. Raises StorageError if the remote files can't be read."""
     store = run.store
     if not isinstance(store, RemotePath):
         return

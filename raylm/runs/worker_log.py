@@ -60,7 +60,7 @@ def set_up_worker_logging() -> None:
 
 
 def log_actor_to_events(run_dir: Path, actor: str) -> None:
-    """Appends the warnings of raylm to events.jsonl until this process ends. actor: its name in messages."""
+    """Appends raylm's warnings to events.jsonl, labeled with the actor's name, until this process ends."""
     handler = _EventsHandler(run_dir, 0, make_job_paths_relative(actor))
     handler.setLevel(logging.WARNING)
     logging.getLogger("raylm").addHandler(handler)
@@ -70,7 +70,7 @@ class WorkerLog:
     """Logs worker records on the driver, deduplicating warnings across ranks and actors."""
 
     def __init__(self, prefix: str = "") -> None:
-        """prefix: text before each message, such as `trial 3: `."""
+        """Takes a prefix to put before each message, such as `trial 3: `."""
         self._prefix = prefix
         self._first_writer: dict[str, int | str] = {}
 

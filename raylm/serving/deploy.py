@@ -85,7 +85,12 @@ def deploy_app(config: ServeConfig) -> Deployment:
 
 
 def plan_deployment(config: ServeConfig) -> ServePlan:
-    """Returns the plan that `deploy_app` would run, without starting anything. Raises RaylmError."""
+    """Returns the plan that `deploy_app` would run, without starting anything.
+
+    Raises:
+        RaylmError: The cluster is unreachable, `plan_server` rejects the configuration, or the plan conflicts with the
+            running version or another application.
+    """
     with _connect_to_cluster(config.cluster_address):
         return _plan_next_version(config, read_running_plans(config.app_name))
 

@@ -249,7 +249,7 @@ def _plan_model(
     *,
     is_alone: bool,
 ) -> PlannedModel:
-    """Checks and plans one model. admission: for its replicas; None behind a gateway."""
+    """Checks and plans one model. Its replicas enforce `admission`, which is None if they're behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
     folder = resolve_model_folder(entry.model)
     check_hub_weights(folder, entry.engine)

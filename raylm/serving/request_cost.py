@@ -243,7 +243,11 @@ def _walk_objects(root: object, *, parse_text: bool = False) -> Iterator[dict[st
 
 
 def _walk(root: object, *, parse_text: bool = False) -> Iterator[object]:
-    """Yields all nested values, with models as dicts. parse_text: also look inside JSON text, as a schema can be."""
+    """Yields all nested values, with pydantic models as dicts.
+
+    Args:
+        parse_text: Whether to look inside JSON strings too, since a schema can be sent as a string.
+    """
     pending = [root]
     while pending:
         value = pending.pop()

@@ -138,7 +138,7 @@ def _add_key_from_environment(plan: ServePlan, target: DeploymentTarget) -> Serv
 def _assemble_plan(
     deployments: Mapping[str, "DeploymentStatusOverview"], read: Callable[[str], ServePlan]
 ) -> ServePlan:
-    """Returns the plan of an application. read: returns the plan of the deployment with this name."""
+    """Assembles an application's plan, calling `read` with each deployment's name to get its part."""
     if GATEWAY_DEPLOYMENT not in deployments:
         return read(DIRECT_DEPLOYMENT)
     plan = read(GATEWAY_DEPLOYMENT)

@@ -84,7 +84,12 @@ class Endpoint(ReadableResult):
 
 
 def plan_endpoint(config: ServeConfig) -> ServePlan:
-    """Returns the plan that `run_server` would run, without starting anything. Raises RaylmError."""
+    """Returns the plan that `run_server` would run, without starting anything.
+
+    Raises:
+        RaylmError: The cluster is unreachable, `plan_server` rejects the configuration, or a running application has
+            the same name or conflicts with the plan.
+    """
     address = config.cluster_address
     if is_local(address):
         return plan_server(config)

@@ -115,7 +115,7 @@ def _list_lost_names(old: PlannedModel, plan: ServePlan) -> list[str]:
 def _compare_settings(
     old: ModelArgs, new: ModelArgs, fields: Collection[str], dropped: Collection[str], entry: str = ""
 ) -> Iterator[_UpgradeLoss]:
-    """Yields a loss for each omitted setting that isn't in `dropped`. entry: see `_describe_loss`."""
+    """Yields a loss for each omitted setting that isn't in `dropped`. See `_describe_loss` for `entry`."""
     kept = new
     for key, value in _find_omitted(old, new, fields):
         if key in dropped or key.partition(".")[0] in dropped:
@@ -157,7 +157,11 @@ def _fill_omitted(old: dict[str, object], new: dict[str, object]) -> dict[str, o
 
 
 def _describe_loss(subject: str, key: str, value: object, entry: str = "", *, setting: str = "") -> _UpgradeLoss:
-    """entry: the model's name if it's an entry of `models`, whose settings only a YAML file can change."""
+    """Describes something an upgrade would drop, and how to keep it.
+
+    Args:
+        entry: The model's name if it's listed under `models`, where settings can only be changed in a YAML file.
+    """
     shown = hide_secrets(value)
     note = "" if shown == value else " (with the URI's original query and password)"
     if entry:

@@ -89,7 +89,7 @@ def _make_sort_key(result: Verification) -> tuple[bool, bool, float]:
 
 
 def _compare_model(client: ApiClient, card: ModelCard, probe: Probe) -> Comparison:
-    """Compares one model of a server. card: its entry in the list of models."""
+    """Compares a served model's log-probabilities and tokenization with the trainer's probe."""
     if reason := probe.explain_unusable():
         return Comparison("cannot tell", None, reason)
     max_model_len = card.max_model_len or 2**31

@@ -20,7 +20,7 @@ def get_user_cache(kind: str = "models") -> Path:
 
 
 def is_lfs_pointer(start: bytes) -> bool:
-    """Returns whether a file is a Git LFS pointer. start: its first bytes, at least as many as LFS_START has."""
+    """Returns whether a file's first bytes mark it as a Git LFS pointer. Pass at least `len(LFS_START)` bytes."""
     return start.startswith(LFS_START)
 
 

@@ -79,7 +79,11 @@ def with_key(path: str, key: str) -> str:
 
 
 def resolve_filesystem(path: str) -> "tuple[FileSystem, str]":
-    """Returns a URL's Arrow file system, and the path in it. Raises DataError."""
+    """Returns a URL's Arrow file system, and the path within it.
+
+    Raises:
+        DataError: The URL contains a password or was saved without its query, or Arrow can't open the file system.
+    """
     from pyarrow import fs
 
     check_url(path)

@@ -57,7 +57,11 @@ def get_commit(url: str) -> str | None:
 
 
 def list_hub_files(repository: str, revision: str | None) -> dict[str, str]:
-    """Returns the pinned URL of each file by its path in the repository, sorted. Raises ConnectionError."""
+    """Maps each file's path in the repository to its pinned URL, sorted by path.
+
+    Raises:
+        ConnectionError: The name has no owner, or the repository or revision can't be found or accessed.
+    """
     if "/" not in repository:
         raise ConnectionError("the name needs its owner, as in hf://ORG/NAME")
     with _as_connection_error():
@@ -67,7 +71,12 @@ def list_hub_files(repository: str, revision: str | None) -> dict[str, str]:
 
 
 def find_hub_entry(url: str) -> "RepoFile":
-    """Returns a file's entry in its commit's listing, with its size and hash. Raises OSError."""
+    """Returns a file's entry in its commit's listing, with its size and hash.
+
+    Raises:
+        FileNotFoundError: The commit has no such file.
+        ConnectionError: The listing isn't cached and can't be downloaded.
+    """
     repository, name = split_hub_url(url)
     entries = _list_commit(repository, get_commit(url), _get_cache())
     if name not in entries:  # a row can name any image
@@ -111,7 +120,11 @@ def prepare_dataset(paths: Sequence[str]) -> None:
 
 
 def download_small_parquet(paths: Iterable[str]) -> None:
-    """Downloads all of a dataset's Parquet files from the Hub, or none if they're too large. Raises DataError."""
+    """Downloads all of a dataset's Parquet files from the Hub, or none if they're too large.
+
+    Raises:
+        DataError: A download fails.
+    """
     missing = _measure_missing(filter(_is_parquet, paths))
     # Tokens and checkpoints often go to the same disk.
     if missing and sum(missing.values()) <= min(_MAX_PARQUET_BYTES, _measure_free_bytes() // 2):
@@ -119,7 +132,11 @@ def download_small_parquet(paths: Iterable[str]) -> None:
 
 
 def download_files(urls: Iterable[str]) -> None:
-    """Downloads the files of one dataset that this node's cache lacks. Raises DataError."""
+    """Downloads any of a dataset's files that aren't in this node's cache yet.
+
+    Raises:
+        DataError: The files won't fit on disk, or a download fails.
+    """
     missing = _measure_missing(urls)
     _announce_download(missing)
     try:

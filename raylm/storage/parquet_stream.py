@@ -25,7 +25,12 @@ _MAX_BLOCK_BYTES = 16 * 2**20
 
 @dataclass(frozen=True, slots=True)
 class _Layout:
-    """borders: the offset of each block, and then of the tail. tail: the end of the file, including the footer."""
+    """How a Parquet file is divided into blocks for reading.
+
+    Attributes:
+        borders: Each block's byte offset, followed by the tail's offset.
+        tail: The end of the file, including the footer.
+    """
 
     borders: list[int]
     tail: bytes

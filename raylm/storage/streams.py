@@ -25,7 +25,12 @@ _WEB_SILENCE_S = 60
 
 
 def open_object(path: str) -> "RawIOBase | NativeFile":
-    """Opens a local file, an object, a Hub file or a web file for reading, unbuffered. Raises OSError and DataError."""
+    """Opens a file on disk, in object storage, on the Hub or on the web for unbuffered reading.
+
+    Raises:
+        OSError: The file is missing or can't be accessed.
+        DataError: The URL contains a password or was saved without its query, or a Hub download won't fit on disk.
+    """
     if not get_scheme(path):
         return open(path, "rb", buffering=0)
     if get_scheme(path) == HUB_SCHEME:

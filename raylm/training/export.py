@@ -262,7 +262,7 @@ class _Progress:
 def _export_model(
     config: TrainConfig, run: RunDir, model: nn.Module, meta: CheckpointMeta, state: State
 ) -> ExportResult:
-    """Writes a model, and its adapter if the method has one. state: has weights that replace the model's."""
+    """Exports the model with the weights in `state`, along with its adapter if the method trains one."""
     last_step = find_newest_step(run.checkpoints)
     uses_fallback = any(attempt.uses_fallback_template for attempt in meta.attempts)
     tokenizer, end_tokens = prepare_export_tokenizer(config, uses_fallback=uses_fallback)

@@ -21,7 +21,11 @@ Report = Callable[[dict[str, float], AnyPath | None], None]
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """Resources of the workers. num_workers: a number, or the minimum and maximum of an elastic run."""
+    """The resources that a run's workers use.
+
+    Attributes:
+        num_workers: A fixed count, or (minimum, maximum) for an elastic run.
+    """
 
     num_workers: int | tuple[int, int] = 1
     cpus_per_worker: int = 1

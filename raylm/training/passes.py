@@ -106,7 +106,7 @@ def estimate_passes(table: TokenTable, order: BatchOrder, options: PassOptions) 
 
 
 def warn_about_idle_workers(config: TrainConfig, table: TokenTable, order: BatchOrder) -> None:
-    """Warns if the steps are too small to keep the workers busy. table: the first window, or a sample."""
+    """Warns if the steps are too small to keep the workers busy, judging by the first window or a sample of rows."""
     group_size = config.training.sequence_parallel_size
     if config.objective.is_online or config.cluster.max_workers == group_size:
         return

@@ -149,7 +149,7 @@ def _open_work_folder(run: RunDir) -> Iterator[Path]:
 
 
 def _read_step(run_dir: AnyPath, step: int) -> dict[str, float]:
-    """Returns the metrics of a step that are compared. Raises RunDirError."""
+    """Returns the step's metrics that a replay compares. Raises RunDirError if the step wasn't logged."""
     lines = {line["step"]: line for line in read_metrics(run_dir) if "train/loss" in line}
     if step not in lines:
         near = sorted(lines, key=lambda logged: abs(logged - step))[:2]

@@ -156,7 +156,7 @@ def report_finished_run(run: RunDir) -> TrainResult:
 
 
 def write_end_event(run: RunDir, result: WorkerResult, *, model: str | None = None) -> None:
-    """Writes the last event of an attempt. model: where it has exported its model."""
+    """Writes an attempt's final event, including the exported model's location if there is one."""
     events = EventsWriter(run.path)
     num_attempts = len(read_attempts(run.path))
     if result.stopped:

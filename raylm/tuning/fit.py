@@ -18,7 +18,11 @@ def find_trial_machines(config: TrainConfig, resources: Resources) -> Machines:
 
 
 def fit_sample(configs: TrialConfigs, machines: Machines, settings: Settings, data: PreparedData) -> None:
-    """Chooses the workers for the trials that are like this one. Raises DoesNotFitError."""
+    """Checks that a trial fits in memory, and chooses the worker count for similar trials if it's `auto`.
+
+    Raises:
+        DoesNotFitError: The weights, gradients and optimizer state alone are too large.
+    """
     config = data.config
     is_auto = configs.has_auto_workers(settings) and machines.gpu is not None
     if is_auto:

@@ -56,7 +56,14 @@ class SweepOutline:
 
 
 def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
-    """Checks a sweep and its data without starting it. source: the config file, for errors. Raises RaylmError."""
+    """Checks a sweep and its data without starting it.
+
+    Args:
+        source: The config file to name in error messages.
+
+    Raises:
+        RaylmError: The output folder is already in use, or the settings, model or data fail a check.
+    """
     sweep_dir = _locate_new_sweep(config)
     configs, samples = _check(config, sweep_dir, source)
     from raylm.tuning.datasets import SweepData
@@ -90,7 +97,11 @@ def run_sweep(config: SweepConfig, source: str = "") -> SweepResult:
 
 @contextmanager
 def copy_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> Iterator[SweepConfig]:
-    """Yields the configuration of a new sweep with copies of its objects, which all trials read. Raises RaylmError."""
+    """Copies a new sweep's in-memory datasets into its folder, and yields a config that points all trials to them.
+
+    Raises:
+        RaylmError: The output folder is already in use, the settings fail a check, or a dataset can't be copied.
+    """
     config = loaded.config
     if not loaded.objects:
         yield config
@@ -140,7 +151,11 @@ def has_started(config: SweepConfig) -> bool:
 
 
 def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult:
-    """Resumes the sweep in `output`, which must have been started with these settings. Raises RaylmError."""
+    """Resumes the sweep in `output`, which must have been started with these settings.
+
+    Raises:
+        RaylmError: The folder has no sweep, the sweep is still running, or the settings differ or fail a check.
+    """
     folder, original = _open_sweep(config.output)
     changes = {"base": read_base(config), "metric": config.metric or original.metric}  # the first start chose one
     return _resume(folder, original, config.model_copy(update=changes), retry_failed=retry_failed)

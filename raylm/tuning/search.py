@@ -28,7 +28,12 @@ _NUM_PREVIEWED = 8
 
 
 def build_searcher(configs: TrialConfigs, earlier: Mapping[int, Trial]) -> Searcher:
-    """Returns a new searcher. raylm's own begin with the earlier trials' settings. Raises ConfigError."""
+    """Returns a new searcher. Built-in searchers begin with the earlier trials' settings.
+
+    Raises:
+        ConfigError: The grid is too large, or a custom searcher doesn't suit the sweep, can't be copied, or wasn't
+            passed again on resume.
+    """
     config = configs.config
     optuna.logging.set_verbosity(optuna.logging.ERROR)
     if isinstance(config.search, TuneObject):

@@ -103,7 +103,7 @@ def _read_width(model: str, revision: str | None) -> int | None:
 
 
 def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, edges: bool = False) -> Settings:
-    """Returns a random point. edges: only uses the ends of ranges."""
+    """Returns a random point in the search space. With `edges`, ranges are sampled only at their endpoints."""
 
     def choose(key: str, dimension: DimensionConfig) -> JsonValue:
         if dimension.choice is not None:

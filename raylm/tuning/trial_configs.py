@@ -54,7 +54,11 @@ def inline_base(config: SweepConfig) -> SweepConfig:
 
 
 def read_base(config: SweepConfig) -> dict[str, Any]:
-    """Returns the settings in a sweep's `base`. Raises ConfigError."""
+    """Returns the settings in a sweep's `base`.
+
+    Raises:
+        ConfigError: The base file can't be read or parsed, or the settings were written for another tool.
+    """
     if isinstance(config.base, str):
         base: dict[str, Any] = read_scalars(read_yaml(Path(config.base)), {Any})
         where = config.base
@@ -140,7 +144,11 @@ class TrialConfigs:
             raise ConfigError(where, error.problem, error.remedy, faults=error.faults) from None
 
     def build(self, number: int, settings: Mapping[str, Any]) -> TrainConfig:
-        """Returns the complete configuration of a trial. Raises ConfigError."""
+        """Returns a trial's complete configuration.
+
+        Raises:
+            ConfigError: The settings are invalid, conflict with the sweep's resources, or ask for elastic training.
+        """
         settings = attach_objects(dict(settings), self.config)  # trial.json has only their names
         merged = self.merge(settings)
         resources = self.config.resources

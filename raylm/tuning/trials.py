@@ -96,7 +96,7 @@ def locate_trial(sweep_dir: Path, number: int) -> Path:
 
 
 def write_trial(sweep_dir: Path, trial: Trial) -> None:
-    """Writes trial.json, and creates the run directory if necessary. Raises RunDirError."""
+    """Writes trial.json, creating the run directory if needed. Raises RunDirError if either can't be written."""
     folder = locate_trial(sweep_dir, trial.number)
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -121,7 +121,11 @@ def read_trial(folder: Path) -> Trial:
 
 
 def read_trials(sweep_dir: Path) -> dict[int, Trial]:
-    """Returns a sweep's trials by number. Raises RunDirError."""
+    """Returns a sweep's trials by number.
+
+    Raises:
+        RunDirError: A trial.json is missing, damaged or in an incompatible format.
+    """
     folders = sorted({file.parent for name in (TRIAL_FILE, CONFIG_FILE) for file in sweep_dir.glob(f"trials/*/{name}")})
     return {int(folder.name): read_trial(folder) for folder in folders if folder.name.isdecimal()}
 
@@ -140,7 +144,7 @@ def find_best(trials: Iterable[Trial], mode: str) -> tuple[Trial, TrialReport] |
 
 
 def describe_states(states: Collection[str]) -> str:
-    """Returns counts such as `3 finished, 1 failed`. states: each trial's state, or each state's count."""
+    """Returns counts such as `3 finished, 1 failed`, given one state per trial or a mapping of states to counts."""
     return ", ".join(f"{count} {state}" for state, count in Counter(states).items())
 
 

@@ -23,7 +23,11 @@ _UNSUPPORTED = {
 
 
 def build_scheduler(configs: TrialConfigs) -> TrialScheduler:
-    """Returns a new scheduler with the sweep's metric and mode. Raises ConfigError."""
+    """Returns a new scheduler with the sweep's metric and mode.
+
+    Raises:
+        ConfigError: A custom scheduler doesn't suit the sweep, can't be copied, or wasn't passed again on resume.
+    """
     config = configs.config.scheduler
     if isinstance(config, TuneObject):
         scheduler = copy_tune_object("scheduler", config, configs)

@@ -26,7 +26,7 @@ def add_error_handlers(app: FastAPI) -> None:
 def make_error_response(
     status: int, message: str, *, param: str | None = None, headers: Mapping[str, str] | None = None
 ) -> Response:
-    """Returns a response with OpenAI's error object. param: the field of the request that is wrong."""
+    """Returns an OpenAI-compatible error response. `param` names the invalid request field."""
     error_type = "server_error" if status >= 500 else "invalid_request_error"
     return Response(make_error_body(message, error_type, status, param), status, headers, "application/json")
 

@@ -47,7 +47,7 @@ def _list_search_folders() -> list[Path]:
 
 
 def _find_imported_files(file: Path, folders: list[Path]) -> Iterator[Path]:
-    """Yields the files of the user that a Python file imports. folders: in which absolute imports are searched."""
+    """Yields the user's own files that a Python file imports, searching `folders` for absolute imports."""
     try:
         tree = ast.parse(file.read_bytes())
     except (SyntaxError, ValueError):  # another language; an error in Python is reported when the file is loaded

@@ -20,7 +20,11 @@ _SHORT_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm")
 
 
 def bind_port(host: str, port: int) -> socket.socket:
-    """Returns a socket that is bound to host:port, and does not listen yet. Raises ServingError."""
+    """Returns a socket that's bound to host:port but not yet listening.
+
+    Raises:
+        ServingError: The address can't be bound, for example because the port is in use.
+    """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -96,7 +96,7 @@ class _StepTree:
     """
 
     def __init__(self, examples: Sequence[Example], sizes: np.ndarray, costs: np.ndarray, options: PassOptions) -> None:
-        """sizes, costs: (n,) of each example without sharing."""
+        """Sorts the examples by prefix. Their `sizes` and `costs`, both (n,), are measured without prefix sharing."""
         order, shared = map(np.array, zip(*sort_by_prefix([example.sequences[0] for example in examples]), strict=True))
         within = np.zeros(len(order), np.int64)  # the prefix that both sides of a pair share
         if len(examples[0].sequences) == 2:

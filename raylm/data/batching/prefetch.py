@@ -41,7 +41,7 @@ class BatchReader:
     """Reads the tokens and images of micro-batches."""
 
     def __init__(self, model_config: ModelConfig) -> None:
-        """model_config: the model, whose processor is loaded for the first image."""
+        """Defers loading the model's processor until the first image."""
         self._model_config = model_config
         self._tokens_lock = threading.Lock()
 

@@ -97,11 +97,19 @@ class StepReader:
         return order.has_step(step, self.find_start(step).epoch)
 
     def get_table(self, step: int) -> TokenTable:
-        """Returns all sequences of the window in which a step begins. Raises DataError."""
+        """Returns all sequences of the window in which a step begins.
+
+        Raises:
+            DataError: One of the step's windows can't be read or used.
+        """
         return self._find_windows(step)[0].table
 
     def get_step(self, step: int) -> StepRows:
-        """Returns a step's rows. step: counted from 0. Raises DataError if one of its windows can't be used."""
+        """Returns a step's rows. Steps are counted from 0.
+
+        Raises:
+            DataError: One of the step's windows can't be read or used.
+        """
         windows = self._find_windows(step)
         first = step * self.order.global_batch_size
         parts = [placed.get_rows(first, first + self.order.global_batch_size) for placed in windows]

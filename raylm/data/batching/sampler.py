@@ -83,7 +83,7 @@ class BatchOrder:
 
 
 def count_epoch_examples(counts: list[int], weights: SourceWeights, epoch: int) -> int:
-    """Returns the length of `list_examples` without the window itself. counts: see `TokenTable.count_examples`."""
+    """Returns the length of `list_examples` from each dataset's example count, without loading the window."""
     return sum(
         int(weights.by_source[source]) * count + len(_find_extras(weights, source, count, epoch))
         for source, count in enumerate(counts)

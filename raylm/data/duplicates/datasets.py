@@ -114,7 +114,12 @@ class DatasetTexts:
         return self.files[key >> 32]
 
     def sign(self, shared: SharedText) -> SignedRows:
-        """Returns the signatures of all rows. Raises ClusterError."""
+        """Returns the signatures of all rows.
+
+        Raises:
+            DataError: A file can't be read.
+            ClusterError: The data is large enough to need Ray, and Ray can't be started or reached.
+        """
         rows = np.concatenate([np.zeros(0, _SIGNED), *self._sign_pieces(shared)])
         order = np.argsort(rows["key"])
         order = order[~np.isin(rows["digest"][order], self._excluded)]
@@ -155,7 +160,7 @@ class DatasetTexts:
 def _sign_piece(
     piece: DataPiece, table: pa.Table, file: SourceFile, role_map: Mapping[str, str], shared: SharedText
 ) -> np.ndarray:
-    """Returns (rows,) _SIGNED. table: rows of the piece, as RAW_SCHEMA."""
+    """Computes signatures for a piece's RAW_SCHEMA table, and returns them as a (rows,) _SIGNED array."""
     raw_rows = _list_raw_rows(table)
     texts = {raw.index: text for raw in raw_rows if (text := read_row_text(raw, file, role_map))}
     rows = np.empty(len(texts), _SIGNED)

@@ -59,7 +59,7 @@ class NearDuplicates:
 
 
 def describe_count(count: int | None, num_rows: int, original: str, problem: str) -> str:
-    """Returns a sentence about NearDuplicates. original: what the rows repeat, such as `a training row`."""
+    """Describes how many rows nearly repeat `original` (such as "a training row"), or why they weren't checked."""
     if problem:
         return f"not checked for near duplicates of {original}: {problem}"
     verb = "repeats" if count == 1 else "repeat"
@@ -99,7 +99,7 @@ class DuplicateSearch:
         return NearDuplicates(len(matches), signed.keys[duplicates].tolist(), examples)
 
     def find(self, rows: Sequence[ComparedRow], keys: np.ndarray | None = None) -> NearDuplicates:
-        """Returns the `rows` that nearly repeat a training row. keys: the training rows to search (default: all)."""
+        """Returns the `rows` that nearly repeat a training row. Pass `keys` to search only some training rows."""
         if not rows or not self._kinds:
             return NearDuplicates(problem="there are no rows to compare.")
         if not {row.text.is_tokens for row in rows} <= self._kinds:

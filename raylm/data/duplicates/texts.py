@@ -47,7 +47,12 @@ class RowText:
 
 @dataclass(frozen=True, slots=True)
 class ComparedRow:
-    """A row or a question. id: its number in the results of a search. where: its position, for messages."""
+    """A row or question to check for near duplicates.
+
+    Attributes:
+        id: The number that identifies it in search results.
+        where: Its position, as shown in messages.
+    """
 
     id: int
     where: str
@@ -67,7 +72,7 @@ def read_row_text(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) ->
 
 
 def read_compared_row(number: int, raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> ComparedRow | None:
-    """Returns `read_row_text` with the position of the row. number: its id."""
+    """Returns a row's text and position with `number` as its ID, or None if it has no text to compare."""
     text = read_row_text(raw, file, role_map)
     return ComparedRow(number, format_position(file.path, raw.index, raw.line), text) if text else None
 

@@ -67,7 +67,12 @@ class SharedText:
 
 @dataclass(frozen=True, slots=True)
 class RowHashes:
-    """Words or shingles of several rows. values: uint64, one row after the other. counts: (rows,) int64."""
+    """The hashed words or shingles of several rows.
+
+    Attributes:
+        values: All rows' uint64 hashes, concatenated.
+        counts: (rows,) int64, the number of hashes in each row.
+    """
 
     values: np.ndarray
     counts: np.ndarray
@@ -78,7 +83,7 @@ class RowHashes:
         return np.repeat(np.arange(len(self.counts)), self.counts)
 
     def count(self, is_selected: np.ndarray) -> np.ndarray:
-        """Returns the number of selected values in each row. is_selected: bool for each value."""
+        """Counts the selected values in each row, given a boolean mask over `values`."""
         return np.bincount(self.rows[is_selected], minlength=len(self.counts))
 
 

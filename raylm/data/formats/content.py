@@ -123,7 +123,7 @@ class ColumnName:
 
 @dataclass(frozen=True, slots=True)
 class UsedTexts:
-    """The texts of a row that reach the model. is_plain: the row is a plain text, which is in both lists."""
+    """The texts in a row that reach the model. A plain-text row (`is_plain`) appears in both lists."""
 
     prompt: Sequence[str]
     completions: Sequence[str]

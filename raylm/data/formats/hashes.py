@@ -28,7 +28,7 @@ class SplitHashes(NamedTuple):
 
 
 def hash_row(row: ParsedRow, images: Sequence[str] = ()) -> SplitHashes:
-    """Returns a row's hashes. images: the digest of each of its images."""
+    """Returns a row's hashes, which also cover the image digests in `images`."""
     return hash_conversation(*_split_row(row), images)
 
 

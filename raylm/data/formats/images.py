@@ -198,7 +198,7 @@ def get_placeholder_token(processor: "ProcessorMixin") -> str:
 
 
 def locate_image(reference: str, dataset: str) -> str:
-    """Returns the absolute path or the URL of an image. dataset: path or URL of the dataset file."""
+    """Returns an image's absolute path or URL. Relative paths start from the `dataset` file's folder."""
     if reference.startswith("data:") or get_scheme(reference):
         return reference
     if get_scheme(dataset):
@@ -255,7 +255,11 @@ def load_image(pinned_location: str) -> "Image.Image":
 
 
 def load_message_images(messages: Sequence[Mapping[str, Any]], dataset: str) -> list["Image.Image"]:
-    """Returns the images of messages (PIL, RGB). dataset: path of the dataset file. Raises RowProblem."""
+    """Loads the messages' images as RGB. Relative paths start from the `dataset` file's folder.
+
+    Raises:
+        RowProblem: An image is unreadable, too large, animated or in an unsupported format.
+    """
     images = []
     for location in [locate_image(image, dataset) for message in messages for image in message.get("images", ())]:
         with _name_image_in_errors(location):

@@ -32,7 +32,14 @@ PROMPT_COLUMN_KEYS = ("prompt", "system", "tools", "chat_template_kwargs", *IMAG
 
 
 def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping[str, str]) -> ParsedRow:
-    """Parses a row that has the keys of its format. format_name: a key of FORMATS, or `auto`. Raises RowProblem."""
+    """Parses a row that already uses its format's column names. The completion may be missing.
+
+    Args:
+        format_name: A key of FORMATS, or `auto` to detect the format.
+
+    Raises:
+        RowProblem: The row matches no format, or a required value is missing or malformed.
+    """
     row = dict(row)
     name = detect_prompt_format(row) if format_name == "auto" else format_name
     if has_turns(row, format_name):
@@ -82,7 +89,11 @@ def has_turns(row: Mapping[str, Any], format_name: str) -> bool:
 
 
 def detect_prompt_format(row: Mapping[str, Any]) -> str:
-    """Returns a row's format name, allowing for a missing completion. Raises LayoutProblem."""
+    """Returns a row's format name, allowing for a missing completion.
+
+    Raises:
+        LayoutProblem: The row's columns match no format.
+    """
     if has_turns(row, "auto"):
         return "conversation"
     prompt_format = next((name for key, name in _FORMATS_BY_PROMPT_KEY if row.get(key) is not None), "")

@@ -73,7 +73,7 @@ def classify_row(row: ParsedRow) -> str:
 
 
 def build_row_conversations(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[RowConversations | RowProblem]:
-    """Yields the conversations of each row. rows: consecutive rows of a file, or their problems."""
+    """Yields the conversations for each of a file's consecutive rows. An unusable row yields its problem instead."""
     mismatched = _cycle_mismatched_completions(
         [row.fields for row in rows if isinstance(row, ParsedRow) and row.kind == "kto"]
     )

@@ -47,14 +47,22 @@ def parse_preference(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str
 
 
 def parse_message_pair(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, Any]:
-    """Parses `chosen_messages` and `rejected_messages`. Raises RowProblem."""
+    """Parses a preference pair from `chosen_messages` and `rejected_messages`.
+
+    Raises:
+        RowProblem: The prompt is missing, or either side is malformed or doesn't end with an assistant message.
+    """
     chosen = get_messages("chosen_messages", instance)
     rejected = get_messages("rejected_messages", instance)
     return _build_pair(instance, parse_prompt(instance, role_map), chosen, rejected, role_map)
 
 
 def parse_openai_pair(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, Any]:
-    """Parses a pair whose `input` is a request with messages and tools. Raises RowProblem."""
+    """Parses a pair whose `input` is a request with messages and tools.
+
+    Raises:
+        RowProblem: The request or an output is malformed, or an output doesn't end with an assistant message.
+    """
     request = parse_container(instance["input"])
     if not is_messages(request):
         request = instance["input"]
@@ -65,7 +73,11 @@ def parse_openai_pair(instance: Mapping[str, Any], role_map: RoleMap) -> dict[st
 
 
 def parse_labeled(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, Any]:
-    """Parses a completion with a true or false label. Raises RowProblem."""
+    """Parses a completion with a true or false label.
+
+    Raises:
+        RowProblem: The label isn't true or false, a message is malformed, or the prompt or final reply is missing.
+    """
     label = instance["label"]
     if isinstance(label, str):  # CSV files store booleans as text
         label = parse_if_json(label.lower())
@@ -86,14 +98,22 @@ def parse_labeled(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, A
 
 
 def parse_prompt_completion(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, Any]:
-    """Parses a prompt and completion into a conversation that trains only on the completion. Raises RowProblem."""
+    """Parses a prompt and completion into a conversation that trains only on the completion.
+
+    Raises:
+        RowProblem: The prompt or completion can't be read as text or messages.
+    """
     context = _build_prompt_fields(parse_prompt(instance, role_map), instance)
     completion = _parse_turns(instance["completion"], "completion", role_map)
     return dict(build_conversation([*mask_assistant_turns(context.pop("prompt")), *completion], context))
 
 
 def parse_ranked(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, Any]:
-    """Parses a text with a list of continuations. Raises RowProblem."""
+    """Parses a text with a list of continuations.
+
+    Raises:
+        RowProblem: `input` isn't text, or `output` isn't a non-empty list of texts.
+    """
     outputs = parse_if_json(instance["output"])
     if not isinstance(outputs, list) or not outputs:
         raise WrongType("output", outputs, "a list of texts")
@@ -102,7 +122,11 @@ def parse_ranked(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, An
 
 
 def parse_scored(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, Any]:
-    """Parses a text with a list of scored continuations. Raises RowProblem."""
+    """Parses a text with a list of scored continuations.
+
+    Raises:
+        RowProblem: `input` isn't text, or `output` isn't a non-empty list of objects with `text` and a numeric `score`.
+    """
     outputs = parse_if_json(instance["output"])
     if not isinstance(outputs, list) or not outputs:
         raise WrongType("output", outputs, "a list of scored texts")
@@ -137,7 +161,11 @@ def parse_prompt(instance: Mapping[str, Any], role_map: RoleMap) -> list[Message
 
 
 def parse_alpaca_prompt(instance: Mapping[str, Any], role_map: RoleMap) -> list[Message]:
-    """Returns the messages of `history`, `instruction` and `input`. Raises RowProblem."""
+    """Builds the prompt messages from a row's `history`, `instruction` and `input`.
+
+    Raises:
+        RowProblem: `instruction` is missing, `instruction` or `input` isn't text, or `history` is malformed.
+    """
     parts = (get_required_text(instance, "instruction"), get_optional_text(instance, "input"))
     user_turn: Message = {"role": "user", "content": "\n".join(filter(None, parts))}
     return [*parse_history(instance.get("history") or [], role_map), user_turn]
@@ -178,7 +206,7 @@ def _build_pair(
     role_map: RoleMap,
     request: JsonValue = None,
 ) -> dict[str, Any]:
-    """Returns the value of a preference pair. request: see `_build_prompt_fields`."""
+    """Builds a preference pair. `request` can supply a system prompt, tools or template variables the row lacks."""
     chosen = _parse_completion(raw_chosen, "chosen", instance, prompt, role_map)
     rejected = _parse_completion(raw_rejected, "rejected", instance, prompt, role_map)
     is_transcript = isinstance(raw_chosen, str) and len(chosen) > 1
@@ -262,7 +290,7 @@ def _parse_completion(
 
 
 def _parse_turns(value: JsonValue, where: str, role_map: RoleMap, role: str = "assistant") -> list[Message]:
-    """Parses a prompt or a completion. role: of the message that a text becomes."""
+    """Parses a prompt or completion. Plain text becomes a single message with the given `role`."""
     if where in COMPLETION_KEYS and value != []:
         value = format_completion(value, where)
     if isinstance(value, str):

@@ -45,7 +45,11 @@ _NO_TEXT_KEYS = (*IMAGE_KEYS, "history", "tools", "functions", "label")
 def rename_columns(
     instance: JsonValue | Mapping[str, Any], columns: Columns, aliases: Aliases | None = None
 ) -> dict[str, Any]:
-    """Returns a row with the keys of the format. Lists that are stored as JSON text are parsed. Raises RowProblem."""
+    """Renames a row's columns to the format's keys, and parses lists stored as JSON text.
+
+    Raises:
+        RowProblem: The row isn't an object, or the columns named in `columns` are missing or can't be joined.
+    """
     if not isinstance(instance, dict):
         raise RowProblem(f"is {describe_type(instance)}, not an object.")
     row = instance

@@ -32,7 +32,11 @@ _ROLES = {"system": "system", "human": "user", "user": "user", "assistant": "ass
 
 
 def parse_chat(key: str, instance: Mapping[str, Any], role_map: Mapping[str, str]) -> Conversation:
-    """Parses a row whose `key` holds either a list of messages or a transcript. Raises RowProblem."""
+    """Parses a row whose `key` holds either a list of messages or a transcript.
+
+    Raises:
+        RowProblem: The value is neither, a message is malformed, or a turn is missing or out of place.
+    """
     chat = instance[key]
     if not isinstance(chat, str) or not any(style.match(chat.lstrip()) for style in _LABEL_STYLES):
         if key == "chat":

@@ -96,7 +96,7 @@ def _count_unused_content(
 def add_advice(
     problem: LayoutProblem, row: Mapping[str, Any], file: SourceFile | None, prompt_use: PromptUse | None = None
 ) -> LayoutProblem:
-    """Returns a row's problem with suggested `columns` added. prompt_use: set if no completion is needed."""
+    """Adds a suggested `columns` setting to a row's problem. Pass `prompt_use` if rows don't need a completion."""
     if file and file.dataset:
         modified_ns = 0 if get_scheme(file.path) else Path(file.path).stat().st_mtime_ns
         setting = _suggest_for_dataset(file.dataset.model_dump_json(), type(file.dataset), modified_ns, prompt_use)
@@ -109,7 +109,7 @@ def add_advice(
 def _suggest_for_dataset(
     dataset_json: str, config_class: type[SourceConfig], modified_ns: int, prompt_use: PromptUse | None
 ) -> str:
-    """Caches the advice, because all rows of a file can have the same problem. modified_ns: part of the cache key."""
+    """Caches the advice until `modified_ns` changes, because every row in a file can have the same problem."""
     dataset = config_class.model_validate_json(dataset_json)
     return _suggest_setting(_read_examples(dataset), dataset, prompt_use)
 

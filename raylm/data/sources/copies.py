@@ -34,7 +34,12 @@ _WORK = "copying"
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A complete copy. path: absolute path or URL. is_new: whether it was just created."""
+    """A complete copy of a dataset.
+
+    Attributes:
+        path: Its absolute path or URL.
+        is_new: Whether it was just created rather than reused.
+    """
 
     path: str
     is_new: bool
@@ -94,7 +99,7 @@ class CopyFolder:
                 self.delete(name)
 
     def delete(self, name: str) -> None:
-        """Deletes a copy. Raises DataError."""
+        """Deletes a copy if it exists. Raises DataError if its files can't be removed."""
         with as_data_error(self._location, "written"):
             copy = parse_path(self._location) / name
             if copy.is_dir():
@@ -130,7 +135,11 @@ def reject_incomplete_copy(path: str) -> None:
 
 
 def is_complete(copy: str) -> bool:
-    """Returns whether a copy exists and has exactly the files in its manifest. Raises DataError."""
+    """Returns whether a copy exists and has exactly the files in its manifest.
+
+    Raises:
+        DataError: The folder or its manifest can't be read.
+    """
     names = _list_names(copy)
     if _MANIFEST not in names:
         return False
@@ -151,7 +160,11 @@ def count_needed_rows(max_rows: int | None, sample: float) -> int | None:
 
 @contextmanager
 def copy_temporarily(loaded: LoadedConfig[ConfigT], *, max_rows: int | None = None) -> Iterator[ConfigT]:
-    """Yields the configuration with copies that are deleted at the end of the block. Raises DataError."""
+    """Yields a config that points to temporary copies of its in-memory datasets, and deletes them on exit.
+
+    Raises:
+        DataError: A dataset can't be read, or its copy can't be written.
+    """
     if not loaded.objects:
         yield loaded.config
         return
@@ -224,7 +237,11 @@ def _find_unfinished(copy: Path) -> Path | None:
 
 
 def has_same_rows(copy: str, other: str) -> bool:
-    """Returns whether two complete copies have the same rows, in any order. Raises DataError."""
+    """Returns whether two complete copies have the same rows, in any order.
+
+    Raises:
+        DataError: A copy's folder can't be listed.
+    """
     return find_digest(copy) == find_digest(other) or _sum_rows(copy) == _sum_rows(other)
 
 

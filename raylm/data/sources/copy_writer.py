@@ -47,7 +47,12 @@ _BASE = 0x9E3779B97F4A7C15
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """Consecutive rows as compressed JSON Lines. num_bytes: before compression. content: empty once it's staged."""
+    """Consecutive rows as compressed JSON Lines.
+
+    Attributes:
+        num_bytes: The uncompressed size.
+        content: The compressed rows, or empty once the chunk is staged.
+    """
 
     name: str
     num_rows: int
@@ -105,7 +110,12 @@ class CopyWriter:
         return chunks
 
     def write_files(self, data_object: DataObject, chunks: Sequence[Chunk], folder: str) -> list[str]:
-        """Writes the staged rows to a folder, and returns the names of its files. Raises OSError or StorageError."""
+        """Writes the staged rows to a folder, and returns the file names.
+
+        Raises:
+            OSError: A staged file is missing, or a local read or write fails.
+            StorageError: A request to object storage fails.
+        """
         make_folder(parse_path(self.root) / folder)
         plans = _plan_files(chunks, folder)
         written = set()

@@ -69,7 +69,7 @@ class _IndexTask:
 
 @dataclass(frozen=True, slots=True)
 class _GroupPlan:
-    """The cached pieces of some files, or else the tasks that find them. key: see `_compute_key`."""
+    """A file group's cache key and its cached pieces or, on a cache miss, the tasks that will find them."""
 
     key: str
     cached: list[DataPiece]
@@ -89,7 +89,11 @@ class PieceSource:
     scratch: Path
 
     def list_pieces(self) -> list[DataPiece]:
-        """Returns the pieces of all files, in order. Large files need Ray. Raises DataError."""
+        """Returns the pieces of all files, in order. Large files need Ray.
+
+        Raises:
+            DataError: A file can't be downloaded or read, or its rows can't be copied to the scratch folder.
+        """
         if not self.config.max_rows:  # which may need only the first files
             for _, files in groupby(self.files, lambda file: file.source):
                 download_files(file.path for file in files if is_read_from_cache(file.path))
@@ -337,7 +341,12 @@ def _is_plain_json_lines(path: str) -> bool:
 
 
 def _find_stored_size(file: SourceFile) -> int | None:
-    """Returns a file's size in bytes, or None on the web. Raises DataError."""
+    """Returns a file's size in bytes, or None for a web URL.
+
+    Raises:
+        DataError: A file on disk or in object storage can't be accessed.
+        OSError: A Hub file can't be looked up.
+    """
     if get_commit(file.path):
         return find_hub_entry(file.path).size
     if get_scheme(file.path) not in ("", *ARROW_SCHEMES):

@@ -46,7 +46,7 @@ _MAX_UNSPLIT_PIECES = 4
 
 @dataclass(frozen=True, slots=True)
 class _Footer:
-    """A file's metadata. starts: the index of each row group's first row, and then the number of rows."""
+    """A Parquet file's metadata. `starts` lists each row group's first row index, followed by the total row count."""
 
     metadata: pq.FileMetaData
     starts: list[int]
@@ -72,7 +72,11 @@ class ParquetSource:
     config: DataConfig
 
     def list_pieces(self, max_rows: int) -> Iterator[DataPiece]:
-        """Yields the pieces with the rows that `data.sample` selects, up to `max_rows` rows. Raises DataError."""
+        """Yields the pieces with the rows that `data.sample` selects, up to `max_rows` rows.
+
+        Raises:
+            DataError: The file can't be read as Parquet.
+        """
         with self._open(format_path(self.file.path)) as (parquet, footer):
             min_row_bytes = _measure_row_bytes(parquet)
         for start, stop, num_bytes in self._cut(footer, min_row_bytes):
@@ -201,7 +205,7 @@ def _is_large_hub_file(path: str) -> bool:
 
 @lru_cache(maxsize=32)
 def _read_footer(path: str, version: str) -> _Footer:
-    """version: only part of the cache's key."""
+    """Reads a Parquet file's footer. `version` is only there to invalidate the cache when the file changes."""
     with open_in_place(path, format_path(path)) as stream:
         if not _is_large_hub_file(path):  # it can't be a pointer, and looking would fetch a row group
             reject_lfs_pointer(stream)

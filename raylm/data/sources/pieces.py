@@ -185,7 +185,7 @@ def encode_columns(table: pa.Table, indices: np.ndarray) -> bytes:
 
 
 def parse_piece(piece: DataPiece, content: bytes, indices: np.ndarray | None = None) -> pa.Table:
-    """Returns the rows of a piece as RAW_SCHEMA. indices: to get only the rows with these indices in the file."""
+    """Returns a piece's rows as a RAW_SCHEMA table. Pass `indices` to select rows by their index in the file."""
     if piece.row_group is not None:
         table = decode_table(content)
         if indices is not None:

@@ -74,7 +74,7 @@ def make_row_keys(files: np.ndarray | Sequence[int], indices: np.ndarray | Seque
 
 
 def build_raw_table(file: int, rows: Sequence[RawRow]) -> pa.Table:
-    """Returns rows as RAW_SCHEMA. file: index of their file."""
+    """Builds a RAW_SCHEMA table from the rows of the file at index `file`."""
     columns = {name: [getattr(row, name) for row in rows] for name in RAW_SCHEMA.names[1:]}
     return pa.table({"file": np.full(len(rows), file), **columns}, schema=RAW_SCHEMA)
 

@@ -102,7 +102,11 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
 
 
 def count_rows(path: str, options: ReadOptions) -> int:
-    """Returns the number of rows in a whole file. Reads all of it, unless it's Parquet. Raises DataError."""
+    """Counts a file's rows, which means reading the whole file unless it's Parquet.
+
+    Raises:
+        DataError: The file can't be read or split into rows.
+    """
     if get_suffix(path) == ".parquet":
         import pyarrow.parquet as pq
 
@@ -197,7 +201,12 @@ def _read_json(path: str, options: ReadOptions) -> Iterator[RawRow]:
 
 
 def _read_json_values(text: str, start: int, end: re.Pattern[str], declared_format: str) -> Iterator[RawRow]:
-    """Yields the JSON values from `start` up to `end`. Raises RowProblem and JSONDecodeError."""
+    """Yields the JSON values from `start` up to `end`.
+
+    Raises:
+        JSONDecodeError: The text has a syntax error.
+        RowProblem: A value fails to decode for another reason, or the file holds neither rows nor an LMFlow dataset.
+    """
     offset = _skip_space(text, start)
     line = 1
     counted_offset = 0
@@ -299,7 +308,7 @@ def reject_lfs_pointer(stream: BinaryIO) -> None:
 
 
 def read_record_batches(batches: Iterable["pa.RecordBatch"], first_index: int = 0) -> Iterator[RawRow]:
-    """Yields exactly one RawRow for each row of a table. first_index: index of the first row in its file."""
+    """Yields exactly one RawRow per table row, numbered from `first_index`."""
     indices = itertools.count(first_index)
     for batch in batches:
         if batch.nbytes <= MAX_ROW_BYTES:

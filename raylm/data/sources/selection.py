@@ -31,7 +31,7 @@ _TRAIN = "train"
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The rows of a dataset. split: the split that was set or chosen by default; None if everything is read."""
+    """The rows to read from a dataset. `split` is the requested or default split, or None if everything is read."""
 
     parts: list[FilePart]
     split: str | None = None

@@ -52,7 +52,11 @@ class Layout:
 
 
 def read_layout(folder: Listing, config: str | None) -> Layout:
-    """Returns the splits of a folder, or of one config in its README. Raises DataError."""
+    """Returns the splits of a folder, or of one config in its README.
+
+    Raises:
+        DataError: The README or saved dataset metadata can't be read, or `config` doesn't select an existing config.
+    """
     try:
         with as_os_error():
             return _read_layout(folder, config)

@@ -126,7 +126,7 @@ def select_small_datasets(
 
 
 def count_decoded_bytes(parts: Sequence[PiecePart], pieces: Sequence[DataPiece]) -> int:
-    """Returns about how much Parquet must be decoded to reach a window's parts. pieces: from all windows."""
+    """Estimates how many Parquet bytes must be decoded to reach a window's `parts`, given all windows' `pieces`."""
     last_index = {(part.piece.file, part.piece.row_group): part.piece.first_index for part in parts}
     return sum(
         piece.num_bytes

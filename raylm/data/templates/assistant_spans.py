@@ -69,7 +69,7 @@ class AssistantTurnRenderer:
     """Renders the sequences of a conversation, with any chat template."""
 
     def __init__(self, render: JinjaRenderer, control_tokens: Sequence[str], eos_token: str) -> None:
-        """control_tokens: control tokens of the tokenizer. eos_token: ends assistant turns if the template does not."""
+        """Takes the tokenizer's control tokens and its EOS token, which ends a reply if the template doesn't."""
         self._render = render
         self._eos = eos_token
         self._control = re.compile("|".join(map(re.escape, control_tokens)) or r"(?!)")

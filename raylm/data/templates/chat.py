@@ -177,7 +177,11 @@ class ChatTemplate:
             return "", False
 
     def render_prompt(self, conversation: Mapping[str, Any]) -> str:
-        """Returns the prompt for the next assistant turn. Raises RowProblem."""
+        """Returns the prompt for the next assistant turn.
+
+        Raises:
+            RowProblem: The template rejects the conversation or fails while rendering it.
+        """
         options = self._options | conversation.get("chat_template_kwargs", {})
         return self._render(conversation["messages"], conversation.get("tools"), options, add_generation_prompt=True)
 

@@ -143,7 +143,7 @@ def close_reasoning(prompt: str, markers: Sequence[ReasoningMarkers] = ()) -> st
 
 
 def build_completion_fields(text: str, completion: ParsedCompletion) -> dict[str, str]:
-    """Returns a completion's fields for `raylm generate` output (docs/generate.md). text: the engine's raw text."""
+    """Returns the `raylm generate` output fields for the engine's raw `text` and its parsed form (docs/generate.md)."""
     variants = {"full_completion": completion.text, "final_answer": completion.answer}
     return {"completion": text} | {key: variant for key, variant in variants.items() if variant != text}
 
@@ -163,7 +163,7 @@ class CompletionReader:
     """
 
     def __init__(self, tokenizer: "PreTrainedTokenizerBase", markers: Sequence[ReasoningMarkers] = ()) -> None:
-        """tokenizer: a fast tokenizer. markers: see `split_reasoning`."""
+        """Takes a fast tokenizer and, if known, the model's own reasoning markers."""
         self._tokenizer = tokenizer
         self._markers = markers
         self._control = {tokenizer.convert_tokens_to_ids(token): token for token in list_control_tokens(tokenizer)}

@@ -52,7 +52,7 @@ class Encoder:
     """Encodes rendered rows with a fast tokenizer."""
 
     def __init__(self, tokenizer: "PreTrainedTokenizerBase") -> None:
-        """tokenizer: a Transformers fast tokenizer. Its padding and truncation are not used."""
+        """Wraps a Transformers fast tokenizer, and turns off its padding and truncation."""
         self._tokenizer = tokenizer
         self._backend = tokenizer.backend_tokenizer
         self._backend.no_padding()

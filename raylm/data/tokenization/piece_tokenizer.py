@@ -29,7 +29,12 @@ TOKENS_VERSION = 41
 
 @dataclass(frozen=True, slots=True)
 class PromptOptions:
-    """How rows are read as prompts. max_tokens: maximum length. use: the columns that the user's code receives."""
+    """How rows are read as prompts.
+
+    Attributes:
+        max_tokens: The maximum prompt length.
+        use: Which columns the user's code receives.
+    """
 
     max_tokens: int
     use: PromptUse

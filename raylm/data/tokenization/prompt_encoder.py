@@ -57,7 +57,11 @@ class PromptEncoder:
         return self._encode(self.render_conversation(escaped), replaced)
 
     def render_conversation(self, conversation: Mapping[str, Any]) -> str:
-        """Returns the text of the prompt for the next assistant turn, for an image processor. Raises RowProblem."""
+        """Returns the prompt for the next assistant turn as text, to pass to an image processor.
+
+        Raises:
+            RowProblem: There's no chat template, or it can't render the conversation.
+        """
         if self._template is None:
             raise RowProblem("is a conversation, but template=none is for plain text.", "Set template.")
         return self._template.render_prompt(conversation)

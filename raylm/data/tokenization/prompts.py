@@ -165,7 +165,7 @@ def serialize_reward_arguments(
 
 
 def collect_end_token_ids(tokenizer: "PreTrainedTokenizerBase", name: str, config: DataConfig) -> list[int]:
-    """Returns the control tokens that end an assistant turn with `data.template`. name: name of the model."""
+    """Returns the IDs of the control tokens that end an assistant turn when model `name` uses `data.template`."""
     if config.template == PLAIN or (config.template == AUTO and not tokenizer.chat_template):
         return []
     template = load_chat_template(config.template, tokenizer, name, config.template_options)

@@ -42,7 +42,13 @@ _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
 
 @dataclass(frozen=True, slots=True)
 class RejectedRow:
-    """A row that is not used. index: position in the file. line: from 1; 0 if unknown. source: its dataset."""
+    """A row that was left out, and why.
+
+    Attributes:
+        index: The row's position in its file.
+        line: Its 1-based line number, or 0 if unknown.
+        source: Its dataset's index.
+    """
 
     file: str
     index: int

@@ -76,7 +76,11 @@ class RowRenderer:
             self._bos_to_strip = tokenizer.bos_token or ""
 
     def render_row(self, conversations: RowConversations, file: int) -> RenderedRow:
-        """Renders all conversations of a dataset row, with the system prompt of `data.system`. Raises RowProblem."""
+        """Renders all of a row's conversations, adding the system prompt from `data.system`.
+
+        Raises:
+            RowProblem: Training doesn't support this kind of row, or its messages or images can't be rendered.
+        """
         rows = tuple(self._add_system_prompt(self.convert_text_pair(row)) for row in conversations.rows)
         return RenderedRow(replace(conversations, rows=rows), [self.render(row, file) for row in rows])
 
@@ -132,7 +136,11 @@ class RowRenderer:
         return self._render_plain_text(row, end_tokens)
 
     def render_conversation(self, conversation: Mapping[str, Any], file: int) -> Rendering:
-        """Applies the chat template to a conversation, and sets the loss flags. Raises RowProblem."""
+        """Applies the chat template to a conversation, and sets the loss flags.
+
+        Raises:
+            RowProblem: The template is missing or fails, there's no assistant message, or an image can't be used.
+        """
         template = self._template
         if template is None:
             raise RowProblem(

@@ -189,7 +189,12 @@ class RowTokenizer:
     def _truncate_row(
         self, rendered: RenderedRow, encoded: Sequence[TokenSequence | RowProblem], file: int
     ) -> _TokenizedRow:
-        """Truncates the conversations of a row, and joins the two sides of a pair. Raises RowProblem."""
+        """Truncates a row's conversations, and joins the two sides of a pair.
+
+        Raises:
+            RowProblem: A conversation failed to encode or has nothing left to train on, a pair's sides are identical,
+                or one side spans several sequences.
+        """
         remaining = iter(encoded)
         sides: list[_TokenizedRow] = []
         for row, rendering in zip(rendered.conversations.rows, rendered.renderings, strict=True):
@@ -329,7 +334,7 @@ class RowTokenizer:
 
 
 def compute_row_digest(content: bytes, images: Sequence[str] = ()) -> int:
-    """Returns a 64-bit hash of the content and the images of a row. images: see TokenSequence."""
+    """Returns a 64-bit hash of a row's content and its images, given as in `TokenSequence.images`."""
     content += "".join(image.partition(" ")[0] for image in images).encode()
     return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
 
@@ -337,7 +342,7 @@ def compute_row_digest(content: bytes, images: Sequence[str] = ()) -> int:
 def _build_heads(
     row: Mapping[str, Any], tokenized: _TokenizedRow, kind: str | None, value: float | None, problem: RowProblem | None
 ) -> list[dict[str, Any]]:
-    """Returns the columns of each sequence of a row, without its tokens. row: RAW_SCHEMA."""
+    """Returns every column except the tokens for each sequence of a RAW_SCHEMA row."""
     row_columns = {
         "file": row["file"],
         "index": row["index"],

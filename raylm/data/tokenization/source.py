@@ -22,7 +22,7 @@ _UNSUPPORTED_VISION_TYPES = ("gemma4", "gemma4_unified", "llama4", "mllama")
 
 @dataclass(frozen=True, slots=True)
 class TokenizerSource:
-    """Where workers load the tokenizer from. name: the model name, for messages."""
+    """Where workers load the tokenizer from. Messages refer to the model by `name`."""
 
     folder: str
     name: str

@@ -54,7 +54,7 @@ class TokenTable:
     stored: pa.Table
 
     def take(self, indices: np.ndarray) -> "TokenTable":
-        """Returns a copy of some sequences. indices: their indices, or an (n,) bool mask."""
+        """Returns a copy of the sequences selected by an index array or an (n,) boolean mask."""
         indices = np.arange(len(self.lengths))[indices]
         columns = {name: getattr(self, name)[indices] for name in _ARRAYS}
         weights = replace(self.weights, sources=self.weights.sources[indices])
@@ -154,7 +154,7 @@ def gather_sequences(table: TokenTable, rows: np.ndarray) -> Sequences:
 
 
 class Example(NamedTuple):
-    """What a forward pass can't split: a sequence, or both sides of a pair. sequences: token ids, each (n,)."""
+    """A sequence, or both sides of a pair, that must stay in one forward pass. Each sequence is (n,) token IDs."""
 
     sequences: Sequence[np.ndarray]
     num_labels: int

@@ -89,7 +89,7 @@ class WindowedDataset:
     cache: Cache | None
 
     def digest_source(self, source: int) -> str:
-        """Returns a digest of the text of a dataset. source: its index in `sources`."""
+        """Returns a digest of the text in the dataset `sources[source]`."""
         files = self.settings.files
         return digest_pieces(piece for piece in self.pieces if files[piece.file].source == source)
 
@@ -346,7 +346,7 @@ class WindowReader:
 
 
 def _reject_kinds(block: pa.Table, problems: Mapping[str, str]) -> pa.Table:
-    """Returns the tokenized rows, with some kinds marked as malformed. problems: kind -> its problem."""
+    """Marks tokenized rows as malformed if their kind is in `problems`, which maps each kind to its error message."""
     for kind, problem in problems.items():
         is_wrong = pc.fill_null(pc.and_(pc.equal(block["kind"], kind), pc.equal(block["reason"], "")), False)
         for name, text in (("reason", "malformed"), ("problem", problem)):

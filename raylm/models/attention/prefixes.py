@@ -34,7 +34,7 @@ class _Branch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _KernelCall:
-    """One call of the attention function, for consecutive branches. boundaries: its `cu_seq_lens` and `max_length`."""
+    """One attention call over consecutive branches. `boundaries` holds its `cu_seq_lens` and `max_length`."""
 
     num_queries: int
     key_positions: Tensor
@@ -47,7 +47,11 @@ class TreeLayout:
     def __init__(
         self, branch_lengths: Sequence[int], paths: Sequence[np.ndarray], device: torch.device, *, is_segments: bool
     ) -> None:
-        """branch_lengths, paths: see PrefixTree. is_segments: whether the attention implementation is `segments`."""
+        """Plans the attention calls for a PrefixTree's `branch_lengths` and `paths`.
+
+        Args:
+            is_segments: Whether the model uses the `segments` attention implementation.
+        """
         branches = [_Branch(*branch) for branch in zip(branch_lengths, paths, strict=True)]
         boundary_device = device
         if is_segments:

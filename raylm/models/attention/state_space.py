@@ -101,7 +101,7 @@ class _PackedMixin:
 
     @torch.compiler.disable
     def forward(self, hidden_states: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        """hidden_states: (1, tokens, hidden_size)."""
+        """Runs the layer on packed hidden states of shape (1, tokens, hidden_size)."""
         from transformers import Cache
 
         is_generating = any(isinstance(argument, Cache) for argument in (*args, *kwargs.values()))

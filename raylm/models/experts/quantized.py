@@ -159,8 +159,10 @@ def _multiply_in_parts(rows: Tensor, ends: Tensor, matrices: Nf4Matrices, *, tra
 
 
 def _compute_llama_4_experts(experts: nn.Module, hidden_states: Tensor) -> Tensor:
-    """hidden_states, result: (experts x tokens, hidden_size). In Transformers, each expert of Llama 4 gets all
-    tokens."""
+    """Runs Llama 4's experts. Transformers sends every token to every expert in this model.
+
+    The input and output both have shape (experts x tokens, hidden_size).
+    """
     num_tokens = len(hidden_states) // experts.num_experts
     ends = num_tokens * torch.arange(1, experts.num_experts + 1, dtype=torch.int32, device=hidden_states.device)
     rows = hidden_states.to(get_product_dtype(hidden_states))

@@ -57,7 +57,7 @@ class ExpertChoices:
         self._tokens = list(zip(input_ids[0].tolist(), position_ids[0].tolist(), strict=True))
 
     def reuse(self, routers: Sequence[nn.Module]) -> AbstractContextManager[None]:
-        """Returns a context in which routers repeat these choices and add new ones. routers: from `prepare_routers`."""
+        """Returns a context in which routers (from `prepare_routers`) replay these choices and record new ones."""
         return _intercept(routers, self._route)
 
     def _route(self, router: nn.Module, forward: Callable[[], RouterOutput]) -> RouterOutput:
@@ -66,7 +66,7 @@ class ExpertChoices:
             return forward()
 
     def _choose(self, router: nn.Module, number: int, indices: Tensor) -> Tensor:
-        """Returns the first choice for each token. indices, result: (tokens, ..., k) int64."""
+        """Returns the experts originally chosen for each token, as (tokens, ..., k) int64 like `indices`."""
         tokens: Sequence[Hashable] = self._tokens or range(len(indices))
         if len(tokens) != len(indices):  # a router with another layout
             return indices

@@ -237,7 +237,7 @@ def warn_if_unreadable(name: str | Path) -> Iterator[None]:
 
 
 def _predict_fractions(trained: TrainedModel, dtype: str) -> dict[str, float]:
-    """Returns `Probe.dtype_ratios`, from the weights. dtype: the type that the base or the user selects."""
+    """Predicts `Probe.dtype_ratios` from the weights. `dtype` is the user's choice or the base model's dtype."""
     fp32_names = get_fp32_names(trained.model)
 
     def cast(stored_dtype: torch.dtype, name: str, weight: Tensor) -> Tensor:

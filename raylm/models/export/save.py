@@ -149,7 +149,7 @@ def check_savable(name: str, *writers: Callable[[Path], tuple[str, ...] | None])
 
 
 def resolve_export_dtype(name: str, config: ModelConfig, *, scores: bool = False) -> torch.dtype:
-    """Resolves `export.dtype`, where `auto` means the base model's dtype. scores: whether it's a reward model."""
+    """Resolves `export.dtype`. `auto` means the base model's dtype, or fp32 for a reward model (`scores=True`)."""
     if name != "auto":
         return DTYPES[name]
     if scores:  # rounding to bf16 would change scores noticeably

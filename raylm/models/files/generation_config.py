@@ -25,7 +25,7 @@ _NEUTRAL = {"temperature": (0, 1), "top_k": (-1, 0, 50), "top_p": (1,), "min_p":
 
 
 def check_generation_config(folder: str, revision: str | None, name: str) -> None:
-    """Raises ModelError if Transformers cannot load the generation settings of a model. folder: a folder or Hub ID."""
+    """Raises ModelError if Transformers can't load the generation settings from a model folder or Hub ID."""
     from transformers import GenerationConfig
 
     folder = fetch_model(folder, weights=False)

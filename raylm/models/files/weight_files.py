@@ -51,7 +51,7 @@ _FILE_LAYOUT = "raylm_file_layout"
 
 @dataclass(frozen=True, slots=True)
 class StoredTensor:
-    """A tensor in a file. key: its name there. dtype: None for integers and quantized values."""
+    """A tensor stored in a file under `key`. Its `dtype` is None for integers and quantized values."""
 
     file: Path
     key: str

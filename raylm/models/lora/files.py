@@ -72,7 +72,7 @@ def round_up_lora_rank(rank: int) -> int | None:
 
 
 def read_adapter_config(stream: BinaryIO, where: str) -> dict[str, Any]:
-    """Reads adapter_config.json from a stream. Raises ModelError."""
+    """Reads adapter_config.json from a stream. Raises ModelError if it isn't a JSON object."""
     try:
         config = json.loads(stream.read(_MAX_CONFIG_BYTES).decode())
     except ValueError:
@@ -106,7 +106,11 @@ def locate_adapter(adapter: str) -> AnyPath:
 
 
 def read_adapter(folder: AnyPath, where: str) -> tuple[dict[str, Any], dict[str, Shape]]:
-    """Returns the configuration and the shapes of the tensors of an adapter folder. Raises ModelError."""
+    """Returns an adapter's configuration and tensor shapes.
+
+    Raises:
+        ModelError: The folder's configuration or safetensors file is missing or damaged.
+    """
     config = folder / CONFIG_FILE
     weights = folder / WEIGHTS_FILE
     if not config.is_file():
@@ -274,7 +278,7 @@ def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: st
 
 
 def check_vllm_lora_support(model: str, engine: Mapping[str, Any]) -> None:
-    """Raises ModelError if vLLM doesn't support LoRA for a model (folder or Hub ID). engine: vLLM's arguments."""
+    """Raises ModelError if vLLM doesn't support LoRA for a model (folder or Hub ID) with these engine arguments."""
     for name in read_config_json(model).get("architectures") or ():
         if name.startswith(_WITHOUT_LORA) and "model_impl" not in engine:
             raise ModelError(model, f"vLLM cannot use an adapter with a {name}.", _MERGE)

@@ -91,7 +91,7 @@ def _bind_arguments(environment_class: type[Any], args: Sequence[object], keywor
 
 
 def _name_tools(paths: Sequence[str], functions: Sequence[Tool]) -> Tools:
-    """Returns functions by the name with which the model calls them. Raises ConfigError."""
+    """Returns the tools keyed by the name the model calls. Raises ConfigError if a tool has no unique name."""
     tools: dict[str, Tool] = {}
     for path, function in zip(paths, functions, strict=True):
         name = getattr(function, "__name__", "")

@@ -130,7 +130,11 @@ class AgentContext:
                 self._loop.run_until_complete(asyncio.wait([task]))
 
     def call(self, name: str, function: Callable[[], Awaitable[T] | T]) -> T:
-        """Calls a sync or async function. Raises TimeoutError after `rollout.tool_timeout_s`. name: for messages."""
+        """Calls a sync or async function, which messages refer to as `name`.
+
+        Raises:
+            TimeoutError: The call takes longer than `rollout.tool_timeout_s`.
+        """
         try:
             try:
                 self._call_deadline = time.monotonic() + self._call_timeout_s
@@ -153,11 +157,11 @@ class AgentContext:
         self.report(_LimitReached(f"the conversation ended because it has reached {setting}"))
 
     def call_at_end(self, name: str, function: Callable[[], object]) -> None:
-        """Registers a sync or async cleanup function. name: for messages."""
+        """Registers a sync or async cleanup function, which messages refer to as `name`."""
         self._cleanups.append((name, function))
 
     def run(self, work: "Callable[[AgentContext], T]", trace: IO[bytes]) -> NoReturn:
-        """Does the work, sends its result, cleans up, and ends the process. trace: gets the stack at a timeout."""
+        """Runs `work`, sends its result, cleans up and exits. On a timeout, the stack is dumped to `trace`."""
         try:
             os.setsid()
             _set_process_option(_PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -147,7 +147,11 @@ def list_optimizer_slots(state: Mapping[str, Tensor]) -> dict[str, dict[str, str
 
 @torch.no_grad()
 def restore_weights(trainable: NamedParameters, state: State, *, read: ReadTensor = read_full) -> None:
-    """Restores the weights of a state, but not the optimizer state. Raises CheckpointError."""
+    """Restores the weights, but not the optimizer state.
+
+    Raises:
+        CheckpointError: The saved weights' names or shapes don't match the trainable parameters.
+    """
     check_weight_shapes({name: parameter.shape for name, parameter in trainable}, state)
     for name, parameter in trainable:
         parameter.copy_(read(state, f"model/{name}", parameter))

@@ -129,7 +129,11 @@ class CheckpointWriter:
             raise self._error
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Waits until the checkpoint is written, and returns False if the time ran out. Raises CheckpointError."""
+        """Waits until the checkpoint is written, and returns False on a timeout.
+
+        Raises:
+            CheckpointError: The background write failed.
+        """
         if self._thread is None:
             return True
         self._thread.join(timeout_s)

@@ -35,7 +35,12 @@ _SMOOTH_PANELS = ("learning rate", "memory (GiB)")
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """The values of a metric. steps: (n,) int64, ascending. values: (n,) float64."""
+    """A metric's values over the course of a run.
+
+    Attributes:
+        steps: The logged steps in ascending order, (n,) int64.
+        values: The value at each step, (n,) float64.
+    """
 
     steps: np.ndarray
     values: np.ndarray
@@ -43,7 +48,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """One run's metric in a chart. color: an index, which identifies the run when several are shown."""
+    """One run's metric in a chart. `color` is an index that tells runs apart when several are shown."""
 
     name: str
     run: str
@@ -54,7 +59,7 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """A chart. is_noisy: whether smoothing applies to it."""
+    """A chart with its curves. Smoothing applies only if `is_noisy` is set."""
 
     title: str
     is_noisy: bool

@@ -191,7 +191,7 @@ def _matches_file(name: str, path: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _RecordedRollout:
-    """A recorded rollout. path, number: file and row number of its prompt."""
+    """A recorded rollout, with the file and row number that its prompt came from."""
 
     path: str
     number: int
@@ -199,7 +199,11 @@ class _RecordedRollout:
 
 
 def _read_rollouts(folder: Path, records: np.ndarray) -> list[_RecordedRollout]:
-    """Returns the rollouts of all generation batches in a folder. records: see `read_trained_rows`."""
+    """Returns the rollouts from all generation batches in a folder.
+
+    Args:
+        records: The rows from `read_trained_rows`, which supply each rollout's loss.
+    """
     positions = zip(records["row"]["file"].tolist(), records["row"]["index"].tolist(), strict=True)
     losses = dict(zip(positions, records["loss"].tolist(), strict=True))
     rollouts = []
@@ -258,6 +262,6 @@ def _iterate_rollout_rows(folder: Path) -> Iterator[dict[str, Any]]:
 
 
 def extract_prompt_text(row: str) -> str:
-    """Returns the last message of a prompt. row: the column `prompt` of a generation batch."""
+    """Returns a prompt's last message, given the JSON in a generation batch's `prompt` column."""
     prompt = json.loads(row)["prompt"]
     return prompt if isinstance(prompt, str) else str(prompt[-1]["content"])

@@ -216,7 +216,11 @@ def format_differences(runs: Sequence[str], differences: Mapping[str, Sequence[A
 
 
 def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
-    """Returns the summary of a run in `folder`. Raises RunDirError."""
+    """Summarizes a run in `folder`.
+
+    Raises:
+        RunDirError: The run's config.yaml is unreadable or wasn't written by this version of raylm.
+    """
     with open_existing_run(to_location(run), [METRICS_FILE, EVENTS_FILE, FAILURE_FILE]) as local:
         series = read_series(local.path)
         events = read_events(local.path)

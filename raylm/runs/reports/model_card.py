@@ -33,7 +33,7 @@ _RESULTS = ("train/loss", "train/accuracy", "train/reward")
 
 
 def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointMeta) -> None:
-    """Writes an export's README.md, unless the user has written their own. meta: from the exported checkpoint."""
+    """Writes the README.md for the exported checkpoint that `meta` describes, unless the user wrote their own."""
     if (folder / "README.md").exists():
         return
     from huggingface_hub import ModelCardData

@@ -51,7 +51,7 @@ class RunOverview:
 
 
 def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
-    """Returns the state and the main numbers of a run. series: its metrics."""
+    """Returns a run's state and the key numbers from its metrics."""
     events = read_events(run_dir)
     if not events or is_locked(run_dir / MARKER):  # otherwise, a start that was refused has left these events
         events += read_events(RunDir(run_dir).start)
@@ -67,7 +67,7 @@ def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
-    """Returns a run's state. events: from `read_events`."""
+    """Works out a run's state from its events (see `read_events`), lock and failure file."""
     last = events[-1] if events else {"phase": Phase.STARTING}
     phase = describe_phase(last)
     if last["phase"] in LAST_PHASES:

@@ -53,7 +53,11 @@ class ResolvedAdapters:
 
 
 def open_adapter_store(args: ModelArgs) -> AdapterStore | None:
-    """Returns the store of the configured adapters, or None if there are none. Raises ServingError."""
+    """Returns the store for the configured adapters, or None if there are none.
+
+    Raises:
+        ServingError: The URI scheme isn't supported, or a single adapter's folder name has invalid characters.
+    """
     if args.adapter is not None:
         return AdapterStore(args.adapter, is_single=True)
     if args.adapters is not None:

@@ -63,7 +63,11 @@ class AdmissionSettings:
 
 
 def load_admission_settings(args: ServeArgs) -> AdmissionSettings:
-    """Returns a server's settings. Reads the keys, so it must run on the driver. Raises ServingError."""
+    """Returns a server's admission settings. It reads the API keys, so it must run on the driver.
+
+    Raises:
+        ServingError: The API key file is unreadable or invalid.
+    """
     keys = read_api_keys(args.api_key_file)
     return AdmissionSettings(keys, args.limits, args.access_log, args.log_prompts, args.allowed_hosts)
 

@@ -30,7 +30,7 @@ class SampleCompletions(Callback):
     """
 
     def __init__(self, table: TokenTable) -> None:
-        """table: the evaluation rows."""
+        """Takes the evaluation rows, which supply the prompts."""
         self._table = table
 
     def start(self, run: Run) -> None:

@@ -24,7 +24,7 @@ class Evaluation(Callback):
     """Logs `eval/loss` at intervals, after the last step, and before the first one with `eval_on_start`."""
 
     def __init__(self, *measures: Callable[[Run], dict[str, float]]) -> None:
-        """measures: return metrics of the current weights, such as `eval/loss`. Called on all ranks."""
+        """Takes functions that return metrics for the current weights, such as `eval/loss`. All ranks call them."""
         self._measures = measures
         self._is_delayed = False
 

@@ -87,7 +87,11 @@ class Heartbeat(Callback):
                 return
 
     def end_process(self, run: Run, problem: str) -> None:
-        """Ends the process from this thread, because the main thread may wait forever. problem: for the user."""
+        """Ends the process from this thread, because the main thread may wait forever.
+
+        Args:
+            problem: The explanation shown to the user. Empty if newer workers have taken over the run.
+        """
         logger.error("%s", problem or "newer workers have taken over this run; exiting")
         with contextlib.suppress(OSError):
             if problem:

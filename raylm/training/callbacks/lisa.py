@@ -30,7 +30,11 @@ class Lisa(Callback):
     def __init__(
         self, config: LisaConfig, model: nn.Module, trainable: Sequence[tuple[str, nn.Parameter]], *, seed: int
     ) -> None:
-        """Finds the decoder block of each trainable parameter of a Transformers model. Raises ModelError."""
+        """Finds the decoder block that each trainable parameter belongs to.
+
+        Raises:
+            ModelError: The model has no recognizable list of decoder blocks.
+        """
         self._config = config
         self._seed = seed
         self._interval = -1

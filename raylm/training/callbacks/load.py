@@ -12,7 +12,11 @@ from raylm.user_code.imports import ObjectName, is_object_name, load_function
 
 
 def load_callback(name: str) -> Callback:
-    """Creates a callback from an item of `training.callbacks`. Raises ConfigError."""
+    """Creates a callback from an entry in `training.callbacks`.
+
+    Raises:
+        ConfigError: The entry can't be imported, isn't a Callback subclass or instance, or its constructor fails.
+    """
     value: object = load_function(name, "training.callbacks")
     if isinstance(value, Callback):
         return value
@@ -27,7 +31,11 @@ def load_callback(name: str) -> Callback:
 
 
 def add_callbacks(loaded: LoadedConfig[TrainConfig], callbacks: Sequence[Callback]) -> LoadedConfig[TrainConfig]:
-    """Appends the callbacks of `raylm.train(callbacks=…)` to `training.callbacks`. Raises ConfigError."""
+    """Appends the callbacks passed to `raylm.train(callbacks=…)` to `training.callbacks`.
+
+    Raises:
+        ConfigError: One of them isn't a valid entry for that setting.
+    """
     if not callbacks:
         return loaded
     # A run's config.yaml has only the names of its objects, which these replace.

@@ -162,7 +162,7 @@ class Rollouts(RolloutEvaluation):
     """Provides the micro-batches of online RL. Reads each generation batch from its record, or generates it."""
 
     def __init__(self, config: RolloutConfig, start: "Callable[[], RolloutCollector] | None") -> None:
-        """start: starts the engines. None except on rank 0."""
+        """Takes a function that starts the engines on rank 0. The other ranks pass None."""
         super().__init__(start, config.max_staleness)
         self._config = config
         self._generation_index = -1

@@ -15,7 +15,11 @@ from raylm.utils.display import is_ray_job
 
 
 def check_run(config: TrainConfig) -> ResolvedRun:
-    """Resolves a configuration, and runs all checks that need neither Ray nor weights. Raises RaylmError."""
+    """Resolves a configuration, and runs all checks that need neither Ray nor weights.
+
+    Raises:
+        RaylmError: A check finds a problem with the settings, output location, model or data.
+    """
     check_destination(config)
     return check_before_start(resolve(config))
 

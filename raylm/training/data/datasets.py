@@ -234,7 +234,7 @@ def open_reader(
     is_background: bool = False,
     show_progress: ShowProgress = lambda text: None,
 ) -> WindowReader:
-    """Returns the reader of the training rows. is_background: whether workers train at the same time."""
+    """Returns a reader for the training rows. Set `is_background` if workers are training while it reads."""
     mismatches = {kind: config.objective.describe_kind_mismatch(kind) for kind in ROW_KINDS}
     wrong_kinds = {
         kind: f"is a different kind of row: {mismatch[0]}" for kind, mismatch in mismatches.items() if mismatch

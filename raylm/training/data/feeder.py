@@ -175,7 +175,11 @@ class Feeder:
         self._windows: dict[int, Future[ObjectRef[TokenTable]]] = {}
 
     def get(self, job: "list[ObjectRef[FeederJob]]", number: int) -> "list[ObjectRef[TokenTable]]":
-        """Returns a window's object ref, wrapped in a list so that Ray doesn't resolve it. Raises DataError."""
+        """Returns a window's object ref, wrapped in a list so that Ray doesn't resolve it.
+
+        Raises:
+            DataError: A file or image has changed, or the window has bad rows that stop the run.
+        """
         with self._lock:
             future = self._windows.pop(number, None) or self._thread.submit(self._publish, job[0], number)
             self._windows[number] = future

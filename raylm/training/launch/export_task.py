@@ -132,7 +132,7 @@ def _export_in_task(
     driver: "ActorHandle | None",
     threads: int | None,
 ) -> "ExportResult":
-    """Runs in the Ray task. driver: receives the progress and the log if this node has its own run directory."""
+    """Exports inside the Ray task. If this node has its own run directory, progress and logs are sent to `driver`."""
     import torch
 
     torch.set_num_threads(threads or count_cpus())  # Ray's default is one thread

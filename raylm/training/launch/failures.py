@@ -97,7 +97,7 @@ def describe_failure(error: Exception) -> str:
 
 
 def describe_loss(error: Exception) -> str:
-    """Returns why a worker was lost, in one line. error: as Ray Train reports it."""
+    """Turns Ray Train's error into a one-line explanation of why a worker was lost."""
     text = str(error)
     if re.search(r"low on memory|out.of.memory", text, re.I):
         return "its node was low on memory"

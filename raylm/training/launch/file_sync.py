@@ -26,7 +26,12 @@ _REQUESTS = (PAUSE_FILE, STOP_FILE)
 
 
 class FileChange(NamedTuple):
-    """New content of a file. name: its path in the run directory. appends: whether `data` follows the old content."""
+    """An update to a file in the run directory.
+
+    Attributes:
+        name: The file's path relative to the run directory.
+        appends: Whether `data` is added to the existing content instead of replacing it.
+    """
 
     name: str
     appends: bool

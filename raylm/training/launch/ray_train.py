@@ -159,7 +159,12 @@ def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
 
 
 def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
-    """Returns rank 0's result, once this machine sees the files that the workers wrote. Raises RaylmError."""
+    """Returns rank 0's result, once this machine sees the files that the workers wrote.
+
+    Raises:
+        TrainingError: Ray Train stopped the workers before they finished.
+        ClusterError: Their files don't appear on this machine in time.
+    """
     result: WorkerResult | None = fitted.return_value
     if result is None:
         problem = "Ray Train stopped the workers before they finished."

@@ -46,7 +46,7 @@ class EngineMemory:
 
 
 def estimate_engine_memory(config: TrainConfig, module: LossModule, machines: Machines) -> EngineMemory:
-    """Returns the memory of a run's engines. module: the trained model, which needs no weights."""
+    """Estimates the memory that a run's rollout engines need. `module` doesn't need its weights loaded."""
     if not (config.rollout and machines.engine_gpu_bytes):
         return EngineMemory()
     arguments = {**config.rollout.engine, "max_model_len": config.max_seq_len}

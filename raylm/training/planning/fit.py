@@ -206,7 +206,11 @@ class _Search:
             yield from (size for size in _LARGER_PASSES if config.training.pass_tokens < size <= largest)
 
     def estimate(self, strategy: str, num_workers: int, pass_tokens: int = 0, *, traces: bool = True) -> Fit:
-        """Returns the memory of a choice. pass_tokens: 0 for the smallest automatic size, or the explicit one."""
+        """Estimates the memory needed with this strategy and worker count.
+
+        Args:
+            pass_tokens: Tokens per pass. 0 uses `micro_batch_tokens`, or the smallest automatic size if that's `auto`.
+        """
         use_gpu = self._machines.use_gpu
         pass_tokens = pass_tokens or self._config.training.pass_tokens
         planned = self._planned.replace_layout(num_workers, strategy, pass_tokens)

@@ -40,7 +40,11 @@ class Footprint:
     """A model without weights, prepared for a training method."""
 
     def __init__(self, config: TrainConfig, precision: str) -> None:
-        """config: with `gradient_checkpointing` resolved. Raises ModelError."""
+        """Builds the model on the meta device. `gradient_checkpointing` must already be resolved in `config`.
+
+        Raises:
+            ModelError: The model's config can't be loaded, or its architecture isn't supported.
+        """
         self.precision = precision
         self.module, self.num_trainable = build_meta_module(config, precision)
         self._blocks = list(get_decoder_blocks(self.module.model))
@@ -125,7 +129,11 @@ class _Request:
 
 
 def load_footprint(config: TrainConfig, precision: str) -> Footprint:
-    """Returns a run's footprint, which a sweep's trials share if they have the same tensors. Raises ModelError."""
+    """Returns a run's footprint, which a sweep's trials share if they have the same tensors.
+
+    Raises:
+        ModelError: The model's config can't be loaded, or its architecture isn't supported.
+    """
     settings = config.model_dump_json(include=_SHAPING_SETTINGS)
     return _load_cached(_Request(settings, load_model_config(config.model).to_json_string(), precision, config))
 

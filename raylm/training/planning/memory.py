@@ -462,5 +462,5 @@ def _count_elements(shapes: Iterable[Sequence[int]]) -> int:
 
 
 def _count_bytes(parameters: Iterable[nn.Parameter], size: int | None = None) -> int:
-    """Returns the size of parameters. size: bytes per element. Default: in the parameters' own data type."""
+    """Returns the parameters' total bytes, at `size` bytes per element if given, or else in their own dtypes."""
     return sum(p.numel() * (size or p.itemsize) for p in parameters)

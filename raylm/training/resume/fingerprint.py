@@ -52,7 +52,7 @@ def fingerprint_inputs(config: TrainConfig) -> dict[str, str]:
 
 
 def fingerprint_export_inputs(config: TrainConfig, *, with_weights: bool) -> dict[str, str]:
-    """Returns the digests of the inputs that end up in an export. with_weights: whether any base weights do."""
+    """Returns digests of the inputs that end up in an export. Set `with_weights` if it includes any base weights."""
     model = config.model
     fingerprint = {"model.path (config or tokenizer)": fingerprint_content(Model(model.path, model.revision, "none"))}
     if with_weights:

@@ -39,13 +39,17 @@ class HubPins:
     """Resolves each Hub branch or tag only once in a run's life, like a lock file."""
 
     def __init__(self, commits: Mapping[str, str]) -> None:
-        """commits: `Attempt.commits` of the attempt that's being resumed."""
+        """Starts from the commits that the resumed attempt recorded in `Attempt.commits`."""
         self.commits = dict(commits)
 
     def pin_datasets(
         self, sources: tuple[SourceConfig, ...], setting: str, *, by_line: bool
     ) -> tuple[tuple[SourceConfig, ...], tuple[SourceFile, ...]]:
-        """Returns the datasets with commits as their revisions, and their files. Raises DataError."""
+        """Returns the datasets with their revisions pinned to commits, along with their files.
+
+        Raises:
+            DataError: A file is missing, unreadable or listed twice, or a dataset's settings don't match its files.
+        """
         files = list_files(self._apply(sources), setting, by_line=by_line)
         for file in files:
             source = sources[file.source]

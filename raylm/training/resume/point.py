@@ -83,7 +83,11 @@ def find_origin(config: TrainConfig, run: RunDir) -> str | None:
 
 
 def find_resumed_attempt(config: TrainConfig, run: RunDir) -> Attempt | None:
-    """Returns the last attempt that `training.resume` continues, or None. Raises CheckpointError."""
+    """Returns the last attempt that `training.resume` continues, or None.
+
+    Raises:
+        CheckpointError: The selected checkpoint is missing, incomplete or in an incompatible format.
+    """
     if find_origin(config, run):
         return read_attempts(run.store)[-1]
     location = locate_checkpoint(config, run)

@@ -186,7 +186,7 @@ class Strategy:
         """Updates gathered copies of the weights after the shards were overwritten. All ranks must call it."""
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
-        """Restores the weights and the optimizer state. state: full tensors by name, which may be read on access."""
+        """Restores the weights and optimizer state from unsharded tensors, which `state` may load lazily."""
         read = self.parking.keep_loaded_values(read_full) if self.parking else read_full
         restore_state(self.module.named_trainable_parameters(), self.optimizer, state, read=read)
 

@@ -38,7 +38,7 @@ class Parking:
     """
 
     def __init__(self, module: LossModule, precision: str, *, is_sharded: bool) -> None:
-        """Leaves the model unchanged for now. precision: the compute precision, bf16 or fp16."""
+        """Sets up parking for the compute precision (bf16 or fp16) without changing the model yet."""
         self._model = module.model
         self._precision = precision
         self._is_sharded = is_sharded

@@ -105,7 +105,7 @@ class RangeOptimizer:
         return ranges
 
     def load(self, state: Mapping[str, Tensor]) -> None:
-        """Restores this rank's part of the optimizer state. state: full tensors. Ignores averages of the weights."""
+        """Restores this rank's share of the optimizer state from unsharded tensors, skipping EMA weights."""
         for name, slots in list_optimizer_slots(state).items():
             if self._has_state(name):
                 self._optimizer.state[self._parameters[name]] = {

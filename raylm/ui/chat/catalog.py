@@ -21,7 +21,12 @@ from raylm.ui.folder import NotFoundError
 
 @dataclass(frozen=True, slots=True)
 class ChatModel:
-    """A model or adapter of a server. name: for clients of `raylm ui`. card: as the server lists it."""
+    """A model or adapter on a server.
+
+    Attributes:
+        name: The name that `raylm ui` clients use.
+        card: Its entry in the server's model list.
+    """
 
     name: str
     server: ChatServer

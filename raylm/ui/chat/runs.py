@@ -23,7 +23,13 @@ class _ChatSettings(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class ChatRun:
-    """A run. path: without links. base: its `model.path`. system: the system prompt it was trained with."""
+    """A training run to chat with.
+
+    Attributes:
+        path: The run directory, with symlinks resolved.
+        base: The run's `model.path`.
+        system: The system prompt it was trained with.
+    """
 
     path: Path
     base: str

@@ -47,7 +47,12 @@ class _ModelListing(BaseModel):
 
 
 def create_servers(config: UiConfig) -> list["ChatServer"]:
-    """Returns the servers of a configuration, without contacting them. Raises ConfigError and ServingError."""
+    """Returns the configured servers without contacting them.
+
+    Raises:
+        ConfigError: There are several key files, but not exactly one per server.
+        ServingError: A key file is unreadable or invalid.
+    """
     files: list[str | None] = [*config.server_key_files] or [None]
     if len(files) == 1:
         files *= len(config.servers)
@@ -77,7 +82,11 @@ class ChatServer:
             self._headers["authorization"] = f"Bearer {api_key}"
 
     async def list_models(self) -> list[ListedModel]:
-        """Returns the models and adapters. Raises ServingError."""
+        """Returns the server's models and adapters.
+
+        Raises:
+            ServingError: The server is unreachable, rejects the API key, or doesn't respond with a model list.
+        """
         async with self._request("GET", "models", _LIST_TIMEOUT) as response:
             body = await response.aread()
         try:

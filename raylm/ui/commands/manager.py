@@ -21,7 +21,7 @@ from raylm.ui.fine_tuning.state_folder import GPU_LOCK
 
 @dataclass(frozen=True, slots=True)
 class RunActions:
-    """What a run's page offers. evaluation: the name of the results for its current export, if there are any."""
+    """The actions available on a run's page. `evaluation` names the current export's latest evaluation, if any."""
 
     has_export: bool
     can_export: bool
@@ -61,7 +61,13 @@ class CommandManager:
         return self._commands.get(name)
 
     def start(self, name: CommandName, run_name: str) -> None:
-        """Starts a command unless it's already running. A server replaces the previous one. Raises RaylmError."""
+        """Starts a command unless it's already running. A new server replaces the previous one.
+
+        Raises:
+            RaylmError: `build_spec` rejects the run, for example because it doesn't exist.
+            RunDirError: The run to export is still training, an earlier export or evaluation has to finish first, or
+                the web UI is read-only or shutting down.
+        """
         spec = build_spec(self._config, name, run_name)
         if name == "export" and is_locked(spec.run.path / MARKER):
             raise RunDirError(run_name, "is still training.", "Stop it first.")
@@ -99,7 +105,7 @@ class CommandManager:
                 self.stop(name)
 
     def list_actions(self, path: Path) -> RunActions:
-        """Returns what can be done with a run. path: from `locate`."""
+        """Returns the actions available for the run at `path`, which must come from `locate`."""
         run = RunDir(path)
         export_time = read_export_time(run)
         reports = locate_evaluation(self._folder, run).glob(f"*/{REPORT_DATA_FILE}")

@@ -40,7 +40,11 @@ _Settings = dict[str, JsonValue]
 
 @dataclass(frozen=True, slots=True)
 class ChatResources:
-    """What a server can use. memory_bytes: one GPU's memory, or the RAM without GPUs; 0 if it's unknown."""
+    """The resources available to a chat server.
+
+    Attributes:
+        memory_bytes: One GPU's VRAM, or the system RAM if there are no GPUs. 0 if unknown.
+    """
 
     num_cpus: int
     num_gpus: int
@@ -48,7 +52,12 @@ class ChatResources:
 
 
 def serve_run(spec: CommandSpec, announce: Callable[[CommandReport], None]) -> None:
-    """Serves a run until interrupted. Calls `announce` once it's ready. Raises RaylmError."""
+    """Serves a run until interrupted, calling `announce` once the server is ready.
+
+    Raises:
+        ModelError: The exported model is a reward model or has no chat template.
+        RaylmError: The cluster is unreachable, or the server fails to start even without the base model.
+    """
     export = str(spec.run.export)
     if has_score_head(read_json(spec.run.export / "config.json").get("architectures")):
         raise ModelError(spec.run_name, "is a reward model, which scores text and can't chat.")

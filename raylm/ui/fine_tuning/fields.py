@@ -8,7 +8,7 @@ from raylm.config.train import TrainConfig
 
 
 class JobField(NamedTuple):
-    """name: in a request, and of the form's control. label: in the form."""
+    """A job setting. API requests and the form's control share its `name`, and the form displays its `label`."""
 
     name: str
     label: str

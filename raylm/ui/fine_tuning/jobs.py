@@ -50,7 +50,7 @@ _EXIT_WAIT_S = 10
 
 @dataclass(frozen=True, slots=True)
 class FineTuneJob:
-    """A snapshot of a job. end: why its last attempt ended; None while it's active."""
+    """A snapshot of a job. `end` is the event that ended its last attempt, or None while the job is active."""
 
     folder: JobFolder
     record: JobRecord
@@ -96,7 +96,7 @@ def list_jobs(config: UiConfig) -> list[FineTuneJob]:
 
 
 def find_job(config: UiConfig, job_id: str) -> FineTuneJob:
-    """Returns a job. Raises NotFoundError."""
+    """Returns the job with this ID. Raises NotFoundError if it doesn't exist."""
     if is_id(job_id, _ID_PREFIX):
         folder = JobFolder(_locate_jobs(config) / job_id)
         if (folder.path / RECORD_FILE).is_file() and has_no_link(folder.path, Path(config.folder)):
@@ -123,7 +123,12 @@ def choose_run_dir(config: UiConfig, request: JobRequest) -> Path:
 
 
 def create_job(config: UiConfig, request: JobRequest, checked: CheckedJob) -> FineTuneJob:
-    """Starts the job of a request. checked: its result of `check_job`. Raises RaylmError."""
+    """Creates and starts a job for a request that has passed `check_job`.
+
+    Raises:
+        NotFoundError: One of the request's uploads has since been deleted.
+        RunDirError: The runs folder isn't writable.
+    """
     with lock_state(Path(config.folder)):
         for file_id in request.file_ids:
             UploadStore(Path(config.folder)).find(file_id)  # it may have been deleted during the check
@@ -175,7 +180,7 @@ def resume_job(config: UiConfig, job_id: str) -> FineTuneJob:
 
 
 def delete_upload(config: UiConfig, file_id: str) -> None:
-    """Deletes an upload, but keeps its rows if a job has used them. Raises NotFoundError."""
+    """Deletes an upload, but keeps its rows if a job has used them. Raises NotFoundError if the ID is unknown."""
     store = UploadStore(Path(config.folder))
     with lock_state(Path(config.folder)):
         is_used = any(file_id in folder.read_record().request.file_ids for folder in _list_folders(config))

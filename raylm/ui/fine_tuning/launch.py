@@ -44,13 +44,21 @@ def start_process(job: JobFolder, attempt: int, lock: IO[str]) -> None:
 
 
 def submit_ray_job(job: JobFolder, attempt: int) -> None:
-    """Submits a job to the cluster that this process is connected to. Raises ClusterError."""
+    """Submits a job to the cluster that this process is connected to.
+
+    Raises:
+        ClusterError: Ray isn't connected, or the request to its job server fails.
+    """
     entrypoint = shlex.join([sys.executable, "-m", *_build_command(job, attempt)])
     _call_on_head(_submit, _name_ray_job(job, attempt), entrypoint)
 
 
 def find_ray_job_end(job: JobFolder, attempt: int) -> str | None:
-    """Returns None while a Ray job is pending or running, and then Ray's message. Raises ClusterError."""
+    """Returns a Ray job's final message, or None while it's pending or running.
+
+    Raises:
+        ClusterError: Ray isn't connected, or the request to its job server fails.
+    """
     return _call_on_head(_find_end, _name_ray_job(job, attempt))
 
 

@@ -66,7 +66,7 @@ class JobObject(FineTuningJob):
 
 
 def paginate(items: Sequence[ItemT], after: str | None, limit: int) -> ObjectList[ItemT]:
-    """Returns the page after the item with the id `after`. Raises NotFoundError."""
+    """Returns the page following the item whose ID is `after`. Raises NotFoundError if there's no such item."""
     ids = [item.id for item in items]
     if after is not None and after not in ids:
         raise NotFoundError("after", f"the list has no item {after!r}.", "Start again with the first page.")

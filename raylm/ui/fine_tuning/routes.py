@@ -39,7 +39,7 @@ class _UploadForm(BaseModel):
 
 
 def create_router(config: UiConfig, *, on_resume: Callable[[str], None]) -> APIRouter:
-    """Returns the routes of files and jobs. on_resume: called with the name of each resumed run."""
+    """Returns the router for files and jobs. It calls `on_resume` with a run's name whenever that run is resumed."""
     router = APIRouter()
     router.include_router(_create_files_router(config), prefix="/v1/files")
     router.include_router(_create_jobs_router(config, on_resume), prefix="/v1/fine_tuning/jobs")

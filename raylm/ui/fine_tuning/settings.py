@@ -92,7 +92,7 @@ def _check_model(config: UiConfig, model: str) -> None:
 
 
 def _translate(request: JobRequest, paths: list[Path]) -> Settings:
-    """Returns a request's settings. paths: the training file, and the validation file."""
+    """Translates a request into settings. `paths` holds the training file, then the validation file if any."""
     model = Path(request.model).expanduser()
     model_path = str(model.absolute()) if model.exists() else request.model  # a job has another working directory
     sources: list[JsonValue] = []

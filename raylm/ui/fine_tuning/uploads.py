@@ -75,7 +75,7 @@ class UploadStore:
         return upload
 
     def find(self, file_id: str) -> Upload:
-        """Returns an upload. Raises NotFoundError."""
+        """Returns the upload with this ID. Raises NotFoundError if it doesn't exist."""
         upload = self._read(file_id)
         if upload is None:
             raise NotFoundError(file_id, "there is no such file.", "Upload it again.")
@@ -91,7 +91,7 @@ class UploadStore:
         return self._root / upload.id / upload.stored_name
 
     def delete(self, upload: Upload, *, keep_content: bool) -> None:
-        """Removes an upload from the API. keep_content: whether a run needs the rows to resume, and to show them."""
+        """Removes an upload from the API. Set `keep_content` if a run still needs its rows to resume or for display."""
         self._locate_record(upload.id).unlink()
         if not keep_content:
             shutil.rmtree(self.locate(upload).parent)

@@ -43,7 +43,11 @@ class UploadColumn:
 
 @dataclass(frozen=True, slots=True)
 class FirstRows:
-    """The beginning of an upload. is_automatic: whether its columns get no roles, because each row's keys decide."""
+    """A preview of an upload's first rows.
+
+    Attributes:
+        is_automatic: Whether each row's format is detected from its keys, so the columns don't need roles.
+    """
 
     columns: list[UploadColumn]
     is_automatic: bool

@@ -37,7 +37,7 @@ _DATA_POLICY = f"default-src 'none'; sandbox; {_PAGE_POLICY}"
 
 @dataclass(frozen=True, slots=True)
 class _BodyLimit:
-    """Maximum size of a request body. refusal: the message for a larger one."""
+    """The maximum request body size, and the error message for exceeding it."""
 
     max_bytes: int
     refusal: str
@@ -88,7 +88,7 @@ class AccessGuard:
         return self._chat_limit if request == _CHAT_REQUEST else _DEFAULT_LIMIT
 
     def _find_refusal(self, request: tuple[str, str], headers: Headers, limit: _BodyLimit) -> Response | None:
-        """Returns the response to a request that is not allowed. Does not read its body. request: method and route."""
+        """Returns an error response if a request (method, route) isn't allowed, without reading its body."""
         if problem := _describe_address_problem(headers, self._config):
             return make_error_response(403, problem)
         authorization = headers.get("authorization", "").encode("latin-1")

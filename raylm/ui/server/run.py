@@ -144,7 +144,11 @@ def _connect_to_cluster(address: str | None) -> Iterator[str | None]:
 
 @contextmanager
 def _run_uvicorn(config: UiConfig, token: str) -> Iterator[UiEndpoint]:
-    """Yields the endpoint once it accepts requests. Raises ServingError."""
+    """Runs the server in a thread and yields its endpoint once it accepts requests.
+
+    Raises:
+        ServingError: The address can't be bound, or uvicorn exits during startup.
+    """
     url = make_local_url(config.host, config.port, has_tls=config.tls_cert_file is not None)
     logging.getLogger("uvicorn.error").addFilter(_is_not_cancellation)
     with bind_port(config.host, config.port) as listener:

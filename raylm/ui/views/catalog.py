@@ -30,7 +30,7 @@ _MAX_CACHED_SUMMARIES = 10_000
 
 @dataclass(frozen=True, slots=True)
 class ListedEvaluation:
-    """An evaluation in the list. results: (task and metric, value of the new model, verdict) for each result."""
+    """An entry in the evaluation list. Each result is a tuple of (task and metric, new model's value, verdict)."""
 
     name: str
     against: str
@@ -78,7 +78,12 @@ class Catalog:
         return path.relative_to(self.folder).as_posix()
 
     def locate(self, kind: Kind, name: str) -> Path:
-        """Returns the folder of a run, sweep or evaluation. Raises NotFoundError."""
+        """Returns the folder of a run, sweep or evaluation.
+
+        Raises:
+            NotFoundError: The name doesn't match a folder of this kind, or the folder links to a file outside the runs
+                folder.
+        """
         path = locate(self.folder, name)
         if not (path / _MARKERS[kind]).is_file():
             raise NotFoundError(name, f"is not {'an' if kind == 'evaluation' else 'a'} {kind}.")
@@ -90,12 +95,17 @@ class Catalog:
         return path
 
     def read_series(self, name: str) -> dict[str, Series]:
-        """Returns the metrics of a run. Raises RaylmError."""
+        """Returns a run's metrics. Raises NotFoundError if there's no such run."""
         path = self.locate("run", name)
         return self._series.get(path, _read_version(path / METRICS_FILE), lambda: read_series(path))
 
     def summarize_run(self, name: str) -> RunSummary | None:
-        """Summarizes a run. Returns None if it hasn't started. Raises RaylmError."""
+        """Summarizes a run, or returns None if it hasn't started.
+
+        Raises:
+            NotFoundError: There's no such run.
+            RunDirError: Its configuration isn't in a format that this version of raylm can read.
+        """
         path = self.locate("run", name)
         if not (path / CONFIG_FILE).is_file():
             return None

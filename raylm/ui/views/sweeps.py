@@ -16,7 +16,7 @@ from raylm.utils.formatting import format_value
 
 @dataclass(frozen=True, slots=True)
 class ListedTrial:
-    """A trial. run: the name of its run; empty if it hasn't begun. best: its best report."""
+    """A sweep trial with its best report. `run` is its run's name, or empty if the trial hasn't started."""
 
     number: int
     run: str
@@ -28,7 +28,7 @@ class ListedTrial:
 
 @dataclass(frozen=True, slots=True)
 class ListedSweep:
-    """A sweep with its trials, the best first. keys: the settings that trials have."""
+    """A sweep and its trials, best first. `keys` names every setting that appears in a trial."""
 
     name: str
     is_running: bool
@@ -44,7 +44,12 @@ class ListedSweep:
 
 
 def read_sweep(catalog: Catalog, name: str) -> ListedSweep:
-    """Returns a sweep and its trials. Raises RaylmError."""
+    """Returns a sweep and its trials.
+
+    Raises:
+        NotFoundError: There's no such sweep.
+        RaylmError: The sweep's configuration or a trial's record can't be read.
+    """
     folder = catalog.locate("sweep", name)
     settings = read_yaml(folder / SWEEP_FILE)
     metric = str(settings.get("metric") or "loss")

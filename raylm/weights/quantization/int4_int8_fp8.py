@@ -133,7 +133,7 @@ def build_quantization_config(layout: QuantizationLayout) -> dict[str, Any]:
 
 
 def round_to_nearest(weight: Tensor, kind: str, group_size: int, dtype: torch.dtype) -> QuantizedWeight:
-    """Quantizes a weight without calibration (RTN). weight: (out, in) fp32. dtype: the scales' dtype."""
+    """Quantizes an (out, in) fp32 weight without calibration (RTN), storing the scales in `dtype`."""
     parts = weight.unflatten(1, (-1, group_size)) if kind == "int4" else weight[:, None]
     scales = compute_scales(parts, kind, dtype)
     return QuantizedWeight(kind, round_to_grid(parts / scales[..., None].float(), kind).flatten(1), scales)

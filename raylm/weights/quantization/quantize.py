@@ -109,7 +109,12 @@ class QuantizeResult(ReadableResult):
 
 @dataclass(frozen=True, slots=True)
 class _Baseline:
-    """The loss before quantization. config: its rows. Both are None if it cannot be measured. note: see loss_note."""
+    """The loss before quantization. `config` and `loss` are both None if it can't be measured.
+
+    Attributes:
+        note: Which rows the loss was measured on, or why it's missing.
+        config: The evaluation settings that select the rows.
+    """
 
     note: str
     config: EvaluateConfig | None = None
@@ -236,7 +241,11 @@ def _resolve_data_config(run: RunDir | None, data: str | None) -> DataConfig | N
 
 
 def _read_calibration_rows(folder: Path, data_config: DataConfig | None, run: RunDir | None) -> list[list[int]]:
-    """Returns token ids from the rollouts of the run, or else from the training data. Raises ConfigError."""
+    """Returns token IDs from the run's rollouts, falling back to the training data.
+
+    Raises:
+        ConfigError: There are no rollouts, and the training data is missing or unusable.
+    """
     remedy = "Add a dataset: data=FILE. Or use type=int8, which needs none."
     rows = read_rollout_rows(run.rollouts) if run else []
     if rows:

@@ -50,7 +50,12 @@ class VocabularyResult(ReadableResult):
 
 
 def check_extension(config: VocabularyConfig) -> int:
-    """Checks the output, the files and the model. Returns the vocabulary size of its embedding. Raises RaylmError."""
+    """Checks the output folder, corpus and model, and returns the embedding's vocabulary size.
+
+    Raises:
+        RaylmError: The output folder isn't empty or would be deleted with its Ray job, the corpus files are missing, or
+            the model is missing or in an unsupported format.
+    """
     check_output_folder(Path(config.output).expanduser())
     list_files(config.corpus, "the corpus setting", for_training=False)
     model = resolve_models(config).base_model_config

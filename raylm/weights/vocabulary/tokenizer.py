@@ -41,7 +41,7 @@ _FIRST_LETTER = 0x20000
 
 @dataclass(frozen=True, slots=True)
 class NewToken:
-    """An added token. parts: ids of the old tokens that its text consists of."""
+    """An added token. `parts` holds the IDs of the existing tokens that spell its text."""
 
     id: int
     text: str
@@ -52,7 +52,7 @@ class VocabularyExtension:
     """A tokenizer with added tokens."""
 
     def __init__(self, tokenizer: "PreTrainedTokenizerFast", name: str) -> None:
-        """tokenizer: a Transformers fast tokenizer, which is modified. name: name of the model, for messages."""
+        """Wraps a fast tokenizer and modifies it in place. `name` identifies the model in messages."""
         self.tokenizer = tokenizer
         self._name = name
         self.backend = tokenizer.backend_tokenizer
