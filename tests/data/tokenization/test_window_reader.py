@@ -249,7 +249,7 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
     expected = _read_plainly(dataset)
     reader = WindowReader(dataset, "raylm-train")
     assert _describe(reader.read_all()) == expected
-    assert names == ["raylm-index", "raylm-train-0"], "the second window finds its pieces in the cache"
+    assert names == ["raylm-index", "raylm-train-0", "raylm-train-1"], "the first window reads only its own rows"
     tokenizer = PieceTokenizer(dataset.settings)
     assert dataset.cache is not None
     for piece, content in zip(dataset.pieces, contents, strict=True):
