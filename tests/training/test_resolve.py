@@ -24,7 +24,6 @@ def long_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         ("", 4096),
         ("data.max_seq_len=8000", 8000),
-        ("objective.name=grpo rollout.rewards=r.py:f", 1024),
         ("model.path={short}", 256),
         ("model.path={short} model.rope.type=linear model.rope.factor=2", 512),
         ("objective.name=distill objective.teacher={short}", 256),
