@@ -25,7 +25,7 @@ def test_an_embedding_model_starts_but_cannot_be_verified_or_evaluated(
     with replica_process(vllm, [*settings, "engine={runner: pooling, convert: embed}"], tmp_path) as server:
         result = raylm.verify(server.url, run)
         assert result.verdict == "cannot tell"
-        assert "the server rejected the requests" in result.text
+        assert "the server has no such model or route" in result.text
         evaluation["model"] = f"{server.url}/v1#embed"
         with pytest.raises(ServingError, match="Embedding and reward models"):
             raylm.evaluate(evaluation, against=str(served_model_dir))
