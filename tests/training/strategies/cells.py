@@ -27,10 +27,10 @@ CELLS = {**STRATEGIES, "lisa": (*STRATEGIES["fsdp 2"], *LISA)}
 """The columns of the matrix. LISA on two ranks of FSDP is compared with LISA in one process."""
 
 
-RATE_SHARES = {"soap": 0.03, "lars": 100}
+RATE_SHARES = {"soap": 0.03, "lars": 100, "came": 10}
 """SOAP has no basis of its own in directions that no gradient had so far: rounding chooses one, and gradients that were
-summed in another order choose another, with ddp as with the rest. LARS needs a high rate to move a tiny model's
-matrices measurably in a few steps."""
+summed in another order choose another, with ddp as with the rest. LARS and CAME need a higher rate to move a tiny
+model's matrices measurably in a few steps."""
 
 
 SMALL: dict[str, Any] = {
