@@ -3,6 +3,7 @@
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Any
 
 from raylm.config.inference import ChatConfig, InferenceConfig
@@ -21,6 +22,7 @@ from raylm.models.files.folder import derive_model_name, list_model_files, locat
 from raylm.runs.resolve import resolve_model
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.urls import hide_secrets, to_local_path
+from raylm.utils.heartbeat import log_heartbeats
 
 _DEFAULTED = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
 """The settings that a vLLM server reads from generation_config.json, besides the length. It ignores `do_sample`."""
@@ -42,7 +44,11 @@ class Chat:
         except RowProblem as error:
             raise DataError("the conversation", error.problem, error.remedy) from None
         prompt = add_system_prompt(conversation["messages"], config.system)
-        return self._engine.stream(Request(prompt, config.sampling, chat_template_kwargs=config.chat_template_kwargs))
+        request = Request(prompt, config.sampling, chat_template_kwargs=config.chat_template_kwargs)
+        with closing(self._engine.stream(request)) as parts:
+            with log_heartbeats():  # only until the reply begins, or they would interrupt it
+                first = list(islice(parts, 1))
+            yield from chain(first, parts)
 
 
 @dataclass(slots=True)
@@ -66,12 +72,14 @@ def open_chat(config: ChatConfig) -> Iterator[Chat]:
     """
     check_settings_apply(config)
     with ExitStack() as stack:
-        if config.is_server:
-            yield _connect(config, stack)
-        elif config.backend == "auto" and needs_llama_cpp(config.model):
-            yield _connect(_start_llama_cpp(config, stack), stack)
-        else:
-            yield _load(config, stack)
+        with log_heartbeats():
+            if config.is_server:
+                chat = _connect(config, stack)
+            elif config.backend == "auto" and needs_llama_cpp(config.model):
+                chat = _connect(_start_llama_cpp(config, stack), stack)
+            else:
+                chat = _load(config, stack)
+        yield chat
 
 
 def free_chat_model() -> None:

@@ -6,6 +6,9 @@ from collections.abc import Callable
 
 logger = logging.getLogger(__name__)
 
+_WARMUP_ROWS = 256
+"""An engine works on this many rows at once, so the first results say little about the time that's left."""
+
 
 class ProgressLogger:
     """Logs recent throughput and the time remaining, at most once every `interval_s` seconds."""
@@ -56,8 +59,9 @@ class ProgressLogger:
         rate = (rows - last_rows) / elapsed
         of_total = f" of {self.num_rows}" if self.num_rows is not None else ""
         parts = [f"{rows}{of_total} rows", f"{rate:.1f} rows/s", f"{(tokens - last_tokens) / elapsed:.0f} tokens/s"]
-        overall_rate = (rows - self._initial_rows) / (now - self._start_time)
-        if self.num_rows is not None and overall_rate > 0:
+        new_rows = rows - self._initial_rows
+        if self.num_rows and new_rows >= min(_WARMUP_ROWS, self.num_rows / 5):
+            overall_rate = new_rows / (now - self._start_time)
             parts.append(f"about {_format_time_left(max(0, self.num_rows - rows) / overall_rate)} left")
         if failed:
             parts.append(f"{failed} failed")

@@ -31,6 +31,7 @@ from raylm.runs.worker_log import WorkerLog
 from raylm.utils.activity import listen_to_activity
 from raylm.utils.display import draw_in_notebook, is_notebook, shorten_paths
 from raylm.utils.formatting import format_duration
+from raylm.utils.heartbeat import MAX_QUIET_S, postpone_heartbeats
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ class ProgressLines(NamedTuple):
 
 @contextmanager
 def show_progress(
-    get_lines: Callable[[], ProgressLines], stream: TextIO | None = None, *, interval_s: float = 60.0
+    get_lines: Callable[[], ProgressLines], stream: TextIO | None = None, *, interval_s: float = MAX_QUIET_S
 ) -> Iterator[None]:
     """Shows the lines that `get_lines` returns until the block ends, by default on stderr. The last lines stay visible.
 
@@ -82,6 +83,7 @@ def show_progress(
 
     def follow() -> None:
         while True:
+            postpone_heartbeats()
             is_last = stop.wait(POLL_S)
             phase, lines, phase_interval_s, is_repeat = get_lines()
             show = draw or partial(log, phase, phase_interval_s or interval_s, is_repeat)
@@ -130,7 +132,7 @@ def show_phases(first: str) -> Iterator[ShowPhase]:
 
 def watch_run(run_dir: Path, stream: TextIO | None = None) -> AbstractContextManager[None]:
     """Shows the progress of a run until the block ends."""
-    return show_progress(RunProgress(run_dir).read_lines, stream, interval_s=300)
+    return show_progress(RunProgress(run_dir).read_lines, stream)
 
 
 def watch_export(run_dir: Path) -> AbstractContextManager[None]:

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable
 
 from raylm.utils.display import Arguments, ResultT, shows_log
+from raylm.utils.heartbeat import log_heartbeats
 
 
 def api_function(function: Callable[Arguments, ResultT]) -> Callable[Arguments, ResultT]:
@@ -15,6 +16,7 @@ def api_function(function: Callable[Arguments, ResultT]) -> Callable[Arguments, 
     def call(*arguments: Arguments.args, **options: Arguments.kwargs) -> ResultT:
         if chat := sys.modules.get("raylm.inference.chat"):  # importing it would slow down every command
             chat.free_chat_model()
-        return function(*arguments, **options)
+        with log_heartbeats():
+            return function(*arguments, **options)
 
     return shows_log(call)

@@ -281,6 +281,11 @@ def test_progress_speaks_now_and_then_and_knows_what_is_left() -> None:
     assert progress.tokens_per_second(2000) == 100.0
 
 
+@pytest.mark.parametrize(("total", "done", "has_estimate"), [(100, 1, False), (100, 20, True), (10**6, 256, True)])
+def test_the_first_rows_give_no_time_estimate(total: int, done: int, has_estimate: bool) -> None:
+    assert ("left" in ProgressLogger(total).update(done, 10, 0, 40.0)) == has_estimate
+
+
 def test_max_rows_counts_over_files_whatever_is_done(tmp_path: Path) -> None:
     for name, count in (("a", 3), ("b", 5), ("c", 2)):
         (tmp_path / f"{name}.jsonl").write_text("".join(f'{{"text": "{name}{row}"}}\n' for row in range(count)))
