@@ -20,7 +20,7 @@ from pathlib import Path
 
 import torch
 from safetensors.torch import load_file, save_file
-from transformers import AutoModelForCausalLM, LlamaConfig
+from transformers import AutoModelForCausalLM, LlamaConfig, PreTrainedTokenizerBase
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 import raylm
@@ -36,13 +36,15 @@ from tests.support.tiny_model import build_tokenizer
 
 RANK = 16
 ALPHA = 32
+WEIGHTS_PER_FILE = 80
 UPDATES = {"ordinary update": (1e-2, "bf16"), "small update": (3e-4, "fp16")}
 """The standard deviation of LoRA's B matrices, and the dtype that the export must choose."""
 
 
-def write_base(folder: Path, num_blocks: int) -> None:
-    """Writes the base model."""
+def write_base(folder: Path, num_blocks: int, tokenizer: PreTrainedTokenizerBase) -> None:
+    """Writes the base model one file at a time, so it doesn't have to fit in memory."""
     config = LlamaConfig(
+        dtype="bfloat16",
         hidden_size=4096,
         intermediate_size=14336,
         num_key_value_heads=8,
@@ -52,10 +54,20 @@ def write_base(folder: Path, num_blocks: int) -> None:
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
     values = (0.02 * torch.randn(max(weight.numel() for weight in model.parameters()))).bfloat16()
-    for weight in model.to_empty(device="cpu").parameters():
-        weight.data.copy_(values[: weight.numel()].view_as(weight) if weight.ndim > 1 else 1)
-    model.save_pretrained(folder, max_shard_size="5GB")
-    build_tokenizer().save_pretrained(folder)
+    weights = {
+        name: values[: weight.numel()].view(weight.shape) if weight.ndim > 1 else torch.ones_like(weight, device="cpu")
+        for name, weight in model.named_parameters()
+    }
+    config.update({"architectures": [type(model).__name__], "eos_token_id": tokenizer.eos_token_id})
+    config.save_pretrained(folder)
+    files = {}
+    for start in range(0, len(weights), WEIGHTS_PER_FILE):
+        shard = {name: weights[name].clone() for name in list(weights)[start : start + WEIGHTS_PER_FILE]}
+        file = f"model-{start:05}.safetensors"
+        save_file(shard, folder / file, {"format": "pt"})
+        files |= dict.fromkeys(shard, file)
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": files}))
+    tokenizer.save_pretrained(folder)
 
 
 def write_run(base: Path, run: Path, deviation: float) -> None:
@@ -113,7 +125,7 @@ def main() -> None:
     torch.manual_seed(0)
     with tempfile.TemporaryDirectory() as scratch:
         base = Path(scratch, "base")
-        write_base(base, options.blocks)
+        write_base(base, options.blocks, build_tokenizer())
         sides = {}
         for name, (deviation, dtype) in UPDATES.items():
             run = Path(scratch, dtype)

@@ -93,6 +93,12 @@ Each comparison runs three rounds in fp32, alternating which side goes first, an
 number divided by the other side's, and a winner has to be at least 5% better in every round. The last column says
 whether the difference would disappear on a GPU. It comes from reading both sides' code, not from a measurement.
 """
+REAL_SIZE = """## At real size
+
+`benchmarks/real_size.py CASE` runs whole commands once, and stores [each phase](../benchmarks/results/real_size). The
+1.7B cases train, evaluate and serve SmolLM2 on Banking77 at the default rates. The 8B case has random weights, and
+takes two steps with a kill in between before it exports and chats.
+"""
 GPU_ESTIMATE = """## On a GPU: an estimate
 
 **These numbers are estimates, not measurements.** Compared with a bf16 model with Liger, as in a tuned TRL run,
@@ -132,10 +138,16 @@ def measure(name: str, commit: str) -> bool:
         "arguments": RUNS[name],
         "result": json.loads(line),
     }
-    RESULTS.mkdir(exist_ok=True)
-    (RESULTS / f"{name}.json").write_text(json.dumps(found, indent=1, ensure_ascii=False) + "\n")
-    PAGE.write_text(page())
+    store_result(name, found)
     return True
+
+
+def store_result(name: str, result: dict[str, Any]) -> None:
+    """Replaces a stored result, and updates the page."""
+    file = RESULTS / f"{name}.json"
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(json.dumps(result, indent=1, ensure_ascii=False) + "\n")
+    PAGE.write_text(page())
 
 
 def current_commit() -> str:
@@ -171,7 +183,7 @@ def machine() -> str:
 def page() -> str:
     """Returns the text of docs/benchmarks.md: the comparisons of HEADLINES, and then the result of each script."""
     results = stored_results()
-    parts = [INTRODUCTION, *describe_headlines(results), GPU_ESTIMATE, DETAILS]
+    parts = [INTRODUCTION, *describe_headlines(results), *describe_real_size(), GPU_ESTIMATE, DETAILS]
     if missing := [f"`{name}.py`" for name in RUNS if name not in results]:
         parts.append(f"Not measured yet: {', '.join(missing)}.\n")
     for name, stored in results.items():
@@ -181,6 +193,12 @@ def page() -> str:
         arguments = f" Arguments: `{stored['arguments']}`" if stored["arguments"] else ""
         parts.append("Measured on commit {commit}, {date}, {machine}.".format(**stored) + f"{arguments}\n")
     return "\n".join(parts)
+
+
+def describe_real_size() -> list[str]:
+    """Returns the section on real_size.py, whose cases are too long for RUNS and store their own results."""
+    cases = {file.stem: json.loads(file.read_text())["summary"] for file in sorted(RESULTS.glob("real_size/*.json"))}
+    return ["\n".join([REAL_SIZE, *table, ""]) for table in tables(cases)]
 
 
 def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:

@@ -2,6 +2,9 @@
 
 import json
 import math
+import subprocess
+import sys
+import time
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -9,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import default_rates, measure, optimizer_table
+from benchmarks import default_rates, measure, optimizer_table, real_size
 from benchmarks.headlines import HEADLINES, Headline
 from benchmarks.rounds import Program, start_sides, take_turns
+from benchmarks.watching import Usage, watch
 from raylm.optim.learning_rate import choose_learning_rate
 
 SPEED = Headline(
@@ -38,9 +42,9 @@ def test_the_page_is_written_from_the_stored_results() -> None:
 
 
 def test_every_script_is_measured() -> None:
-    tools = {"measure", "headlines", "rounds", "optimizer_table", "sft_data"}
+    tools = {"measure", "headlines", "rounds", "optimizer_table", "sft_data", "watching"}
     scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("[!_]*.py")} - tools
-    assert scripts == set(measure.RUNS)
+    assert scripts == {*measure.RUNS, "real_size"}
     assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts
 
 
@@ -149,6 +153,31 @@ def test_a_side_that_fails_ends_the_comparison_with_its_log(num_steps: str) -> N
     program = Program(["-c", SIDE, num_steps, "no memory"])
     with pytest.raises(SystemExit, match="one failed:\nno memory"), start_sides({"one": program}) as sides:
         sides["one"].take_steps(1)
+
+
+def test_a_phase_counts_the_anonymous_memory_of_child_processes(tmp_path: Path) -> None:
+    child = tmp_path / "child.py"
+    child.write_text("import time; held = b'x' * 2**28; print('ready', flush=True); time.sleep(1.5)")
+    with watch(["sh", "-c", f"{sys.executable} {child}; echo freed; sleep 1.5; exit 3"]) as command:
+        command.wait_until(lambda: "freed" in command.stdout)
+        freed = time.time()
+        with pytest.raises(subprocess.CalledProcessError):
+            command.wait()
+    phases = command.split("holding", [(0, "an earlier attempt"), (freed, "idle")])
+    peaks = {name: usage.peak_gib for name, usage in phases.items()}
+    assert peaks == pytest.approx({"holding": 0.25, "idle": 0}, abs=0.05)
+
+
+@pytest.mark.parametrize(
+    ("peak_gib", "silence_s", "exact_match", "num_misses"),
+    [(12.4, 60, 0.8, 0), (9.6, 1, None, 0), (12.6, 1, 1, 1), (9.4, 1, 1, 1), (11, 61, 1, 1), (11, 1, 0.795, 1)],
+)
+def test_a_real_size_case_notices_a_near_miss(
+    peak_gib: float, silence_s: float, exact_match: float | None, num_misses: int
+) -> None:
+    phases = {"resume: saving": Usage(1, peak_gib, 1), "chat": Usage(1, 20, silence_s)}
+    outcome = real_size.Outcome(phases, planned_gib=10, reply="", exact_match=exact_match)
+    assert len(real_size.list_misses(outcome, idle_gib=1)) == num_misses
 
 
 def test_the_optimizer_table_compares_finished_trials_with_the_same_seed(tmp_path: Path) -> None:
