@@ -19,6 +19,7 @@ DOCS_STAMP := $(DOCS_VENV)/.ready
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-deps
 # Tests start Python hundreds of times, and each start would compile raylm again if it could not write bytecode.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
+SUITE := fast
 PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder --max-worker-restart=0
 
 .PHONY: setup setup-dev setup-newest check-choices flash-attn quickstart test test-integration test-slow test-gpu \
@@ -55,7 +56,7 @@ quickstart: setup
 	@OMP_WAIT_POLICY=PASSIVE $(BIN)/python examples/quickstart.py
 
 test: setup-dev
-	$(PYTEST) -m fast $(PARALLEL) $(ARGS)
+	$(PYTEST) -m '$(SUITE)' $(PARALLEL) $(ARGS)
 
 test-integration: setup-dev
 	$(PYTEST) -m integration $(PARALLEL) $(ARGS)
@@ -73,16 +74,17 @@ test-cuda-build:
 	env -u PYTHONDONTWRITEBYTECODE $(CUDA_VENV)/bin/python -m pytest -m cuda_build tests/cuda_build $(ARGS)
 
 # The fast tests that use vLLM's code without an engine. With VLLM_TARGET_DEVICE=cpu, its CUDA build can run them too.
-VLLM_TESTS := tests/engines tests/serving tests/test_private_interfaces.py tests/config/test_speculative.py \
+VLLM_TESTS := tests/engines tests/serving tests/repository/test_private_interfaces.py tests/config/test_speculative.py \
 	tests/data/templates/test_chat.py tests/inference/test_generate_stage.py tests/models/lora/test_files.py \
 	tests/models/test_rope.py tests/rollouts/agents/test_server.py tests/rollouts/test_weight_sync.py
+NEWEST_TESTS := test $(NEWEST) SUITE='fast or lengthy or lint'
 test-newest:
-	$(MAKE) test $(NEWEST) VENV=$(NEWEST_VENV)
+	$(MAKE) $(NEWEST_TESTS) VENV=$(NEWEST_VENV)
 	$(MAKE) test-cuda-build $(NEWEST) CUDA_VENV=$(NEWEST_CUDA_VENV)
-	VLLM_TARGET_DEVICE=cpu $(MAKE) test $(NEWEST) VENV=$(NEWEST_CUDA_VENV) DEVICE=gpu ARGS='$(VLLM_TESTS)'
+	VLLM_TARGET_DEVICE=cpu $(MAKE) $(NEWEST_TESTS) VENV=$(NEWEST_CUDA_VENV) DEVICE=gpu ARGS='$(VLLM_TESTS)'
 
 # Each Ray is installed in its own folder, which PYTHONPATH puts ahead of the locked version.
-RAY_TESTS := tests/test_ray_versions.py \
+RAY_TESTS := tests/repository/test_ray_versions.py \
 	'tests/e2e/test_chain.py::test_a_server_generates_what_zero_3_has_trained[cpu]' \
 	tests/tuning/test_sweep.py::test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model \
 	tests/serving/test_upgrades.py::test_an_upgrade_under_load_loses_no_request
@@ -104,6 +106,7 @@ lint: setup-dev
 	$(BIN)/ruff check .
 	$(BIN)/python -m tests.support.import_cycles
 	$(BIN)/mypy
+	$(PYTEST) -m lint tests/repository $(PARALLEL)
 
 $(DOCS_STAMP): requirements/docs.lock
 	@VENV=$(DOCS_VENV) sh requirements/install.sh install_docs

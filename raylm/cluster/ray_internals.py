@@ -1,7 +1,7 @@
 """Wraps every private Ray API that raylm uses, each with its reason. Works on Ray 2.58 to 2.61.
 
 Unless it names another condition, a wrapper can go once the oldest supported Ray has a public way to do the same.
-Read this file when Ray is upgraded. tests/test_private_interfaces.py fails if another file uses a private part of Ray.
+Read this file when Ray is upgraded. `make lint` fails if another file uses a private part of Ray.
 Ray is imported in the functions, so importing this module takes no time.
 """
 

@@ -11,7 +11,7 @@ import pytest
 from raylm.cluster.connection import connect_to_ray
 from tests.support.ports import free_port
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 CONFTEST = """
 from contextlib import contextmanager
 import pytest

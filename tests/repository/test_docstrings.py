@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 OUTSIDE_SECTION = re.compile(r"(?<=[.\n]\n)(?:[a-z_]\w*(?:, \w+)*: |Raises \w+(?:Error|Problem)\b).*")
 """An unindented `name: text` or `Raises SomeError` that starts a sentence below the first line."""
 IN_SUMMARY = re.compile(r"(?:^|\.\s)[a-z_]\w*(?:, \w+)*: |Raises\s\w+(?:(?:,|\sand|\sor)\s\w+)*\.")
