@@ -1,4 +1,8 @@
-// The chat of `raylm serve` and `raylm ui` (chat.html.jinja). It uses only OpenAI's API.
+// The chat of `raylm serve` and `raylm ui` (chat.html.jinja). It uses OpenAI's API, plus the route in `data-markdown`.
+// Only the web UI has that route, so that a model server's replicas spend no time on rendering.
+
+const MARKDOWN_INTERVAL_MS = 100
+const MARKDOWN_TIMEOUT_MS = 10_000
 
 // One input for one or two conversations.
 class ChatPanel extends HTMLElement {
@@ -235,18 +239,21 @@ class ChatConversation {
 class ChatResponse {
   #update
   #content = new Text()
+  #body = create("div", {className: "chat-content"}, this.#content)
+  #isStreaming = true
   #thinking = new Text()
   #details = create("details", {hidden: true}, create("summary", {}, "Thinking"), this.#thinking)
 
   constructor(model, update) {
     this.#update = update
-    const content = create("div", {className: "chat-content"}, this.#content)
     const properties = {className: "chat-response", ariaBusy: "true"}
-    this.element = create("article", properties, create("h4", {}, model), this.#details, content)
+    this.element = create("article", properties, create("h4", {}, model), this.#details, this.#body)
   }
 
   // Sends the request, and shows the response or the error. Returns the content that has arrived.
   async receive(request, signal) {
+    const route = this.element.closest("chat-panel")?.dataset.markdown
+    const rendering = route && this.#renderMarkdown(route)
     try {
       const finishReason = await this.#stream(request, signal)
       if (finishReason === "length") this.#addNote("Cut off: the response hit max tokens or the context limit.")
@@ -255,6 +262,8 @@ class ChatResponse {
       if (signal.aborted) this.#addNote("Stopped.")
       else this.#add(create("p", {className: "error", role: "alert"}, error.message))
     }
+    this.#isStreaming = false
+    await rendering
     this.element.ariaBusy = "false"
     return this.#content.data
   }
@@ -274,6 +283,19 @@ class ChatResponse {
     }
     if (!finishReason) throw Error("The connection closed before the response finished.")
     return finishReason
+  }
+
+  // Keeps rendering the content until all of it is shown, one request at a time. Falls back to plain text on an error.
+  async #renderMarkdown(route) {
+    let text = ""
+    while (this.#isStreaming || text !== this.#content.data) {
+      await new Promise(resolve => setTimeout(resolve, MARKDOWN_INTERVAL_MS))
+      if (text === this.#content.data) continue
+      text = this.#content.data
+      const fragment = await fetchFragment(route, {json: {text}, signal: AbortSignal.timeout(MARKDOWN_TIMEOUT_MS)}).catch(() => null)
+      this.#update(() => this.#body.replaceChildren(fragment ?? this.#content))
+      for (const link of this.#body.querySelectorAll("a")) link.target = "_blank"  // leaving would erase the chat
+    }
   }
 
   #add(child) {

@@ -1,4 +1,4 @@
-// Helpers of all scripts. Text of rows and completions is only ever added as text nodes.
+// Helpers of all scripts. Rows and completions are added as text nodes, or as HTML that the server has escaped.
 
 // Returns a new element. Children are nodes or text.
 function create(tag, properties = {}, ...children) {
@@ -32,7 +32,7 @@ async function call(path, {json, ...options} = {}) {
   throw new RequestError(body.error?.message ?? `The server responded with status ${response.status}.`, response.status)
 }
 
-// Returns a response as a fragment. Nothing else parses HTML, and the server sends only its templates as text/html.
+// Returns a response as a fragment. Nothing else parses HTML, and the server escapes all data in what it sends as text/html.
 async function fetchFragment(path, options) {
   const response = await call(path, options)
   if (!response.headers.get("content-type")?.startsWith("text/html")) throw new Error("Page not found.")

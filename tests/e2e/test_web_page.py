@@ -79,6 +79,8 @@ def test_from_a_csv_file_to_a_chat_with_the_tuned_model(served_model_dir: Path, 
             expect(page.locator("#headline .badge")).to_have_text(re.compile("done|failed"), timeout=WAIT_MS)
             expect(page.locator("#headline")).to_contain_text("validation loss")
             page.get_by_text("Sample completions").wait_for()
+            expect(page.locator("#headline")).to_contain_text(f"raylm serve {runs / 'support'}")
+            expect(page.locator(".outliers mark").first).to_contain_text(REPLY, timeout=WAIT_MS)
             click_point(page, 2)
             expect(page.get_by_role("dialog")).to_contain_text(re.compile(r"tickets\.csv:\d+"), timeout=WAIT_MS)
             expect(page.get_by_role("dialog").locator("mark").first).to_contain_text(REPLY)

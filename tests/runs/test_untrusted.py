@@ -76,6 +76,7 @@ def test_views_reports_and_listings_run_no_code(run: Path, trace: Path) -> None:
     for view in ("runs", "run", "details", "curves", "compare", "chat"):
         assert client.get(f"/views/{view}?name=run&run=run").status_code == 200, view
     assert "needs the Python code" in client.get("/views/step?name=run&step=1").text
+    assert "needs the Python code" in client.get("/views/outliers?name=run").text
     assert main(["report", str(run)]) == main(["runs", str(run.parent), "--settings"]) == 0
     assert not trace.exists()
 

@@ -10,6 +10,7 @@ from typing import Any
 from raylm.config.base import flatten
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.data.sources.copies import find_digest
 from raylm.errors import ConfigError, ModelError, RunDirError
 from raylm.models.export.probe import read_probe
 from raylm.models.files.folder import derive_model_name
@@ -26,7 +27,10 @@ from raylm.utils.formatting import align_columns, format_value, join_names
 
 @dataclass(frozen=True, slots=True)
 class RunSummary:
-    """Summary of a run, with its latest metrics."""
+    """Summary of a run, with its latest metrics.
+
+    Like the closing summary, it ends at the exported step and averages the training loss, accuracy and reward.
+    """
 
     run: str
     """The run's name: its path relative to the listed folder."""
@@ -225,10 +229,11 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         series = read_series(local.path)
         events = read_events(local.path)
         state = _describe_state(local.path, events)
-    metrics = select_latest(series)
+    probe = read_probe(run / "export") if events and events[-1].get("model") else None
+    metrics = select_latest(series, last_step=probe.step if probe else None)
     config = _read_settings(run)
     try:
-        names = [PurePath(source["path"]).name for source in config["data"]["train"]]
+        names = [_name_dataset(source["path"]) for source in config["data"]["train"]]
         objective = config["objective"]["name"]
         model = config["model"]["path"]
     except (KeyError, TypeError):
@@ -255,6 +260,10 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         result=result,
         exported=_find_export(run, events),
     )
+
+
+def _name_dataset(path: str) -> str:
+    return "in-memory data" if find_digest(path) else PurePath(path).name
 
 
 def _find_export(run: AnyPath, events: Sequence[Mapping[str, Any]]) -> str | None:

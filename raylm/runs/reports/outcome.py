@@ -70,6 +70,11 @@ def describe_outcome(
     return {label: text for label, text in outcome.items() if text}
 
 
+def count_averaged_steps(num_steps: int) -> int:
+    """Returns how many logged steps to average a training metric over: a tenth, or up to half in a short run."""
+    return min(num_steps // 2, max(_MIN_AVERAGED_STEPS, num_steps // 10))
+
+
 def _describe_metric(lines: Sequence[JsonLine], metric: str) -> str:
     validation = _select(lines, f"eval/{metric}")
     training = _select(lines, f"train/{metric}")
@@ -98,9 +103,9 @@ def _compare_validation(values: dict[int, float]) -> _Change | None:
 
 
 def _compare_training(values: dict[int, float]) -> _Change | None:
-    """Compares the means over the first and last tenth of the logged steps, or up to half of them in a short run."""
+    """Compares the means over the first and last logged steps."""
     steps = sorted(values)
-    count = min(len(steps) // 2, max(_MIN_AVERAGED_STEPS, len(steps) // 10))
+    count = count_averaged_steps(len(steps))
     if not count:
         return None
     first = steps[:count]

@@ -9,11 +9,13 @@ import numpy as np
 
 from raylm.runs.metrics import Phase, describe_phase, read_events
 from raylm.runs.reports.curves import Series
+from raylm.runs.reports.outcome import count_averaged_steps
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import is_working_copy
 from raylm.storage.locks import is_locked
 
 LAST_PHASES = (Phase.DONE, Phase.STOPPED)
+_NOISY_METRICS = ("train/loss", "train/accuracy", "train/reward")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +38,7 @@ class RunOverview:
     """The header of a run's page.
 
     Attributes:
-        latest: The newest value of each metric.
+        latest: See `select_latest`.
         initial_eval_loss: The validation loss before training, once there is a later one to compare it with.
         num_steps: None before the workers start.
         remaining_s: None unless it is taking steps.
@@ -82,9 +84,15 @@ def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
     return RunState("unfinished" if is_working_copy(run_dir) else "interrupted", phase)
 
 
-def select_latest(series: Mapping[str, Series]) -> dict[str, float]:
-    """Returns the newest value of each metric."""
-    return {name: float(metric.values[-1]) for name, metric in series.items()}
+def select_latest(series: Mapping[str, Series], *, last_step: int | None = None) -> dict[str, float]:
+    """Returns each metric's newest value up to `last_step`, with noisy metrics averaged as in the closing summary."""
+    latest = {}
+    for name, metric in series.items():
+        values = metric.values[metric.steps <= last_step] if last_step else metric.values
+        count = max(1, count_averaged_steps(len(values))) if name in _NOISY_METRICS else 1
+        if len(values):
+            latest[name] = float(values[-count:].mean())
+    return latest
 
 
 def find_last_step(series: Mapping[str, Series]) -> int:

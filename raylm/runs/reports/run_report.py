@@ -33,6 +33,7 @@ from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, MARKER, SUMMARY_F
 from raylm.runs.untrusted import read_rollout_table
 from raylm.utils.formatting import format_duration
 
+NUM_OUTLIERS = 5
 _MAX_EVALUATIONS = 50
 _MAX_WARNINGS = 50
 
@@ -68,11 +69,14 @@ def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
     return write_report(run_dir, f"Run {name}", body, has_charts=True)
 
 
-def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None = None) -> str:
+def render_run_details(
+    run_dir: Path, *, linked_name: str = "", is_trusted: bool = False, uri: str | None = None
+) -> str:
     """Returns the HTML of sample completions, outliers, settings, data, checkpoints and hosts.
 
     Args:
         linked_name: The name of the run in `raylm ui`, where steps are buttons.
+        is_trusted: Whether the page loads the outliers' text without asking, which opens files that the run names.
         uri: See `RunDir.uri`.
 
     Raises:
@@ -95,6 +99,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
     return render(
         "runs/reports/details.html.jinja",
         linked_name=linked_name,
+        is_trusted=is_trusted,
         run=run,
         config=config,
         settings=(run_dir / CONFIG_FILE).read_text(encoding="utf-8"),
@@ -164,11 +169,11 @@ def _tabulate_outliers(run: RunDir) -> list[dict[str, JsonValue]]:
     records = read_trained_rows(run)
     if not len(records):
         return []
-    outliers = find_outlier_rows(records, 5)
+    outliers = find_outlier_rows(records, NUM_OUTLIERS)
     names = format_row_names(run, np.array([outlier.record["row"] for outlier in outliers], ROW_ORIGIN))
     return [
         {
-            "name": name,
+            "row": name,
             "copies": outlier.copies,
             "step": int(outlier.record["step"]),
             "loss": float(outlier.record["loss"]),

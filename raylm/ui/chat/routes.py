@@ -2,12 +2,14 @@
 
 import asyncio
 from pathlib import Path
+from typing import Annotated
 
-from fastapi import APIRouter, Request
+from fastapi import APIRouter, Body, Request
 from fastapi.responses import HTMLResponse, JSONResponse, Response
 
 from raylm.config.ui import UiConfig
 from raylm.ui.chat.catalog import ModelCatalog, fetch_catalog
+from raylm.ui.chat.markdown import render_markdown
 from raylm.ui.chat.request import parse_body
 from raylm.ui.chat.runs import read_chat_run
 from raylm.ui.chat.server import ChatServer, ForwardedResponse, create_servers
@@ -48,6 +50,10 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
         return HTMLResponse(
             await asyncio.to_thread(render_chat, catalog, commands, model=model, second=second, run_name=run)
         )
+
+    @router.post("/chat/markdown", include_in_schema=False)
+    def show_markdown(text: Annotated[str, Body(embed=True)]) -> HTMLResponse:
+        return HTMLResponse(render_markdown(text))
 
     @router.get("/v1/models")
     async def list_models() -> JSONResponse:

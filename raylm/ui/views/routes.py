@@ -1,5 +1,6 @@
 """The routes below /views that show runs, comparisons, the rows of a step, sweeps and evaluations."""
 
+import shlex
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -20,7 +21,7 @@ from raylm.runs.reports.curves import build_panels
 from raylm.runs.reports.explain import explain_run
 from raylm.runs.reports.listing import compare_runs
 from raylm.runs.reports.overview import RunState, read_overview
-from raylm.runs.reports.run_report import render_run_details
+from raylm.runs.reports.run_report import NUM_OUTLIERS, render_run_details
 from raylm.runs.run_dir import MARKER
 from raylm.tuning.run import SWEEP_FILE
 from raylm.ui.commands.manager import CommandManager
@@ -92,6 +93,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             commands=commands,
             actions=commands.list_actions(path),
             title=path.name if name == "." else name,
+            quoted_path=shlex.quote(str(path)),
             overview=overview,
             log=_read_run_log(path, job),
             job=job,
@@ -102,7 +104,15 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
 
     @router.get("/details")
     def show_details(name: str) -> str:
-        return render_run_details(catalog.locate("run", name), linked_name=name)
+        path = catalog.locate("run", name)
+        job = find_job_of_run(config, name)
+        return render_run_details(path, linked_name=name, is_trusted=job is not None and _is_shown(job))
+
+    @router.get("/outliers")
+    def show_outliers(name: str) -> str:
+        with IMPORT_LOCK:
+            rows = explain_run(catalog.locate("run", name), count=NUM_OUTLIERS)
+        return render("runs/reports/outliers.html.jinja", outlier_rows=rows, linked_name=name)
 
     @router.get("/curves")
     def send_curves(names: RunNames, first: int | None = None, last: int | None = None) -> Response:

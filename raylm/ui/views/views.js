@@ -25,13 +25,22 @@ class RunSelection extends HTMLElement {
 }
 customElements.define("raylm-selection", RunSelection)
 
-// <raylm-later data-src>: a part of a view that is loaded after the charts.
+// <raylm-later data-src>: a part of a view that is loaded after the charts, or when its `load` button is clicked.
 class LaterFragment extends HTMLElement {
   async connectedCallback() {
     if (!this.dataset.src) return
+    const button = this.querySelector("[name=load]")
+    if (button) {
+      await new Promise(resolve => button.addEventListener("click", resolve))
+      button.disabled = true
+    }
     await null  // the charts of the same view are connected first
     await document.querySelector("raylm-curves")?.firstDraw
-    if (this.isConnected) showFragment(this, this.dataset.src)
+    try {
+      if (this.isConnected) this.replaceChildren(await fetchFragment(this.dataset.src))
+    } catch (error) {
+      showError(this.appendChild(create("div")), error)  // keeps what's already shown
+    }
   }
 }
 customElements.define("raylm-later", LaterFragment)

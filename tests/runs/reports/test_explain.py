@@ -27,6 +27,9 @@ from raylm.training.callbacks import Callback
 from raylm.ui.app import create_app
 from tests.support.in_process import replay, train
 from tests.training.support import make_config
+from tests.ui.browser import open_page
+from tests.ui.chat.support import run_in_thread
+from tests.ui.folders import write_job
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 
@@ -104,6 +107,41 @@ def test_the_page_shows_the_rows_of_a_step_with_their_trained_tokens(run: Path) 
         "⟦(.*?)⟧", "".join(row.text for row in rows)
     )
     assert "has no step 13" in client.get("/views/step?name=run&step=13").json()["error"]["message"]
+
+
+def test_the_page_shows_the_text_of_outliers_unless_it_has_changed(run: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(run, tmp_path / "mine")
+    file = Path(shutil.copy(run.parent / "rows.jsonl", tmp_path))
+    attempts = copy / "attempts.jsonl"
+    attempts.write_text(attempts.read_text().replace(str(run.parent / file.name), str(file)))
+    client = TestClient(create_app(UiConfig(folder=str(tmp_path))))
+    assert "kkwv" in client.get("/views/outliers?name=mine").text
+    file.write_text(file.read_text().replace("kkwv", "s3cret"))
+    text = client.get("/views/outliers?name=mine").text
+    assert "the file has changed" in text
+    assert "s3cret" not in text
+
+
+def test_only_the_web_uis_own_runs_open_their_data_without_a_click(run: Path, tmp_path: Path) -> None:
+    for name in ("mine", "foreign"):
+        shutil.copytree(run, tmp_path / name)
+    write_job(tmp_path)
+    client = TestClient(create_app(UiConfig(folder=str(tmp_path), read_only=True)))
+    assert 'name="load"' in client.get("/views/details?name=foreign").text
+    assert 'name="load"' not in client.get("/views/details?name=mine").raise_for_status().text
+
+
+@pytest.mark.slow
+def test_a_click_shows_the_text_of_outliers_in_a_browser(run: Path) -> None:
+    with run_in_thread(create_app(UiConfig(folder=str(run.parent)))) as url, open_page() as page:
+        requests: list[str] = []
+        page.on("request", lambda request: requests.append(request.url))
+        page.goto(f"{url}/#/run?name=run")
+        button = page.get_by_role("button", name="Show their text")
+        button.hover()
+        assert not any("outliers" in request for request in requests)
+        button.click()
+        assert "kkwv" in page.locator(".outliers mark").first.inner_text()
 
 
 def test_unknown_steps_and_rows_are_errors(run: Path) -> None:

@@ -13,6 +13,7 @@ from raylm.errors import RunDirError
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.environment import describe_host
 from raylm.runs.metrics import EventsWriter, read_metrics
+from raylm.runs.reports.outcome import describe_outcome
 from raylm.runs.reports.run_report import (
     sum_phase_seconds,
     write_run_report,
@@ -79,7 +80,8 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
         ["fp32"],
     )
     assert page.tables[0][0][1:] == [f"{last['step']} of {last['step']}"]
-    assert rows["training loss"] == [f"{last['train/loss']:.4g}"]
+    summary = describe_outcome([line for line in lines if "train/loss" in line], last["step"])
+    assert f"→ {rows['training loss'][0]} (training" in summary["loss"]
     assert rows["validation loss"] == [f"{lines[-1]['eval/loss']:.4g}"]
     assert rows["tokens in logged steps"] == [f"{sum(line.get('train/tokens', 0) for line in lines):,}"]
     curve = json.loads(page.find("raylm-curves")[0]["data-panels"] or "")[0]["curves"][0]

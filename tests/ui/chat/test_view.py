@@ -20,6 +20,7 @@ from tests.ui.chat.support import ScriptedServer, make_cards, run_in_thread, wri
 from tests.ui.commands.support import write_exported_run
 
 SYSTEM = "\"><script>alert('Be polite.')</script>"
+MARKDOWN = "<b>a</b> ![b](https://example.com/b.png) [c](javascript:alert(1))\n```python\nx = 1\n```"
 
 
 def read_choices(client: TestClient, **query: str) -> dict[str, Any]:
@@ -131,6 +132,7 @@ def test_system_prompts_thinking_and_aborts_in_a_browser(app: FastAPI, first: Sc
             page.locator(".chat-content", has_text=text).last.wait_for()
 
         send("wait")
+        page.locator("[aria-busy=true] .chat-content p").wait_for()  # rendered while it streams
         assert page.locator("details:not([open])").text_content() == "Thinking<i>Let me think.</i>"
         page.get_by_role("button", name="Stop").click()
         wait_until(lambda: first.num_disconnects == 1, "Stop aborts the request", timeout_s=60)
@@ -158,4 +160,13 @@ def test_system_prompts_thinking_and_aborts_in_a_browser(app: FastAPI, first: Sc
         page.goto(f"{url}/#/chat?run=polite")
         page.get_by_text("The chat opens as soon as it responds.").wait_for()
         del first.responses["models"]
-        message.wait_for()
+        message.fill(MARKDOWN)
+        message.press("Enter")
+        responses = page.locator("[aria-busy=false] .chat-content")
+        assert responses.locator("pre code").text_content() == "x = 1\n"
+        assert responses.get_by_role("link").get_attribute("target") == "_blank"
+        assert responses.locator("img, b").count() == 0
+        page.route("**/chat/markdown", lambda route: route.abort())
+        send("**plain**")
+        assert responses.nth(1).text_content() == "**plain**"
+        assert first.bodies[-1]["messages"][-2] == {"role": "assistant", "content": MARKDOWN}

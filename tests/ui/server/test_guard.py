@@ -174,6 +174,8 @@ def test_only_the_pages_own_origin_is_allowed(host: str, allowed: str, refused: 
         ("DELETE", "/v1/chat/completions", 403),
         ("POST", "/v1/chat/completions/%2e%2e/files", 403),
         ("POST", "/v1/files?/v1/chat/completions", 403),
+        ("POST", "/chat/markdown", 404),  # passes the guard
+        ("POST", "/chat/load", 403),
         ("POST", "/jobs", 403),
         ("PATCH", "/a-future-route", 403),
     ],

@@ -1,6 +1,7 @@
 """The views of runs, sweeps and evaluations, compared with the files that they read."""
 
 import json
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from starlette.testclient import TestClient
 from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.run import compare_folders
+from raylm.models.export.probe import PROBE_FILE, Probe
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.storage.locks import lock_file
@@ -71,6 +73,35 @@ def test_a_finished_run_shows_its_progress_and_suggests_a_chat(client: TestClien
     page = show(client, "run", name="run")
     assert page.rows()["validation loss"] == ["3.5 → 1.5"]
     assert [button["data-post"] for button in page.find("button") if button.get("class")] == ["chat/load?run=run"]
+
+
+def test_a_finished_run_says_where_its_model_is_and_how_to_use_it(client: TestClient, folder: Path) -> None:
+    run = write_exported_run(folder / "my run")
+    text = show(client, "run", name="my run").text
+    assert f"{run}/export" in text
+    assert f"raylm serve '{run}'" in text
+    write_exported_run(folder / "reward", {"objective.name": "reward"})
+    assert f"raylm score {folder}/reward " in show(client, "run", name="reward").text
+    write_run(folder / "no-export", [1])
+    EventsWriter(run).write("training")
+    for name in ("my run", "reward", "no-export"):
+        assert "raylm serve" not in show(client, "run", name=name).text
+
+
+def test_the_list_averages_the_loss_up_to_the_exported_step(client: TestClient, folder: Path) -> None:
+    run = write_run(folder / "run", [9, 8, 7, 4, 5, 0])
+    (run / "export").mkdir()
+    (run / "export" / PROBE_FILE).write_text(json.dumps(asdict(Probe([], [], [], step=4))))
+    EventsWriter(run).write("done", model=str(run / "export"))
+    assert list_runs(client)["run"] == ["done", "loss 5.5", "6"]
+    EventsWriter(run).write("training")  # resumed, so the export is outdated
+    assert list_runs(client)["run"][1] == "loss 3"
+
+
+@pytest.mark.parametrize(("file", "name"), [("train-0-d638964d8e775208", "in-memory data"), ("train-0", "train-0")])
+def test_the_list_names_the_data(client: TestClient, folder: Path, file: str, name: str) -> None:
+    write_run(folder / "run", [1], {"data.train": f"/datasets/{file}"})
+    assert name in show(client, "runs").tables[0][1]
 
 
 def test_a_refused_start_does_not_change_the_state_of_a_run(client: TestClient, folder: Path) -> None:
@@ -163,7 +194,7 @@ def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder
     assert f"evaluation row{NASTY} training rowmy order training row: a.csv: line 9" in " ".join(page.text.split())
 
 
-@pytest.mark.parametrize("view", ["run", "details", "step", "curves", "compare", "sweep", "evaluation"])
+@pytest.mark.parametrize("view", ["run", "details", "outliers", "step", "curves", "compare", "sweep", "evaluation"])
 def test_nothing_outside_of_the_folder_is_read(client: TestClient, folder: Path, view: str) -> None:
     outside = write_run(folder.parent / "runs-private", [0.4711])
     (outside / ".raylm-sweep").touch()

@@ -1,0 +1,36 @@
+"""Markdown in the chat's responses."""
+
+import pytest
+from fastapi.testclient import TestClient
+
+from raylm.ui.chat.markdown import render_markdown
+from tests.pages.parsing import Page
+
+
+def test_an_unfinished_code_block_is_already_code(client: TestClient) -> None:
+    response = client.post("/chat/markdown", json={"text": "**a**\nb\n```\n  x < *y*"})
+    assert response.headers["content-type"].startswith("text/html")
+    assert response.text.startswith("<p><strong>a</strong><br>\nb</p>\n<pre><code>  x &lt; *y*")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "<script>alert(1)</script>",
+        "a <button data-post=x>",
+        "[a](JavaScript:alert(1))",
+        "<javascript:alert(1)>",
+        "![a](data:image/png;base64,cG5n)",
+        "[a](#token=other)",
+        "[1]: https://example.com",
+    ],
+)
+def test_html_unsafe_links_and_definitions_stay_text(text: str) -> None:
+    page = Page(render_markdown(text))
+    assert page.tags == [("p", {})]
+    assert page.text.strip() == text
+
+
+@pytest.mark.parametrize("text", ["[a](https://example.com/a)", "![a](https://example.com/a)"])
+def test_web_links_and_images_become_links(text: str) -> None:
+    assert Page(render_markdown(text)).tags == [("p", {}), ("a", {"href": "https://example.com/a"})]
