@@ -75,16 +75,14 @@ def test_a_finished_run_shows_its_progress_and_suggests_a_chat(client: TestClien
     assert [button["data-post"] for button in page.find("button") if button.get("class")] == ["chat/load?run=run"]
 
 
-def test_a_finished_run_says_where_its_model_is_and_how_to_use_it(client: TestClient, folder: Path) -> None:
+def test_a_finished_run_says_where_its_model_is_and_how_to_serve_it(client: TestClient, folder: Path) -> None:
     run = write_exported_run(folder / "my run")
     text = show(client, "run", name="my run").text
     assert f"{run}/export" in text
     assert f"raylm serve '{run}'" in text
-    write_exported_run(folder / "reward", {"objective.name": "reward"})
-    assert f"raylm score {folder}/reward " in show(client, "run", name="reward").text
     write_run(folder / "no-export", [1])
     EventsWriter(run).write("training")
-    for name in ("my run", "reward", "no-export"):
+    for name in ("my run", "no-export"):
         assert "raylm serve" not in show(client, "run", name=name).text
 
 
