@@ -70,7 +70,7 @@ def test_no_file_says_to_install_raylm_by_name() -> None:
     """That name on PyPI is not ours."""
     for separator in (" ", " -U '", "\n# '"):
         assert INSTALL_BY_NAME.search(f"pip install{separator}raylm[gpu]")
-    assert not INSTALL_BY_NAME.search("pip install raylm-1.0.0-py3-none-any.whl")
+    assert not INSTALL_BY_NAME.search("pip install raylm-0.9.0-py3-none-any.whl")
     folders = ("benchmarks", "cluster", "docs", "examples", "jobs", "raylm", "serve", "tests", "tune")
     paths = [path for folder in folders for path in (ROOT / folder).rglob("*")]
     paths = [path for path in paths if path.suffix in (".ipynb", ".jinja", ".md", ".py", ".toml", ".yaml")]

@@ -32,7 +32,7 @@ spec:
         spec:
           containers:
             - name: head
-              image: raylm:1.0.0 # built with cluster/image/Dockerfile; prefix it with your registry
+              image: raylm:0.9.0 # built with cluster/image/Dockerfile; prefix it with your registry
               env: &env
                 - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
                 - {name: VLLM_API_KEY, valueFrom: {secretKeyRef: {name: raylm-api-key, key: key}}}
@@ -70,7 +70,7 @@ spec:
           spec:
             containers:
               - name: worker
-                image: raylm:1.0.0
+                image: raylm:0.9.0
                 env: *env
                 volumeMounts: *mounts
                 resources:

@@ -23,7 +23,7 @@ spec:
         spec:
           containers:
             - name: head
-              image: raylm:1.0.0 # built with cluster/image/Dockerfile; prefix it with your registry
+              image: raylm:0.9.0 # built with cluster/image/Dockerfile; prefix it with your registry
               env: &env
                 - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
                 - {name: RAYLM_DATA_CACHE, value: /shared/raylm-cache} # so that a retry doesn't tokenize again
@@ -45,7 +45,7 @@ spec:
           spec:
             containers:
               - name: worker
-                image: raylm:1.0.0
+                image: raylm:0.9.0
                 env: *env
                 volumeMounts: *mounts
                 resources:

@@ -14,7 +14,7 @@ initialization_commands: # mounts a Filestore share
   - mountpoint -q /shared || sudo mount -t nfs YOUR-FILESTORE-ADDRESS:/YOUR-SHARE /shared
   - sudo chown 1000 /shared
 docker:
-  image: raylm:1.0.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
+  image: raylm:0.9.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
   container_name: raylm
   run_options:
     - --env=RAY_AUTH_MODE=token

@@ -7,7 +7,7 @@ provider:
   worker_ips: [192.168.1.11, 192.168.1.12]
 auth: {ssh_user: ubuntu, ssh_private_key: ~/.ssh/id_ed25519}
 docker:
-  image: raylm:1.0.0 # built with cluster/image/Dockerfile; prefix it with your registry
+  image: raylm:0.9.0 # built with cluster/image/Dockerfile; prefix it with your registry
   container_name: raylm
   run_options:
     - --env=RAY_AUTH_MODE=token
