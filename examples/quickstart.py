@@ -42,36 +42,37 @@ def train() -> None:
     conversations = json.loads((HERE / "data/identity.json").read_text())["instances"]
     with raylm.connect() as ray:  # starts a local Ray
         dataset = ray.data.from_items(conversations, override_num_blocks=1)
-        config = {
-            "model": {"path": BASE},
-            "data": {"train": dataset},
-            "training": {"num_epochs": 1, "global_batch_size": 9},  # far fewer steps than the default, to save time
-            "run": {"output": RUN_DIR, "overwrite": True},
-        }
-        result = raylm.train(config)
-    if result.export_dir is None:
+        run = raylm.train(
+            model=BASE,
+            data=dataset,
+            num_epochs=1,  # with this batch size, far fewer steps than the default, to save time
+            global_batch_size=9,
+            output=RUN_DIR,
+            overwrite=True,
+        )
+    if run.export_dir is None:
         sys.exit("Training was interrupted. Run the quickstart again.")
 
 
 def compare() -> None:
-    config = {
-        "model": RUN_DIR,
-        "data": [str(IDENTITY), str(GENERAL)],
-        "sample_completions": 20,
-        "tasks": str(HERE / "tasks.yaml"),
-    }
-    print_comparison(raylm.evaluate(config))
+    result = raylm.evaluate(
+        model=RUN_DIR,
+        data=[str(IDENTITY), str(GENERAL)],
+        tasks=str(HERE / "tasks.yaml"),
+        sample_completions=20,
+    )
+    print_comparison(result)
 
 
 def serve_and_ask(question: str) -> None:
-    settings = {
-        "port": find_free_port(),
-        "start_timeout_s": 600,
-        "max_model_len": 512,
-        "kv_cache_gib": 0.25,  # on a CPU
-        "engine": {"gpu_memory_utilization": 0.3, "enforce_eager": True},  # on a GPU
-    }
-    with raylm.serve(RUN_DIR, settings) as endpoint:  # the server stops when the block ends, even on an error
+    with raylm.serve(
+        model=RUN_DIR,
+        port=find_free_port(),
+        start_timeout_s=600,
+        max_model_len=512,
+        kv_cache_gib=0.25,  # on a CPU
+        engine={"gpu_memory_utilization": 0.3, "enforce_eager": True},  # on a GPU
+    ) as endpoint:  # the server stops when the block ends, even on an error
         direct = openai.DefaultHttpxClient(trust_env=False)  # a corporate HTTP proxy can't reach this server
         client = openai.OpenAI(base_url=f"{endpoint.url}/v1", api_key="unused", timeout=120, http_client=direct)
         messages = [{"role": "user", "content": question}]
