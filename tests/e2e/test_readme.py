@@ -162,6 +162,29 @@ def test_a_wrong_command_fails_the_check(line: str, tmp_path: Path, monkeypatch:
         check_command(line, PAGES[0], tmp_path)
 
 
+def find_missing_files(line: str) -> list[str]:
+    """Returns the datasets, configurations and programs that a command names but a fresh clone lacks."""
+    paths = re.findall(r"[\w./-]+\.(?:csv|jsonl?|parquet|txt|yaml|py)\b", line)
+    return [path for path in paths if not (ROOT / path).is_file()]
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/getting-started.md"])
+def test_a_newcomers_commands_need_only_files_that_we_ship(page: str) -> None:
+    lines = [command.line for command in read_commands(ROOT / page)]
+    assert any("data=examples/tickets.csv" in line for line in lines)
+    assert not [path for line in lines for path in find_missing_files(line)]
+
+
+def test_a_file_in_the_wrong_folder_counts_as_missing() -> None:
+    assert find_missing_files("raylm train examples/tiny.yaml data=tickets.csv") == ["tickets.csv"]
+
+
+def test_the_readme_starts_with_commands_from_getting_started() -> None:
+    """test_wheel.py runs Getting started, which therefore covers the README's first screen too."""
+    train, chat, *_ = (command for command in read_commands(ROOT / "README.md") if command.line.startswith("raylm "))
+    assert {train, chat} <= set(read_commands(ROOT / "docs/getting-started.md"))
+
+
 def test_documented_programs_accept_their_arguments() -> None:
     text = "\n".join(file.read_text() for file in (*PAGES, *SOURCES)).replace("\\\n", " ")
     commands = re.findall(r"python ((?:jobs|serve)/\w+\.py)([^`\n]*)", text)

@@ -15,7 +15,7 @@ import httpx
 import pytest
 from packaging.utils import canonicalize_name
 
-from tests.e2e.documentation import MODEL, ROOT, read_commands, read_files, read_snippets, use_tiny_model
+from tests.e2e.documentation import MODEL, ROOT, read_commands, read_snippets, use_tiny_model
 from tests.serving.servers import PLAIN
 from tests.support.ports import free_port
 from tests.support.suites import skip_without_vllm
@@ -74,10 +74,8 @@ def test_getting_started_runs_with_the_wheel(environment: dict[str, str], tmp_pa
 
     assert "/site-packages/raylm/" in run("python", "-c", "import raylm; print(raylm.__file__)")
     build_tiny_model(tmp_path / MODEL, hidden_size=128, max_position_embeddings=2048)
-    shutil.copy(ROOT / "examples/tickets.csv", tmp_path)
-    (tmp_path / "chats.jsonl").write_text('{"prompt": "hello", "response": "yes"}\n' * 8)
-    for name, text in read_files(PAGE).items():
-        (tmp_path / name).write_text(use_tiny_model(text))
+    (tmp_path / "examples").mkdir()
+    shutil.copy(ROOT / "examples/tickets.csv", tmp_path / "examples")
     *commands, serve = (
         use_tiny_model(command.line) for command in read_commands(PAGE) if command.line.startswith("raylm ")
     )
