@@ -27,6 +27,7 @@ from raylm.models.experts.quantized import Nf4Matrices, list_expert_matrices
 from raylm.models.files.dequantize import get_quantization
 from raylm.models.files.weight_files import read_original_config
 from raylm.models.structure import get_decoder_blocks
+from raylm.utils.device import trim_heap
 from raylm.utils.formatting import format_gib
 from raylm.utils.kernels import find_package_problem
 
@@ -209,6 +210,8 @@ def quantize_weights(part: nn.Module, device: torch.device) -> None:
         elif hasattr(module, "quant_state") and module.quant_state is None:
             module.weight.data = module.weight.data.to(device, torch.float32)
             module.weight = module.weight.to(device)  # bitsandbytes quantizes in this method
+    if device.type == "cpu":
+        trim_heap()  # the temporaries leave gaps between the results: 2 GiB for an 8B model
 
 
 def store_scales_as_parameters(part: nn.Module) -> None:

@@ -90,11 +90,16 @@ def warm_up_vector_math() -> None:
         function(torch.ones(1, dtype=torch.float32, device="cpu"))
 
 
+def trim_heap() -> None:
+    """Returns the gaps between live allocations to the system, which glibc doesn't do on its own."""
+    if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        malloc_trim(0)
+
+
 def release_freed_memory() -> None:
     """Returns a finished run's memory to the system. Otherwise, the heap would grow with every run in a process."""
     gc.collect()
-    if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
-        malloc_trim(0)
+    trim_heap()
     if torch.cuda.is_initialized():
         torch.cuda.empty_cache()
         torch.cuda.reset_peak_memory_stats()
