@@ -70,7 +70,7 @@ def run_qlora() -> Outcome:
         killed.wait_until(lambda: RUN.read_saved_step() == 1)
         killed.process.kill()
     phases = {"plan": plan.measure(), **measure_phases("train", killed)}
-    phases |= measure_phases("resume", run_command("train", *settings))
+    phases |= measure_phases("resume", run_command("train", *settings, "resume=auto"))
     first_steps = [event["step"] for event in read_events(RUN.path) if "workers" in event]
     if first_steps[-1] != 1:
         raise SystemExit(f"The second attempt should have resumed from step 1, not {first_steps[-1]}.")

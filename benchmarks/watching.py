@@ -78,6 +78,7 @@ class Watched:
 
     def _read_stdout(self) -> None:
         for line in self.process.stdout:
+            print(line, end="", flush=True)
             self.stdout += line
             self._printed = time.time()
 
@@ -106,7 +107,7 @@ class Watched:
 
 @contextmanager
 def watch(command: Sequence[str]) -> Iterator[Watched]:
-    """Starts a command, shows its stderr, and stops it at the end of the block."""
+    """Starts a command, shows its output, and stops it at the end of the block."""
     watched = Watched(command)
     try:
         yield watched
