@@ -83,7 +83,8 @@ def run_banking(method: str) -> Outcome:
     source = [DATA / "banking77"] if measure.DATA else []
     subprocess.run([sys.executable, measure.ROOT / "examples/banking77/prepare.py", *source], check=True)
     data = json.dumps({"path": "train.jsonl", "columns": BANKING.columns})
-    settings = [SMOLLM, f"data={data}", f"data.system={BANKING.system}", f"method={method}", f"output={RUN.path}"]
+    settings = [SMOLLM, f"data={data}", f"data.system={BANKING.system}", f"method={method}", "num_epochs=1"]
+    settings += [f"output={RUN.path}"]
     plan = run_command("plan", *settings)
     phases = {"plan": plan.measure(), **measure_phases("train", run_command("train", *settings))}
     scoring = ["data=test.jsonl", "metrics=exact_match", f"max_tokens={BANKING.max_tokens}", "against=null"]
