@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks import measure
 from benchmarks.defaults import BANKING
 from benchmarks.watching import Usage, Watched, watch
-from raylm.runs.metrics import Phase, read_events
+from raylm.runs.metrics import Phase, read_events, read_jsonl
 from raylm.runs.run_dir import RunDir
 from raylm.serving.proxy import find_free_ports
 
@@ -39,6 +39,7 @@ RAYLM = (sys.executable, "-m", "raylm.cli")
 DATA = Path(measure.DATA).resolve()
 RUN = RunDir(Path("run"))
 SMOLLM = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
+AFTER_TRAINING = (Phase.EXPORTING, Phase.SENDING_METRICS, Phase.DONE)
 IDLE_PROGRAM = "import time, peft, raylm.training.run, raylm.training.worker.main; time.sleep(1)"
 
 
@@ -55,7 +56,7 @@ class Outcome:
     def training_gib(self) -> float:
         """The peak before the export, which the plan lists separately."""
         names = [name for name in self.phases if name.startswith(("train:", "resume:"))]
-        return max(self.phases[name].peak_gib for name in names if not name.endswith(Phase.EXPORTING))
+        return max(self.phases[name].peak_gib for name in names if not name.endswith(AFTER_TRAINING))
 
 
 def run_qlora() -> Outcome:
@@ -90,14 +91,20 @@ def run_banking(method: str) -> Outcome:
     scoring = ["data=test.jsonl", "metrics=exact_match", f"max_tokens={BANKING.max_tokens}", "against=null"]
     evaluation = run_command("evaluate", str(RUN.path), *scoring)
     (score,) = json.loads(evaluation.stdout)["results"][0]["scores"].values()
+    rows = read_jsonl(Path("test.jsonl"))
     (port,) = find_free_ports(1)
     with watch([*RAYLM, "serve", str(RUN.path), f"port={port}", "--json"]) as server:
         server.wait_until(lambda: bool(server.stdout))
         endpoint = json.loads(server.stdout)
-        question = json.loads(Path("test.jsonl").read_text().splitlines()[0])["text"]
-        request = {"model": endpoint["model"], "messages": [{"role": "user", "content": question}], "temperature": 0}
+        request = {
+            "model": endpoint["model"],
+            "messages": [{"role": "user", "content": rows[0]["text"]}],
+            "temperature": 0,
+        }
         response = httpx.post(f"{endpoint['url']}/v1/chat/completions", json=request, timeout=300, trust_env=False)
     reply = response.raise_for_status().json()["choices"][0]["message"]["content"]
+    if reply not in {row["category"] for row in rows}:
+        raise SystemExit(f"The server should have named an intent, but replied {reply!r}.")
     phases |= {"evaluate": evaluation.measure(), "serve": server.measure()}
     return Outcome(phases, read_planned_gib(plan), reply, score["value"])
 

@@ -51,7 +51,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Prepares the environment of the test process and its children."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # tiny models are no faster on several cores, and idle threads spin
-    if config.option.markexpr == "fast":  # the same results with any number of GPUs
+    if config.option.markexpr.startswith(("fast", "lint")):  # the same results with any number of GPUs
         os.environ.setdefault(VISIBLE_GPUS, os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     # A precision of `auto` is then fp32 on every processor, also in workers and engines. Tests of bf16 ask for it.

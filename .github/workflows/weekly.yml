@@ -35,7 +35,7 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           python-version: "3.13"
-      - run: make test test-integration
+      - run: make test test-integration SUITE='fast or lint'
 
   # Without the cache, because the GPU packages would push everything else out of it.
   newest-packages:

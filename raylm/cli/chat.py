@@ -11,6 +11,7 @@ import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.errors import ConfigError, RaylmError
 from raylm.storage.urls import hide_secrets
+from raylm.utils.heartbeat import log_heartbeats
 
 if TYPE_CHECKING:
     from raylm.inference.chat import Chat
@@ -45,7 +46,8 @@ def _chat(options: Namespace) -> None:
             return
         with closing(chat.stream([attach_images({"role": "user", "content": options.prompts[0]}, images)])) as parts:
             if options.json:
-                _write(json.dumps({"reply": "".join(parts)}))
+                with log_heartbeats():
+                    _write(json.dumps({"reply": "".join(parts)}))
             else:
                 for text in parts:
                     _write(text)

@@ -17,6 +17,7 @@ from raylm.storage.remote_path import copy_file, parse_path
 from raylm.storage.urls import to_local_path
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import format_percent
+from raylm.utils.heartbeat import log_heartbeats
 
 
 def add(commands: Commands) -> None:
@@ -157,6 +158,7 @@ def _parse_gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
     return {"type": settings[-1].removeprefix("type=")} if settings else {}
 
 
+@log_heartbeats()
 def _explain(options: Namespace) -> None:
     rows = raylm.explain(
         options.run_dir,
@@ -184,6 +186,7 @@ def _explain(options: Namespace) -> None:
         previous_text = row.text
 
 
+@log_heartbeats()
 def _replay(options: Namespace) -> int:
     from raylm.utils.formatting import align_columns
 

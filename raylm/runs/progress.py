@@ -308,9 +308,13 @@ def _log_at_intervals() -> Callable[[str, float, bool, Sequence[str], bool], Non
     logged_at = time.monotonic()
     logged_phase = ""
     logged: Sequence[str] = ()
+    was_repeat = False
 
     def show(phase: str, interval_s: float, is_repeat: bool, lines: Sequence[str], is_last: bool) -> None:
-        nonlocal logged_at, logged_phase, logged
+        nonlocal logged_at, logged_phase, logged, was_repeat
+        if is_repeat and not was_repeat:
+            logged_at = time.monotonic()
+        was_repeat = is_repeat
         is_new = phase != logged_phase and not is_repeat
         if is_new or (is_last and lines != logged) or time.monotonic() >= logged_at + interval_s:
             logged_at = time.monotonic()

@@ -80,6 +80,7 @@ def test_from_a_csv_file_to_a_chat_with_the_tuned_model(served_model_dir: Path, 
             expect(page.locator("#headline")).to_contain_text("validation loss")
             page.get_by_text("Sample completions").wait_for()
             expect(page.locator("#headline")).to_contain_text(f"raylm serve {runs / 'support'}")
+            page.get_by_role("button", name="Show their text").click()
             expect(page.locator(".outliers mark").first).to_contain_text(REPLY, timeout=WAIT_MS)
             click_point(page, 2)
             expect(page.get_by_role("dialog")).to_contain_text(re.compile(r"tickets\.csv:\d+"), timeout=WAIT_MS)

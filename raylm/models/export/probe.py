@@ -12,6 +12,8 @@ from itertools import accumulate, chain, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from pydantic import TypeAdapter, ValidationError
+
 from raylm.models.template_defaults import find_default_system, remove_default_system, remove_defaults
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath
@@ -164,10 +166,8 @@ def read_probe(folder: AnyPath) -> Probe | None:
 def parse_probe(content: bytes) -> Probe:
     """Parses a verify.json. Returns an empty probe if the file is damaged or comes from another program."""
     try:
-        values = json.loads(content)
-        encodings = [Encoding(**encoding) for encoding in values["encodings"]]
-        return Probe(**{**values, "encodings": encodings})
-    except (ValueError, TypeError, KeyError):
+        return TypeAdapter(Probe).validate_json(content)
+    except ValidationError:
         return Probe([], [], [])
 
 

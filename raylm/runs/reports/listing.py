@@ -4,6 +4,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
+from itertools import takewhile
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -17,7 +18,7 @@ from raylm.models.files.folder import derive_model_name
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events, read_start_time
 from raylm.runs.reports.curves import read_series
-from raylm.runs.reports.overview import find_last_step, find_state, select_latest
+from raylm.runs.reports.overview import LAST_PHASES, find_last_step, find_state, select_latest
 from raylm.runs.run_dir import CONFIG_FILE, FAILURE_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.storage.remote_path import AnyPath, to_location
@@ -29,7 +30,7 @@ from raylm.utils.formatting import align_columns, format_value, join_names
 class RunSummary:
     """Summary of a run, with its latest metrics.
 
-    Like the closing summary, it ends at the exported step and averages the training loss, accuracy and reward.
+    Like the closing summary, the metrics end at the exported step, and those from training are averaged.
     """
 
     run: str
@@ -229,7 +230,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         series = read_series(local.path)
         events = read_events(local.path)
         state = _describe_state(local.path, events)
-    probe = read_probe(run / "export") if events and events[-1].get("model") else None
+    probe = read_probe(run / "export") if _ended_with_export(events) else None
     metrics = select_latest(series, last_step=probe.step if probe else None)
     config = _read_settings(run)
     try:
@@ -260,6 +261,12 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         result=result,
         exported=_find_export(run, events),
     )
+
+
+def _ended_with_export(events: Sequence[Mapping[str, Any]]) -> bool:
+    """Returns whether the last attempt exported a model. Messages from later commands may follow its last event."""
+    ending = takewhile(lambda event: event["phase"] in LAST_PHASES, reversed(events))
+    return any(event.get("model") for event in ending)
 
 
 def _name_dataset(path: str) -> str:

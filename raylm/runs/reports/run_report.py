@@ -69,14 +69,11 @@ def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
     return write_report(run_dir, f"Run {name}", body, has_charts=True)
 
 
-def render_run_details(
-    run_dir: Path, *, linked_name: str = "", is_trusted: bool = False, uri: str | None = None
-) -> str:
+def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None = None) -> str:
     """Returns the HTML of sample completions, outliers, settings, data, checkpoints and hosts.
 
     Args:
         linked_name: The name of the run in `raylm ui`, where steps are buttons.
-        is_trusted: Whether the page loads the outliers' text without asking, which opens files that the run names.
         uri: See `RunDir.uri`.
 
     Raises:
@@ -99,7 +96,6 @@ def render_run_details(
     return render(
         "runs/reports/details.html.jinja",
         linked_name=linked_name,
-        is_trusted=is_trusted,
         run=run,
         config=config,
         settings=(run_dir / CONFIG_FILE).read_text(encoding="utf-8"),

@@ -104,9 +104,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
 
     @router.get("/details")
     def show_details(name: str) -> str:
-        path = catalog.locate("run", name)
-        job = find_job_of_run(config, name)
-        return render_run_details(path, linked_name=name, is_trusted=job is not None and _is_shown(job))
+        return render_run_details(catalog.locate("run", name), linked_name=name)
 
     @router.get("/outliers")
     def show_outliers(name: str) -> str:

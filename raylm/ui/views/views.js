@@ -27,13 +27,18 @@ customElements.define("raylm-selection", RunSelection)
 
 // <raylm-later data-src>: a part of a view that is loaded after the charts, or when its `load` button is clicked.
 class LaterFragment extends HTMLElement {
-  async connectedCallback() {
-    if (!this.dataset.src) return
+  connectedCallback() {
     const button = this.querySelector("[name=load]")
     if (button) {
-      await new Promise(resolve => button.addEventListener("click", resolve))
-      button.disabled = true
-    }
+      button.onclick = async () => {
+        button.disabled = true
+        await this.#load()
+        button.disabled = false
+      }
+    } else if (this.dataset.src) this.#load()
+  }
+
+  async #load() {
     await null  // the charts of the same view are connected first
     await document.querySelector("raylm-curves")?.firstDraw
     try {

@@ -29,7 +29,6 @@ from tests.support.in_process import replay, train
 from tests.training.support import make_config
 from tests.ui.browser import open_page
 from tests.ui.chat.support import run_in_thread
-from tests.ui.folders import write_job
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 
@@ -120,15 +119,6 @@ def test_the_page_shows_the_text_of_outliers_unless_it_has_changed(run: Path, tm
     text = client.get("/views/outliers?name=mine").text
     assert "the file has changed" in text
     assert "s3cret" not in text
-
-
-def test_only_the_web_uis_own_runs_open_their_data_without_a_click(run: Path, tmp_path: Path) -> None:
-    for name in ("mine", "foreign"):
-        shutil.copytree(run, tmp_path / name)
-    write_job(tmp_path)
-    client = TestClient(create_app(UiConfig(folder=str(tmp_path), read_only=True)))
-    assert 'name="load"' in client.get("/views/details?name=foreign").text
-    assert 'name="load"' not in client.get("/views/details?name=mine").raise_for_status().text
 
 
 @pytest.mark.slow

@@ -91,8 +91,17 @@ def test_the_list_averages_the_loss_up_to_the_exported_step(client: TestClient, 
     (run / "export").mkdir()
     (run / "export" / PROBE_FILE).write_text(json.dumps(asdict(Probe([], [], [], step=4))))
     EventsWriter(run).write("done", model=str(run / "export"))
+    EventsWriter(run).write_message(info="from a later command")
     assert list_runs(client)["run"] == ["done", "loss 5.5", "6"]
     EventsWriter(run).write("training")  # resumed, so the export is outdated
+    assert list_runs(client)["run"][1] == "loss 3"
+
+
+def test_a_damaged_export_does_not_break_the_list(client: TestClient, folder: Path) -> None:
+    run = write_run(folder / "run", [3])
+    (run / "export").mkdir()
+    (run / "export" / PROBE_FILE).write_text(json.dumps(asdict(Probe([], [], [])) | {"step": "x"}))
+    EventsWriter(run).write("done", model=str(run / "export"))
     assert list_runs(client)["run"][1] == "loss 3"
 
 
