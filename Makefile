@@ -59,7 +59,7 @@ test: setup-dev
 	$(PYTEST) -m '$(SUITE)' $(PARALLEL) $(ARGS)
 
 test-integration: setup-dev
-	$(PYTEST) -m integration $(PARALLEL) $(ARGS)
+	$(PYTEST) -m 'integration or lengthy' $(PARALLEL) $(ARGS)
 
 test-slow: setup-dev
 	$(PYTEST) -m slow $(PARALLEL) $(ARGS)

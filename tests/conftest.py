@@ -28,7 +28,7 @@ from tests.support.conversations import WriteDataset, write_conversations
 from tests.support.fake_hub import FakeHub, serve_hub
 from tests.support.processes import VISIBLE_GPUS, long_temp_dir
 from tests.support.ranks import Ranks
-from tests.support.suites import SharedProcesses, suite_of
+from tests.support.suites import LIGHT_SUITES, SharedProcesses, suite_of
 from tests.support.tiny_model import build_tiny_model, build_tokenizer, set_default_sampling
 from tests.support.vllm_programs import VllmPrograms
 
@@ -51,7 +51,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Prepares the environment of the test process and its children."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # tiny models are no faster on several cores, and idle threads spin
-    if config.option.markexpr.startswith(("fast", "lint")):  # the same results with any number of GPUs
+    if config.option.markexpr.startswith(LIGHT_SUITES):  # the same results with any number of GPUs
         os.environ.setdefault(VISIBLE_GPUS, os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     # A precision of `auto` is then fp32 on every processor, also in workers and engines. Tests of bf16 ask for it.
@@ -87,13 +87,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture(autouse=True)
 def no_ray_in_fast_tests(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fails a test of `make test` that would start a local Ray in the test process."""
+    """Fails a test in a light suite that would start a local Ray in the test process."""
 
     def refuse(*_: Any) -> None:
         pytest.fail("This test starts Ray: use the fixture ray_cluster, which moves it to `make test-integration`.")
 
     with pytest.MonkeyPatch.context() as patch:  # not the fixture, which tests may undo
-        if suite_of(request.node) == "fast":
+        if suite_of(request.node) in LIGHT_SUITES:
             patch.setattr("raylm.cluster.connection._start_local", refuse)
         yield
 

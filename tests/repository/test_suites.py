@@ -88,6 +88,12 @@ def test_pytest_runs_the_fast_suite_unless_it_gets_a_path_or_markers(
     assert run_pytest(tmp_path, SUITES, *options) == events
 
 
+def test_a_lengthy_file_keeps_its_heavier_tests_in_their_own_suites(tmp_path: Path) -> None:
+    files = {"test_c.py": SUITES["test_c.py"] + "\npytestmark = pytest.mark.lengthy\ndef test_long(): pass"}
+    assert run_pytest(tmp_path, files, "-m", "fast or lengthy") == ["long"]
+    assert run_pytest(tmp_path, files, "-m", "integration or lengthy") == ["start", "c", "long", "stop"]
+
+
 def test_without_a_gpu_its_tests_are_skipped_unless_their_suite_is_selected(tmp_path: Path) -> None:
     files = {"test_a.py": "import pytest\n@pytest.mark.gpu\ndef test_a(): assert False"}
     assert "1 skipped" in run_project(tmp_path, files, "test_a.py", CUDA_VISIBLE_DEVICES="").stdout

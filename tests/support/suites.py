@@ -30,6 +30,8 @@ STARTS = (*SHARED, "job_cluster", "hosts", "pool")
 """Fixtures that start processes with Ray, vLLM or PyTorch."""
 MARKED_SUITES = ("gpu", "cuda_build", "slow", "integration")
 """Suites that have a marker. The first one that a test has is its suite."""
+LIGHT_SUITES = ("fast", "lengthy", "lint")
+"""Suites for all other tests, which start none of `STARTS`."""
 SLOW_TIMEOUT_S = 1200
 STARTS_VLLM = ("shared_server", "vllm")
 """Fixtures that imply the marker `needs_vllm`."""
@@ -69,12 +71,14 @@ def shared_processes(pytestconfig: pytest.Config) -> SharedProcesses:
 
 
 def suite_of(item: pytest.Item) -> str:
-    """Returns `fast`, `lint`, or one of `MARKED_SUITES`."""
+    """Returns one of `MARKED_SUITES` or `LIGHT_SUITES`."""
     for name in MARKED_SUITES:
         if item.get_closest_marker(name):
             return name
     if _fixtures(item) & set(STARTS):
         return "integration"
+    if item.get_closest_marker("lengthy"):
+        return "lengthy"
     return "lint" if item.nodeid.startswith("tests/repository/") else "fast"
 
 
@@ -89,6 +93,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if not config.option.markexpr and config.args_source is not pytest.Config.ArgsSource.ARGS:
         config.option.markexpr = "fast"
     config.addinivalue_line("markers", "fast: added to every test that's in no other suite")
+    config.addinivalue_line("markers", "lengthy: starts nothing but takes seconds, so `make test-integration` runs it")
     config.addinivalue_line("markers", "lint: replaces `fast` in tests/repository, which `make lint` runs")
     config.addinivalue_line("markers", "integration: starts Ray, vLLM or PyTorch, or takes seconds")
     config.addinivalue_line("markers", "slow: kills, several hosts, browsers, and long tables")
@@ -112,10 +117,11 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 @pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads the groups
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Groups the selected tests, and sorts the groups so that the longest start first."""
-    if (suite := config.option.markexpr) in ("fast", "lint", *MARKED_SUITES):
+    suites = set(config.option.markexpr.split(" or "))
+    if suites <= {*LIGHT_SUITES, *MARKED_SUITES}:
         # pytest would select only after the grouping, and keep a slow test whose file is marked `integration`.
-        config.hook.pytest_deselected(items=[item for item in items if suite_of(item) != suite])
-        items[:] = [item for item in items if suite_of(item) == suite]
+        config.hook.pytest_deselected(items=[item for item in items if suite_of(item) not in suites])
+        items[:] = [item for item in items if suite_of(item) in suites]
     used: dict[Path, set[str]] = defaultdict(set)
     for item in items:
         used[item.path] |= _fixtures(item)
