@@ -8,6 +8,8 @@ import pytest
 
 from raylm.cli import main
 
+pytestmark = pytest.mark.lengthy
+
 CALLBACK = """
 import signal
 import raylm

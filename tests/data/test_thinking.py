@@ -27,6 +27,8 @@ from tests.support import in_process
 from tests.support.tiny_model import build_thinking_model
 from tests.training.support import make_config
 
+pytestmark = pytest.mark.lengthy
+
 OFF = {"enable_thinking": False}
 ON = {"enable_thinking": True}
 PLAIN = {"prompt": "2 + 2?", "response": "4"}

@@ -17,6 +17,8 @@ from raylm.cli import main
 from raylm.errors import RaylmError
 from raylm.tuning.results import SweepResult
 
+pytestmark = pytest.mark.lengthy
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -15,6 +15,8 @@ from raylm.models.files.folder import read_json
 from tests.support import in_process
 from tests.support.stages import configure_dpo, configure_sft
 
+pytestmark = pytest.mark.lengthy
+
 
 @pytest.fixture(scope="module")
 def runs(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:

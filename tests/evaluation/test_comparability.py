@@ -15,6 +15,8 @@ from tests.data.support import bot, chat, user, write_rows
 from tests.evaluation.support import CHATS, write_run
 from tests.support.tiny_model import CHATML
 
+pytestmark = pytest.mark.lengthy
+
 LAST_THINKING = CHATML.replace(
     "{{ message['content'] }}",
     "{% if loop.last and message.reasoning_content %}<think>{{ message.reasoning_content }}</think>{% endif %}"

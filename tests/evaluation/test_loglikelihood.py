@@ -19,6 +19,8 @@ from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question
 from tests.support.families import build_family
 
+pytestmark = pytest.mark.lengthy
+
 TASK = TaskConfig(data="d", prompt="p", choices="c")
 QUESTIONS = [
     Question(

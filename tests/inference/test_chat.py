@@ -25,6 +25,8 @@ from tests.serving.lora.support import merged_model
 from tests.support.suites import skip_without_vllm
 from tests.support.tiny_model import CHATML, build_tiny_model
 
+pytestmark = pytest.mark.lengthy
+
 HELLO = {"role": "user", "content": "hello"}
 GREEDY: dict[str, Any] = {"temperature": 0, "max_tokens": 12, "dtype": "float32"}
 

@@ -22,6 +22,8 @@ from tests.data.support import write_rows
 from tests.support import in_process
 from tests.support.tiny_model import build_tiny_model
 
+pytestmark = pytest.mark.lengthy
+
 LimitMemory = Callable[[int, float], None]
 
 

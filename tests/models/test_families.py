@@ -24,6 +24,8 @@ from raylm.training.step import train_step
 from raylm.training.strategies.base import SingleStrategy
 from tests.support.families import BATCH, CPU, EXPERTS, FAMILIES, build_config, build_random_model, compute_eager_losses
 
+pytestmark = pytest.mark.lengthy
+
 DOCS = Path(__file__).parents[2] / "docs" / "models.md"
 END = "<!-- end families -->\n"
 

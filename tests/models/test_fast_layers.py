@@ -29,6 +29,8 @@ from raylm.utils.device import autocast
 from tests.support.families import BATCH, FAMILIES, build_random_model
 from tests.training.support import CPU, load_module, make_config
 
+pytestmark = pytest.mark.lengthy
+
 LORA = "training.method=lora"
 PLAIN = "training.fast_layers=false"
 

@@ -23,6 +23,8 @@ from raylm.ui.chat.runs import ChatRun, read_chat_run
 from raylm.weights.gguf_writer import write_gguf
 from tests.support.tiny_model import AWKWARD_TEXT, CHATML, THINKING_CHATML, build_tiny_model, build_tokenizer
 
+pytestmark = pytest.mark.lengthy
+
 PLAIN = "{% for message in messages %}{{ message.role }}: {{ message.content }};{% endfor %}"
 PARTS = (
     "{% for message in messages %}{{ message.role }}: "

@@ -31,6 +31,8 @@ from raylm.training.resolve import resolve
 from tests.support.tiny_model import CHATML
 from tests.training.support import ONE_PASS, PairRows, make_config, run_in_process
 
+pytestmark = pytest.mark.lengthy
+
 CPU = torch.device("cpu")
 ROWS = PairRows(12)
 

@@ -33,6 +33,8 @@ from raylm.serving.plan import plan_server
 from tests.serving.lora.support import build_adapter
 from tests.support.fake_hub import FakeHub
 
+pytestmark = pytest.mark.lengthy
+
 COMMIT = "a" * 40
 CODE = """
 import identity_helper

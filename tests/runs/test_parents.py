@@ -14,6 +14,8 @@ from raylm.ui.commands.spec import build_spec
 from tests.support import in_process
 from tests.support.stages import configure_dpo, configure_sft
 
+pytestmark = pytest.mark.lengthy
+
 
 @pytest.fixture
 def sft(tiny_model_dir: Path, tmp_path: Path) -> Path:

@@ -26,6 +26,8 @@ from raylm.utils.display import warn_once
 from tests.support import in_process
 from tests.support.stages import StopAtStepThree, configure_dpo, configure_sft
 
+pytestmark = pytest.mark.lengthy
+
 
 @pytest.fixture(scope="module")
 def runs(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -30,6 +30,8 @@ from tests.support.settings import PLAIN_FULL
 from tests.support.waiting import wait_until
 from tests.training.support import Rows, make_config, run_in_process
 
+pytestmark = pytest.mark.lengthy
+
 URI = "s3://data/runs/one"
 Train = Callable[..., TrainResult]
 

@@ -29,6 +29,8 @@ from tests.support.vllm_programs import VllmPrograms
 from tests.training.picture_rows import PictureRows
 from tests.training.support import CPU, load_module, make_config, read_checkpoint, run_in_process
 
+pytestmark = pytest.mark.lengthy
+
 
 @pytest.fixture(scope="module")
 def rows(vision_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> PictureRows:

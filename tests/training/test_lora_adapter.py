@@ -20,6 +20,8 @@ from raylm.training.resolve import make_paths_absolute, resolve
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process
 
+pytestmark = pytest.mark.lengthy
+
 ROWS = Rows()
 WEIGHTS = "adapter_model.safetensors"
 

@@ -24,6 +24,8 @@ from tests.support.conversations import PAIRS
 from tests.support.tiny_model import CHATML, build_tiny_model, build_tokenizer
 from tests.training.support import ONE_PASS, Rows, make_config, run_in_process
 
+pytestmark = pytest.mark.lengthy
+
 Check = Callable[..., str]
 IM_START = 1
 IM_END = 2

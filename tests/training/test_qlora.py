@@ -29,6 +29,8 @@ from tests.models.bnb_reference import dequantize_model
 from tests.support.conversations import PAIRS
 from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process
 
+pytestmark = pytest.mark.lengthy
+
 ROWS = Rows()
 CPU = torch.device("cpu")
 

@@ -32,6 +32,8 @@ from tests.training.support import (
     run_in_process,
 )
 
+pytestmark = pytest.mark.lengthy
+
 CPU = torch.device("cpu")
 EMBEDDING = "model.embed_tokens.weight"
 HEAD = "lm_head.weight"

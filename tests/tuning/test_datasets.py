@@ -14,6 +14,8 @@ from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.stages import configure_sft
 from tests.tuning.support import load_sweep
 
+pytestmark = pytest.mark.lengthy
+
 HELD_OUT = {"data.eval": [], "data.eval_ratio": 0.3}
 NO_EVALUATION = {"data.eval": [], "training.eval_interval_steps": None}
 

@@ -13,6 +13,8 @@ from raylm.tuning.run import outline_sweep
 from raylm.tuning.trial_configs import TrialConfigs, inline_base
 from tests.support.tiny_model import build_tiny_model
 
+pytestmark = pytest.mark.lengthy
+
 ROOT = Path(__file__).parents[2]
 RECIPES = sorted((ROOT / "tune").glob("*.yaml"))
 TRIALS = {"dpo": 9, "grpo": 6, "learning_curve": 9, "lisa": 9, "lora": 12, "optimizers": 92, "optimizers_cpu": 71}

@@ -17,6 +17,8 @@ from raylm.tuning.trainable import RunningTrial
 from raylm.tuning.trials import Trial, write_trial
 from tests.tuning.support import RATE, load_sweep, read_losses
 
+pytestmark = pytest.mark.lengthy
+
 Start = Callable[[Trial, dict[str, object]], RunningTrial]
 
 

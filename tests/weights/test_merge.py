@@ -22,6 +22,8 @@ from raylm.models.vocabulary import get_new_token_ids
 from tests.support.published_models import Published
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 
+pytestmark = pytest.mark.lengthy
+
 TOKENS = ["<|act|>", "<|obs|>", "<|end|>"]
 
 

@@ -15,6 +15,8 @@ from raylm.errors import DataError
 from tests.data.batching.support import WindowedRun
 from tests.data.support import make_length_table
 
+pytestmark = pytest.mark.lengthy
+
 RUNS = st.builds(
     WindowedRun,
     sizes=st.lists(st.integers(0, 6), min_size=1, max_size=5).filter(any),

@@ -22,6 +22,8 @@ from raylm.training.data.datasets import open_reader, prepare_data, select_train
 from raylm.training.resolve import resolve
 from tests.data.support import bot, chat, user, write_rows
 
+pytestmark = pytest.mark.lengthy
+
 HASHES = np.random.default_rng(1).integers(2**64, size=1000, dtype=np.uint64)
 ROWS = np.arange(1000)
 Rows = set[tuple[int, int]]

@@ -35,6 +35,8 @@ from tests.data.support import (
     write_rows,
 )
 
+pytestmark = pytest.mark.lengthy
+
 ROWS = [*make_texts(range(4)), "", "{", {"text": "long " * 40}, {"text": ""}, chat("a", "b")] * 4
 """With a blank line, a malformed row, a row that can be split into several sequences, and a blank row."""
 

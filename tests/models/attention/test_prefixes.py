@@ -13,6 +13,8 @@ from raylm.objectives.module import LossModule
 from raylm.training.planning import trace
 from tests.gpu.prefix_trees import FEATURES, build_module, check_random_trees
 
+pytestmark = pytest.mark.lengthy
+
 CPU = torch.device("cpu")
 META = torch.device("meta")
 

@@ -27,6 +27,8 @@ from tests.support.published_models import build_published
 from tests.support.vision_models import TOWER
 from tests.support.vllm_programs import VllmPrograms
 
+pytestmark = pytest.mark.lengthy
+
 COMPOSED: dict[str, tuple[str, dict[str, Any]]] = {
     "llama4": ("llama4_text", {**TOWER, "intermediate_size": 128, "projector_output_dim": 32, "vision_output_dim": 32}),
     "gemma3": ("gemma3_text", TOWER),

@@ -34,6 +34,8 @@ from raylm.training import export
 from tests.support.small_updates import GENTLE, LORA, build_bf16_model, load, train_and_export
 from tests.training.support import ONE_PASS, read_checkpoint
 
+pytestmark = pytest.mark.lengthy
+
 FULL = ("training.method=full", "optimizer.weight_decay=0", ONE_PASS)
 ONE_STEP = "training.max_steps=1"
 

@@ -17,6 +17,8 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.storage.remote_path import RemotePath
 from tests.support.s3_requests import record_checkpoint_downloads
 
+pytestmark = pytest.mark.lengthy
+
 
 @pytest.fixture
 def root(bucket: object) -> RemotePath:

@@ -24,6 +24,8 @@ from tests.data.support import make_length_table
 from tests.support.worker_data import GivenData
 from tests.training.support import Rows, make_config, make_plan, run_in_process
 
+pytestmark = pytest.mark.lengthy
+
 ROWS = Rows()
 
 

@@ -24,6 +24,8 @@ from tests.support.ranks import Ranks
 from tests.support.vision_models import build_vision_model
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
 
+pytestmark = pytest.mark.lengthy
+
 
 def _assert_same_checkpoints(first: Path, second: Path) -> None:
     [found, expected] = (read_checkpoint(max((folder / "checkpoints").glob("step-*"))) for folder in (first, second))

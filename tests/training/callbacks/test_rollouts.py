@@ -29,6 +29,8 @@ from tests.support.tiny_model import build_tiny_model
 from tests.support.worker_data import GivenData
 from tests.training.support import make_config, read_checkpoint
 
+pytestmark = pytest.mark.lengthy
+
 STEPS = 4
 PROMPTS = 4
 SAMPLES = 3

@@ -37,6 +37,8 @@ from raylm.training.callbacks.stopping import EarlyStopping
 from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
+pytestmark = pytest.mark.lengthy
+
 ROWS = Rows(60)
 HELD_OUT = Rows(8, seed=1)
 

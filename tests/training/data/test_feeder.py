@@ -18,6 +18,8 @@ from raylm.training.resolve import resolve
 from tests.data.support import write_rows
 from tests.training.support import make_config
 
+pytestmark = pytest.mark.lengthy
+
 NUM_ROWS = 200
 TOO_LONG = {"prompt": "q", "completion": "a b " * 11}
 Start = Callable[..., tuple[PreparedData, WindowChecker]]

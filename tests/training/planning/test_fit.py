@@ -31,6 +31,8 @@ from tests.support.machines import (
 )
 from tests.support.model_sizes import GIB
 
+pytestmark = pytest.mark.lengthy
+
 FULL = "method=full"
 GRPO = ("objective=grpo", "rewards=r.py:f", "rollout.max_tokens=512", "max_seq_len=1024")
 Describe = Callable[..., TrainConfig]

@@ -38,6 +38,8 @@ from tests.support.small_updates import build_bf16_model
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.training.support import load_module, make_config
 
+pytestmark = pytest.mark.lengthy
+
 CPU = torch.device("cpu")
 SIZES = {"hidden_size": 128, "intermediate_size": 320, "max_position_embeddings": 512, "num_hidden_layers": 3}
 

@@ -23,6 +23,8 @@ from raylm.training.resolve import make_paths_absolute
 from raylm.training.resume.copies import copy_into_run
 from tests.support.tables import read_dataset
 
+pytestmark = pytest.mark.lengthy
+
 RESUME = {"training.resume": "auto"}
 OVERWRITE = {"run.overwrite": True}
 

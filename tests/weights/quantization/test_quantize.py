@@ -27,6 +27,8 @@ from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.support.vision_models import TEXT, build_vision_model
 from tests.training.support import Rows, make_config, run_in_process
 
+pytestmark = pytest.mark.lengthy
+
 IDS = torch.arange(20, 50)[None]
 
 
