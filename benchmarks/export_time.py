@@ -58,6 +58,8 @@ def write_base(folder: Path, num_blocks: int, tokenizer: PreTrainedTokenizerBase
         name: values[: weight.numel()].view(weight.shape) if weight.ndim > 1 else torch.ones_like(weight, device="cpu")
         for name, weight in model.named_parameters()
     }
+    weights["lm_head.weight"] = weights["lm_head.weight"].clone()
+    weights["lm_head.weight"][len(tokenizer) :] = 0  # so that greedy decoding picks tokens that have a text
     config.update({"architectures": [type(model).__name__], "eos_token_id": tokenizer.eos_token_id})
     config.save_pretrained(folder)
     files = {}

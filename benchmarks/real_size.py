@@ -16,6 +16,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from contextlib import chdir
 from dataclasses import asdict, dataclass
 from datetime import date
@@ -75,7 +76,7 @@ def run_qlora() -> Outcome:
     first_steps = [event["step"] for event in read_events(RUN.path) if "workers" in event]
     if first_steps[-1] != 1:
         raise SystemExit(f"The second attempt should have resumed from step 1, not {first_steps[-1]}.")
-    chat = run_command("chat", str(RUN.path), "3?", "max_tokens=4")
+    chat = run_command("chat", str(RUN.path), "3?", "max_tokens=4", "temperature=0")
     return Outcome(phases | {"chat": chat.measure()}, read_planned_gib(plan), json.loads(chat.stdout)["reply"])
 
 
@@ -109,7 +110,11 @@ def run_banking(method: str) -> Outcome:
     return Outcome(phases, read_planned_gib(plan), reply, score["value"])
 
 
-CASES = {"8b-qlora": run_qlora, "1.7b-lora": partial(run_banking, "lora"), "1.7b-lisa": partial(run_banking, "lisa")}
+CASES: dict[str, Callable[[], Outcome]] = {
+    "8b-qlora": run_qlora,
+    "1.7b-lora": partial(run_banking, "lora"),
+    "1.7b-lisa": partial(run_banking, "lisa"),
+}
 
 
 def write_random_llama(folder: Path) -> None:
@@ -149,6 +154,8 @@ def list_misses(outcome: Outcome, idle_gib: float) -> list[str]:
         misses.append("memory")
     if outcome.exact_match is not None and outcome.exact_match < MIN_EXACT_MATCH:
         misses.append("exact match")
+    if not outcome.reply:
+        misses.append("empty reply")
     return misses
 
 

@@ -31,7 +31,7 @@ from raylm.runs.worker_log import WorkerLog
 from raylm.utils.activity import listen_to_activity
 from raylm.utils.display import draw_in_notebook, is_notebook, shorten_paths
 from raylm.utils.formatting import format_duration
-from raylm.utils.heartbeat import MAX_QUIET_S, postpone_heartbeats
+from raylm.utils.heartbeat import postpone_heartbeats
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class ProgressLines(NamedTuple):
 
 @contextmanager
 def show_progress(
-    get_lines: Callable[[], ProgressLines], stream: TextIO | None = None, *, interval_s: float = MAX_QUIET_S
+    get_lines: Callable[[], ProgressLines], stream: TextIO | None = None, *, interval_s: float = 45.0
 ) -> Iterator[None]:
     """Shows the lines that `get_lines` returns until the block ends, by default on stderr. The last lines stay visible.
 

@@ -12,7 +12,8 @@ from raylm.utils.formatting import format_duration
 
 logger = logging.getLogger(__name__)
 
-MAX_QUIET_S = 45.0
+MAX_QUIET_S = 28.0
+"""Under half a minute, because the wait starts over in the next block, as between loading a model and its reply."""
 _heartbeats: list["_Heartbeat"] = []
 
 

@@ -176,8 +176,9 @@ def test_a_real_size_case_notices_a_near_miss(
     peak_gib: float, silence_s: float, exact_match: float | None, num_misses: int
 ) -> None:
     phases = {"resume: saving": Usage(1, peak_gib, 1), "chat": Usage(1, 20, silence_s)}
-    outcome = real_size.Outcome(phases, planned_gib=10, reply="", exact_match=exact_match)
+    outcome = real_size.Outcome(phases, planned_gib=10, reply="4", exact_match=exact_match)
     assert len(real_size.list_misses(outcome, idle_gib=1)) == num_misses
+    assert len(real_size.list_misses(replace(outcome, reply=""), idle_gib=1)) == num_misses + 1
 
 
 def test_the_optimizer_table_compares_finished_trials_with_the_same_seed(tmp_path: Path) -> None:
