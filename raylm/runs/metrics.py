@@ -119,7 +119,7 @@ class MetricsWriter:
 
     def write(self, step: int, metrics: Mapping[str, float | int]) -> None:
         """Appends one line with the step, the Unix time and the metrics, such as `train/loss`."""
-        self._file.write(json.dumps({"step": step, "time": round(time.time(), 3), **metrics}) + "\n")
+        self._file.write(json.dumps({"step": step, "time": time.time(), **metrics}) + "\n")
 
     def close(self) -> None:
         """Flushes and closes the file."""
@@ -173,7 +173,7 @@ class EventsWriter:
     def write_message(self, **details: JsonValue) -> None:
         """Appends a line that does not change the phase, such as one with the key `warning`."""
         with self._path.open("a") as file:
-            file.write(json.dumps({"time": round(time.time(), 3), **details}) + "\n")
+            file.write(json.dumps({"time": time.time(), **details}) + "\n")
 
 
 class JsonlTail:

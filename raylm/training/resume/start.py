@@ -234,7 +234,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedD
         uses_fallback_template=data.report.uses_fallback_template,
         origin=point.origin,
         ancestors=_list_ancestors(resolved, point),
-        time=round(time.time(), 3),
+        time=time.time(),
         fingerprint=fingerprint_inputs(config) | fingerprint_data(data.dataset, data.table),
         unordered_rows=fingerprint_unordered_rows(data.dataset, data.table),
         datasets=tuple(_describe_datasets(data)),
