@@ -58,8 +58,10 @@ quickstart: setup
 test: setup-dev
 	$(PYTEST) -m '$(SUITE)' $(PARALLEL) $(ARGS)
 
+# Two runs, because lengthy tests must not see a GPU. Exit code 5 means that ARGS selected none of them.
 test-integration: setup-dev
-	$(PYTEST) -m 'integration or lengthy' $(PARALLEL) $(ARGS)
+	$(PYTEST) -m lengthy $(PARALLEL) $(ARGS) || test $$? = 5
+	$(PYTEST) -m integration $(PARALLEL) $(ARGS)
 
 test-slow: setup-dev
 	$(PYTEST) -m slow $(PARALLEL) $(ARGS)
@@ -68,7 +70,8 @@ test-slow: setup-dev
 test-gpu: setup-dev
 	$(PYTEST) -m gpu tests/gpu $(ARGS); status=$$?; $(PYTEST) -m gpu tests/e2e/test_chain.py tests/integration/test_sweeps.py tests/integration/test_fit.py $(ARGS) && exit $$status
 
-# Needs no GPU, but 10 GB of disk for the GPU packages. To run the fast tests with them: make test VENV=.venv-cuda DEVICE=gpu
+# Needs no GPU, but 10 GB of disk for the GPU packages. To run the other tests that start nothing with them:
+# make test VENV=.venv-cuda DEVICE=gpu SUITE='fast or lengthy'
 test-cuda-build:
 	$(MAKE) setup-dev VENV=$(CUDA_VENV) DEVICE=gpu
 	env -u PYTHONDONTWRITEBYTECODE $(CUDA_VENV)/bin/python -m pytest -m cuda_build tests/cuda_build $(ARGS)
