@@ -230,7 +230,8 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         series = read_series(local.path)
         events = read_events(local.path)
         state = _describe_state(local.path, events)
-    probe = read_probe(run / "export") if _ended_with_export(events) else None
+    final_model = _find_final_model(events)
+    probe = read_probe(run / "export") if final_model else None
     metrics = select_latest(series, last_step=probe.step if probe else None)
     config = _read_settings(run)
     try:
@@ -259,28 +260,25 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         reward=metrics.get("eval/reward", metrics.get("train/reward")),
         tokens_per_second=metrics.get("train/tokens_per_second"),
         result=result,
-        exported=_find_export(run, events),
+        exported=_find_export(run, final_model),
     )
 
 
-def _ended_with_export(events: Sequence[Mapping[str, Any]]) -> bool:
-    """Returns whether the last attempt exported a model. Messages from later commands may follow its last event."""
+def _find_final_model(events: Sequence[Mapping[str, Any]]) -> str:
+    """Returns the model that the last attempt exported, or "". Messages from later commands may follow that event."""
     ending = takewhile(lambda event: event["phase"] in LAST_PHASES, reversed(events))
-    return any(event.get("model") for event in ending)
+    return next((str(event["model"]) for event in ending if event.get("model")), "")
 
 
 def _name_dataset(path: str) -> str:
     return "in-memory data" if find_digest(path) else PurePath(path).name
 
 
-def _find_export(run: AnyPath, events: Sequence[Mapping[str, Any]]) -> str | None:
+def _find_export(run: AnyPath, final_model: str) -> str | None:
     for folder, file in ((run / "export", "config.json"), (run / "adapter", "adapter_config.json")):
         if (folder / file).is_file():
             return str(hide_secrets(to_location(folder)))
-    if not events:
-        return None
-    uri = str(events[-1].get("model") or "")
-    return uri if "://" in uri else None
+    return final_model if "://" in final_model else None
 
 
 def _describe_state(run: Path, events: Sequence[Mapping[str, Any]]) -> str:

@@ -85,10 +85,14 @@ def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
 
 
 def select_latest(series: Mapping[str, Series], *, last_step: int | None = None) -> dict[str, float]:
-    """Returns each metric's newest value up to `last_step`, with noisy metrics averaged as in the closing summary."""
+    """Returns each metric's newest value, with noisy metrics averaged as in the closing summary.
+
+    Args:
+        last_step: The exported step. Later values are left out, and so is the untrained model's evaluation at step 0.
+    """
     latest = {}
     for name, metric in series.items():
-        values = metric.values[metric.steps <= last_step] if last_step else metric.values
+        values = metric.values[(metric.steps > 0) & (metric.steps <= last_step)] if last_step else metric.values
         count = max(1, count_averaged_steps(len(values))) if name in _NOISY_METRICS else 1
         if len(values):
             latest[name] = float(values[-count:].mean())

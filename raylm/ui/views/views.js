@@ -27,6 +27,8 @@ customElements.define("raylm-selection", RunSelection)
 
 // <raylm-later data-src>: a part of a view that is loaded after the charts, or when its `load` button is clicked.
 class LaterFragment extends HTMLElement {
+  #error = create("div")
+
   connectedCallback() {
     const button = this.querySelector("[name=load]")
     if (button) {
@@ -44,7 +46,7 @@ class LaterFragment extends HTMLElement {
     try {
       if (this.isConnected) this.replaceChildren(await fetchFragment(this.dataset.src))
     } catch (error) {
-      showError(this.appendChild(create("div")), error)  // keeps what's already shown
+      showError(this.appendChild(this.#error), error)  // keeps what's already shown
     }
   }
 }

@@ -114,6 +114,9 @@ def test_the_page_shows_the_text_of_outliers_unless_it_has_changed(run: Path, tm
     attempts = copy / "attempts.jsonl"
     attempts.write_text(attempts.read_text().replace(str(run.parent / file.name), str(file)))
     client = TestClient(create_app(UiConfig(folder=str(tmp_path))))
+    before_click = client.get("/views/details?name=mine").text
+    assert '<button name="load"' in before_click
+    assert "kkwv" not in before_click
     assert "kkwv" in client.get("/views/outliers?name=mine").text
     file.write_text(file.read_text().replace("kkwv", "s3cret"))
     text = client.get("/views/outliers?name=mine").text

@@ -1,6 +1,7 @@
 """The views of runs, sweeps and evaluations, compared with the files that they read."""
 
 import json
+from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 
@@ -95,6 +96,28 @@ def test_the_list_averages_the_loss_up_to_the_exported_step(client: TestClient, 
     assert list_runs(client)["run"] == ["done", "loss 5.5", "6"]
     EventsWriter(run).write("training")  # resumed, so the export is outdated
     assert list_runs(client)["run"][1] == "loss 3"
+
+
+@pytest.mark.parametrize(("exported_step", "result"), [(2, "loss 8"), (3, "eval loss 1")])
+def test_the_list_does_not_give_an_export_the_untrained_loss(
+    client: TestClient, folder: Path, exported_step: int, result: str
+) -> None:
+    run = write_run(folder / "run", [])
+    with closing(MetricsWriter(run, start_step=0)) as metrics:
+        metrics.write(0, {"eval/loss": 9})
+        metrics.write(2, {"train/loss": 8})
+        metrics.write(3, {"eval/loss": 1})
+    (run / "export").mkdir()
+    (run / "export" / PROBE_FILE).write_text(json.dumps(asdict(Probe([], [], [], step=exported_step))))
+    EventsWriter(run).write("done", model=str(run / "export"))
+    assert list_runs(client)["run"][1] == result
+
+
+def test_a_later_message_does_not_hide_a_model_in_a_bucket(client: TestClient, folder: Path) -> None:
+    events = EventsWriter(write_run(folder / "run", [3]))
+    events.write("done", model="s3://data/run/export")
+    events.write_message(info="from a later command")
+    assert "s3://data/run/export" in show(client, "run", name="run").text
 
 
 def test_a_damaged_export_does_not_break_the_list(client: TestClient, folder: Path) -> None:
