@@ -11,7 +11,7 @@ import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.errors import ConfigError, RaylmError
 from raylm.storage.urls import hide_secrets
-from raylm.utils.heartbeat import log_heartbeats
+from raylm.utils.silence import log_when_silent
 
 if TYPE_CHECKING:
     from raylm.inference.chat import Chat
@@ -46,7 +46,7 @@ def _chat(options: Namespace) -> None:
             return
         with closing(chat.stream([attach_images({"role": "user", "content": options.prompts[0]}, images)])) as parts:
             if options.json:
-                with log_heartbeats():
+                with log_when_silent():
                     _write(json.dumps({"reply": "".join(parts)}))
             else:
                 for text in parts:

@@ -14,7 +14,7 @@ from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.errors import ConfigError, DataError
 from raylm.storage.urls import to_local_path
 from raylm.utils.formatting import format_count, join_names
-from raylm.utils.heartbeat import log_heartbeats
+from raylm.utils.silence import log_when_silent
 
 if TYPE_CHECKING:
     from raylm.config.train import TrainConfig
@@ -91,7 +91,7 @@ def _make_prompt_options(config: "TrainConfig") -> "PromptOptions | None":
     return PromptOptions(config.max_seq_len - config.rollout.completion_tokens, use)
 
 
-@log_heartbeats()
+@log_when_silent()
 def _preview(options: Namespace) -> None:
     from raylm.data.preview import preview_rows
     from raylm.data.sources.resolve import list_files
@@ -150,7 +150,7 @@ def _show_stats(options: Namespace) -> None:
     print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(format_data_stats(stats)))
 
 
-@log_heartbeats()
+@log_when_silent()
 def _convert(options: Namespace) -> None:
     from raylm.config.data import DataConfig
     from raylm.config.load import load_config

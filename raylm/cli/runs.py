@@ -17,7 +17,7 @@ from raylm.storage.remote_path import copy_file, parse_path
 from raylm.storage.urls import to_local_path
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import format_percent
-from raylm.utils.heartbeat import log_heartbeats
+from raylm.utils.silence import log_when_silent
 
 
 def add(commands: Commands) -> None:
@@ -158,7 +158,6 @@ def _parse_gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
     return {"type": settings[-1].removeprefix("type=")} if settings else {}
 
 
-@log_heartbeats()
 def _explain(options: Namespace) -> None:
     rows = raylm.explain(
         options.run_dir,
@@ -186,7 +185,7 @@ def _explain(options: Namespace) -> None:
         previous_text = row.text
 
 
-@log_heartbeats()
+@log_when_silent()
 def _replay(options: Namespace) -> int:
     from raylm.utils.formatting import align_columns
 

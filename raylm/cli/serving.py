@@ -14,7 +14,6 @@ from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError
 from raylm.storage.urls import hide_secrets
 from raylm.utils.formatting import join_names
-from raylm.utils.heartbeat import log_heartbeats
 
 
 def add(commands: Commands) -> None:
@@ -110,7 +109,6 @@ def _print_result(result: dict[str, Any], options: Namespace) -> None:
     print(text.rstrip(), flush=True)
 
 
-@log_heartbeats()
 def _verify(options: Namespace) -> int:
     result = raylm.verify(options.url, options.model, api_key_env=options.api_key_env)
     text = f"Is {result.model} the trained model from {options.model}? {result.verdict}: {result.text}."

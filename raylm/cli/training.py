@@ -18,7 +18,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, DoesNotFitError, ErrorReport
 from raylm.schemas import list_schemas, locate_schema
 from raylm.storage.urls import hide_secrets, redact_secrets
-from raylm.utils.heartbeat import log_heartbeats
+from raylm.utils.silence import log_when_silent
 
 _TRAIN_CONFIG = "raylm.config.train:TrainConfig"
 
@@ -91,7 +91,7 @@ def _train(options: Namespace) -> int:
     from raylm.data.sources.objects import load_with_objects
 
     loaded = load_with_objects(TrainConfig, options.config, options.overrides)
-    with _exit_cleanly(), set_default_variables(WORKER_ENVIRONMENT), log_heartbeats():
+    with _exit_cleanly(), set_default_variables(WORKER_ENVIRONMENT), log_when_silent():
         from raylm.training.run import run_training
 
         try:

@@ -22,7 +22,7 @@ from raylm.models.files.folder import derive_model_name, list_model_files, locat
 from raylm.runs.resolve import resolve_model
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.urls import hide_secrets, to_local_path
-from raylm.utils.heartbeat import log_heartbeats
+from raylm.utils.silence import log_when_silent
 
 _DEFAULTED = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
 """The settings that a vLLM server reads from generation_config.json, besides the length. It ignores `do_sample`."""
@@ -46,7 +46,7 @@ class Chat:
         prompt = add_system_prompt(conversation["messages"], config.system)
         request = Request(prompt, config.sampling, chat_template_kwargs=config.chat_template_kwargs)
         with closing(self._engine.stream(request)) as parts:
-            with log_heartbeats():  # only until the reply begins, or they would interrupt it
+            with log_when_silent():  # only until the reply begins, or its lines would interrupt it
                 first = list(islice(parts, 1))
             yield from chain(first, parts)
 
@@ -72,7 +72,7 @@ def open_chat(config: ChatConfig) -> Iterator[Chat]:
     """
     check_settings_apply(config)
     with ExitStack() as stack:
-        with log_heartbeats():
+        with log_when_silent():
             if config.is_server:
                 chat = _connect(config, stack)
             elif config.backend == "auto" and needs_llama_cpp(config.model):

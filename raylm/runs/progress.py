@@ -31,7 +31,7 @@ from raylm.runs.worker_log import WorkerLog
 from raylm.utils.activity import listen_to_activity
 from raylm.utils.display import draw_in_notebook, is_notebook, shorten_paths
 from raylm.utils.formatting import format_duration
-from raylm.utils.heartbeat import postpone_heartbeats
+from raylm.utils.silence import reset_silence
 
 logger = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ def show_progress(
 
     def follow() -> None:
         while True:
-            postpone_heartbeats()
+            reset_silence()
             is_last = stop.wait(POLL_S)
             phase, lines, phase_interval_s, is_repeat = get_lines()
             show = draw or partial(log, phase, phase_interval_s or interval_s, is_repeat)

@@ -3,9 +3,26 @@
 import functools
 import sys
 from collections.abc import Callable
+from typing import ParamSpec, TypeVar
 
-from raylm.utils.display import Arguments, ResultT, shows_log
-from raylm.utils.heartbeat import log_heartbeats
+from raylm.utils.display import add_default_handler, warn_once
+from raylm.utils.silence import log_when_silent
+
+Arguments = ParamSpec("Arguments")
+ResultT = TypeVar("ResultT")
+
+
+def shows_log(function: Callable[Arguments, ResultT]) -> Callable[Arguments, ResultT]:
+    """Makes a function print raylm's log, and a line whenever it has been silent for a while."""
+
+    @functools.wraps(function)
+    def call(*arguments: Arguments.args, **options: Arguments.kwargs) -> ResultT:
+        warn_once.cache_clear()
+        add_default_handler()
+        with log_when_silent():
+            return function(*arguments, **options)
+
+    return call
 
 
 def api_function(function: Callable[Arguments, ResultT]) -> Callable[Arguments, ResultT]:
@@ -16,7 +33,6 @@ def api_function(function: Callable[Arguments, ResultT]) -> Callable[Arguments, 
     def call(*arguments: Arguments.args, **options: Arguments.kwargs) -> ResultT:
         if chat := sys.modules.get("raylm.inference.chat"):  # importing it would slow down every command
             chat.free_chat_model()
-        with log_heartbeats():
-            return function(*arguments, **options)
+        return function(*arguments, **options)
 
     return shows_log(call)

@@ -7,9 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from raylm.errors import ConfigError
+from raylm.sdk.calls import shows_log
 from raylm.sdk.keywords import DEFAULT, Model, drop_defaults
-from raylm.utils.display import shows_log
-from raylm.utils.heartbeat import log_heartbeats
 
 if TYPE_CHECKING:
     from raylm.config.inference import ChatConfig
@@ -58,7 +57,6 @@ def chat(
 
 
 @shows_log
-@log_heartbeats()
 def chat(
     model: Model | Mapping[str, Any] | ChatConfig,
     prompt: str | Sequence[Mapping[str, Any]],

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from raylm.sdk.calls import api_function
+from raylm.sdk.calls import api_function, shows_log
 from raylm.sdk.keywords import DEFAULT, Model, Source, drop_defaults
 
 if TYPE_CHECKING:
@@ -199,6 +199,7 @@ def serve_ui(
     return run_ui(resolved)
 
 
+@shows_log
 def verify(url: str, model: Model, *, api_key_env: str | None = None) -> Verification:
     """Checks that a server has the weights, tokenizer and chat template you trained (docs/serving.md).
 

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from raylm.sdk.calls import api_function
+from raylm.sdk.calls import api_function, shows_log
 from raylm.sdk.keywords import DEFAULT, Auto, Data, Model, Reward, Source, drop_defaults
 from raylm.utils.cores import count_cores
 
@@ -324,6 +324,7 @@ def export(
         return export_run(run, step, trust_remote_code=trust_remote_code, dtype=dtype, checks=checks)
 
 
+@shows_log
 def explain(
     run_dir: Model,
     *,

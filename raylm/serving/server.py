@@ -40,7 +40,7 @@ from raylm.serving.status import (
 )
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
-from raylm.utils.heartbeat import log_heartbeats
+from raylm.utils.silence import log_when_silent
 
 logger = logging.getLogger(__name__)
 
@@ -118,7 +118,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
     early_plan = None
     if has_own_ray:  # reports errors before Ray starts, which takes seconds
         check_port(config.host, config.port)
-        with log_heartbeats():
+        with log_when_silent():
             early_plan = plan_server(config)
     if has_own_ray or uses_local_ray():  # on a cluster, only the replicas' nodes need vLLM
         for entry in split_models(config):

@@ -7,12 +7,9 @@ import os
 import re
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, ParamSpec, TypeVar
+from typing import Any, ClassVar
 
 from raylm.utils.formatting import align_columns, unwrap_labeled
-
-Arguments = ParamSpec("Arguments")
-ResultT = TypeVar("ResultT")
 
 details = logging.getLogger("raylm.details")
 """For messages that need no attention. During a run, they only go to its events.jsonl (runs/worker_log.py)."""
@@ -36,25 +33,18 @@ class ReadableResult:
         return {"text/plain": str(self)}
 
 
-def shows_log(function: Callable[Arguments, ResultT]) -> Callable[Arguments, ResultT]:
-    """Makes a function of the Python API print raylm's log, unless the program has configured logging.
+def add_default_handler() -> None:
+    """Prints raylm's log from now on, unless the program has configured logging.
 
     Python's default prints only warnings, so a run of hours would be silent. This is not done on import, because
     workers also import raylm, and their driver already shows their messages.
     """
-
-    @functools.wraps(function)
-    def call(*arguments: Arguments.args, **options: Arguments.kwargs) -> ResultT:
-        warn_once.cache_clear()
-        logger = logging.getLogger("raylm")
-        if not logger.hasHandlers():
-            handler = _DefaultHandler()
-            handler.setFormatter(make_log_formatter())
-            logger.addHandler(handler)
-            logger.setLevel(logger.level or logging.INFO)
-        return function(*arguments, **options)
-
-    return call
+    logger = logging.getLogger("raylm")
+    if not logger.hasHandlers():
+        handler = _DefaultHandler()
+        handler.setFormatter(make_log_formatter())
+        logger.addHandler(handler)
+        logger.setLevel(logger.level or logging.INFO)
 
 
 @functools.cache

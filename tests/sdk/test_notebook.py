@@ -37,7 +37,7 @@ def test_progress_replaces_one_output_and_an_error_is_one_line(tmp_path: Path) -
 import logging
 import threading
 from raylm.runs.progress import ProgressLines, show_progress
-from raylm.utils.display import shows_log
+from raylm.sdk.calls import shows_log
 
 num_calls = 0
 is_shown = threading.Event()

@@ -12,7 +12,7 @@ from raylm.utils.formatting import format_labeled
 
 PROGRAM = """
 import logging
-from raylm.utils.display import shows_log
+from raylm.sdk.calls import shows_log
 
 @shows_log
 def work(name):
