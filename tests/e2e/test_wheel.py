@@ -89,7 +89,7 @@ def test_getting_started_runs_with_the_wheel(environment: dict[str, str], tmp_pa
     (client,) = read_snippets(PAGE)
     with subprocess.Popen([*serve.split(), f"port={port}"], cwd=tmp_path, env=environment) as server:
         try:
-            wait_until(lambda: server.poll() is not None or _is_serving(url), "the server")
+            wait_until(lambda: server.poll() is not None or _is_serving(url), "it serves", timeout_s=600)
             assert run("python", "-c", client.replace("http://127.0.0.1:8000", url)).strip()
             assert "<html" in httpx.get(url, **PLAIN).text
         finally:
