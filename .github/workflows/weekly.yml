@@ -12,7 +12,7 @@ permissions:
 jobs:
   slow:
     runs-on: ubuntu-24.04
-    timeout-minutes: 100
+    timeout-minutes: 180
     env:
       RAYLM_TEST_REQUIRE_VLLM: "1"
     steps:
