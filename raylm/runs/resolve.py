@@ -69,9 +69,10 @@ def resolve_starting_model(model: ResolvedModel) -> ResolvedModel:
     """Returns what a model was before training: its `base`, with the `adapter` that its run continued, if any.
 
     Raises:
-        ModelError: One of them is unknown, deleted or replaced.
+        ModelError: One of them is unknown, deleted, replaced or unsafe to open.
     """
-    gone = ModelError(format_path(model.name), "the model that it started from is gone or has changed.")
+    problem = "the model that it started from is gone or has changed, or is at an endpoint that you haven't named."
+    gone = ModelError(format_path(model.name), problem)
     if model.base is None:
         raise gone
     adapter = None

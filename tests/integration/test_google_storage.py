@@ -95,8 +95,9 @@ def test_a_killed_run_is_resumed_exported_and_evaluated_on_new_machines(
     assert (run / "export/model.safetensors").read_bytes() == weights
 
     shutil.rmtree(local_files)
-    stored, expected = (
-        raylm.evaluate({"model": model, "sample_completions": 0, "output": output}).rows_dataframe["nats"].tolist()
-        for output, model in (("stored", run.url), ("expected", str(uninterrupted)))
+    stored = raylm.evaluate({"model": run.url, "sample_completions": 0, "output": "stored"})
+    base = (store / "base").url  # raylm doesn't open an endpoint that only a run's files name
+    expected = raylm.evaluate(
+        {"model": str(uninterrupted), "against": base, "sample_completions": 0, "output": "local"}
     )
-    assert stored == pytest.approx(expected, rel=1e-4)
+    assert stored.rows_dataframe["nats"].tolist() == pytest.approx(expected.rows_dataframe["nats"].tolist(), rel=1e-4)
