@@ -199,6 +199,7 @@ def test_folders_without_a_language_model_are_refused_before_anything_is_written
     assert not (tmp_path / "evals").exists()
 
 
+@pytest.mark.needs_vllm
 def test_int4_without_its_kernels_is_refused_before_anything_is_written(
     tiny_model_dir: Path, task: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -5,6 +5,7 @@ import re
 from datetime import date
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -223,15 +224,14 @@ def test_an_export_is_verified_on_whole_conversations(name: str) -> None:
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_an_export_renders_the_system_prompt_as_training_did(file: Path) -> None:
+def test_an_export_renders_the_system_prompt_as_training_did(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     day = date(2026, 12, 24)
+    monkeypatch.setattr("transformers.utils.chat_template_utils.datetime", SimpleNamespace(now=lambda: day))
     template = load_chat_template("auto", build_template_tokenizer(file), file.stem, {"strftime_now": day.isoformat()})
     exported = copy.copy(build_template_tokenizer(file))
     exported.chat_template = template.export(AWKWARD_TEXT)
     assert load_chat_template("auto", exported, file.stem).get_end_tokens() == template.get_end_tokens()
-    render = partial(
-        exported.apply_chat_template, tokenize=False, add_generation_prompt=True, strftime_now=day.strftime
-    )
+    render = partial(exported.apply_chat_template, tokenize=False, add_generation_prompt=True)
     turns = CHATS["turns"]["messages"][:-1]
     default = [{"role": "system", "content": AWKWARD_TEXT}, *turns]
     own = [{"role": "system", "content": "Be brief."}, *turns]
