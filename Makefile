@@ -58,10 +58,11 @@ quickstart: setup
 test: setup-dev
 	$(PYTEST) -m '$(SUITE)' $(PARALLEL) $(ARGS)
 
-# Two runs, because lengthy tests must not see a GPU. Exit code 5 means that ARGS selected none of them.
+# Two runs, because lengthy tests must not see a GPU. Exit code 5 means that ARGS selected no test for that run.
 test-integration: setup-dev
-	$(PYTEST) -m lengthy $(PARALLEL) $(ARGS) || test $$? = 5
-	$(PYTEST) -m integration $(PARALLEL) $(ARGS)
+	$(PYTEST) -m lengthy $(PARALLEL) $(ARGS); lengthy=$$?; \
+	$(PYTEST) -m integration $(PARALLEL) $(ARGS); \
+	case $$lengthy,$$? in 0,0 | 0,5 | 5,0) ;; *) exit 1 ;; esac
 
 test-slow: setup-dev
 	$(PYTEST) -m slow $(PARALLEL) $(ARGS)
