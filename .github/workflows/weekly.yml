@@ -24,7 +24,7 @@ jobs:
 
   newest-python:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     env:
       PYTHON: python3.13
       RAYLM_TEST_REQUIRE_VLLM: "1"
