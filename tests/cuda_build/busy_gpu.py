@@ -11,6 +11,7 @@ from unittest import mock
 
 import pytest
 
+from raylm.engines.versions import has_vllm_0_36
 from raylm.errors import ClusterError
 from tests.cuda_build.engine_choices import TWO_GPUS, generate, roll_out, serve, write_model
 from tests.cuda_build.pretended_driver import pretend_driver
@@ -32,14 +33,15 @@ def main() -> None:
     root = Path(sys.argv[1])
     pretend_driver("NVIDIA GeForce RTX 4090", root)
 
-    from vllm import EngineArgs
+    from vllm.config import CacheConfig
     from vllm.third_party import pynvml
 
     free_gib = [23.5, 21.0]
     pynvml.nvmlDeviceGetHandleByIndex = lambda index: index
     pynvml.nvmlDeviceGetMemoryInfo = lambda index: SimpleNamespace(total=24 * GIB, free=free_gib[index] * GIB)
     model = write_model("llama", root)
-    default = EngineArgs.gpu_memory_utilization
+    cache = CacheConfig()
+    default = cache.resolved_gpu_memory_utilization if has_vllm_0_36() else cache.gpu_memory_utilization
     with pytest.raises(ValueError, match="Free memory"):
         check_memory(default, free_gib[1])
 

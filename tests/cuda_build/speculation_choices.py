@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from raylm.engines.versions import has_vllm_0_36
 from raylm.errors import ModelError
 from tests.cuda_build.engine_choices import serve, write_model
 from tests.cuda_build.pretended_driver import pretend_driver
@@ -50,7 +51,7 @@ def describe(model: str, settings: dict[str, Any]) -> dict[str, object]:
         return {"remedy": error.remedy}
     return {
         "method": config.speculative_config.method,
-        "V2": config.use_v2_model_runner,
+        "V2": has_vllm_0_36() or config.use_v2_model_runner,  # 0.36 has no other runner
         "async": config.scheduler_config.async_scheduling,
         "CUDA graphs": "PIECEWISE" in config.compilation_config.cudagraph_mode.name,
     }

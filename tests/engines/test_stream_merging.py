@@ -13,6 +13,7 @@ import pytest
 from fastapi import Depends, FastAPI, Request
 
 from raylm.engines.stream_merging import can_merge, merge_busy_streams, pace_outputs
+from raylm.engines.versions import has_vllm_0_36
 from raylm.serving.request_validation import add_request_validation
 from tests.support.waiting import run_in_virtual_time
 
@@ -134,8 +135,8 @@ def find_parser(tool_parser: str | None, reasoning_parser: str | None) -> Any:
     [
         (CHAT, {}, (None, None), True),
         (CHAT, {"stream": False}, (None, None), False),
-        (CHAT, {}, ("llama3_json", None), True),
-        (CHAT, {"tools": TOOLS}, ("llama3_json", None), False),
+        (CHAT, {}, ("hermes", None), True),
+        (CHAT, {"tools": TOOLS}, ("hermes", None), False),
         (CHAT, {}, ("hermes", "deepseek_r1"), False),
         ("/v1/completions", {}, ("hermes", "deepseek_r1"), True),
         ("/v1/responses", {}, (None, None), False),
@@ -200,10 +201,11 @@ def test_merging_keeps_reasoning_and_tool_calls(
         assert parse_in_chunks(parser, tagged_tokenizer, body, text, size) == expected, size
 
 
-def test_an_older_parser_would_misread_merged_chunks(tagged_tokenizer: Any) -> None:
-    """If this fails, check whether `can_merge` still has to exclude such parsers."""
+def test_llamas_calls_are_merged_only_if_its_parser_reads_them(tagged_tokenizer: Any) -> None:
+    """The parser is one of the older ones in vLLM 0.32, and has been rewritten since."""
     parser = find_parser("llama3_json", None)
     text = json.dumps({"name": "weather", "parameters": {"city": "Paris"}})
     results = [parse_in_chunks(parser, tagged_tokenizer, {"tools": TOOLS}, text, size) for size in (1, 5, 10, 20, 100)]
     assert results[0] == {"call 0": PARSED_CALL}
-    assert any(result != results[0] for result in results)
+    reads_merged_chunks = all(result == results[0] for result in results)
+    assert can_merge(CHAT, {"stream": True, "tools": TOOLS}, parser) == reads_merged_chunks == has_vllm_0_36()

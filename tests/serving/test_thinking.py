@@ -3,6 +3,7 @@
 import json
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.data.templates.resolve import load_chat_template
+from raylm.engines.versions import has_vllm_0_36
 from raylm.models.export.probe import Probe, digest_template
 from raylm.models.template_defaults import add_default_variable, find_default_variables
 from raylm.serving.engine_args import build_vllm_argv
@@ -23,6 +25,15 @@ ON = {"enable_thinking": True}
 EXPORTED = add_default_variable(THINKING_CHATML, "enable_thinking", False)
 THOUGHT = "<think>pairs</think>four"
 TOKENS = ("<think>", "</think>", "<tool_call>", "</tool_call>", "<|channel>", "<channel|>")
+
+
+def build_chat_params(request: Any) -> Any:
+    """Returns what vLLM renders a request with, where `reasoning_effort` has become a template variable."""
+    from vllm.renderers.base import BaseRenderer
+
+    if has_vllm_0_36():
+        return BaseRenderer.resolve_chat_params(SimpleNamespace(chat_template_config=None), request.build_chat_params())
+    return request.build_chat_params(None, "auto")
 
 
 class Parsers:
@@ -46,7 +57,7 @@ class Parsers:
 
         request = ChatCompletionRequest(**{"messages": [user("Hi")], **body})
         defaults = json.loads(self._flags.get("--default-chat-template-kwargs", "{}"))
-        variables = request.build_chat_params(None, "auto").with_defaults(defaults).chat_template_kwargs
+        variables = build_chat_params(request).with_defaults(defaults).chat_template_kwargs
         prompt = self.tokenizer.apply_chat_template([user("Hi")], body.get("tools"), return_dict=False, **variables)
         parser_class = ParserManager.get_parser(self._flags["--tool-call-parser"], self.name, enable_auto_tools=True)
         whole, stream = (parser_class(self.tokenizer, request.tools, chat_template_kwargs=variables) for _ in range(2))
