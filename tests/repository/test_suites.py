@@ -174,3 +174,19 @@ def test_a_port_in_use_is_skipped() -> None:
     taken = free_port()
     with socket.create_server(("127.0.0.1", taken)):
         assert taken not in {free_port() for _ in range(200)}
+
+
+@pytest.mark.parametrize("delay_s", [0, 2], ids=["before the other has collected", "after"])
+def test_a_process_that_dies_while_it_collects_fails_the_run(tmp_path: Path, delay_s: int) -> None:
+    code = f"""
+import os, time
+if os.environ["PYTEST_XDIST_WORKER"] == "gw0":
+    time.sleep({delay_s})
+    os._exit(1)
+time.sleep(1)
+def test_a(): pass
+"""
+    options = ("-p", "xdist", "-n", "2", "--dist", "loadgroup", "--max-worker-restart=0")
+    done = run_project(tmp_path, {"test_a.py": code}, *options)
+    assert "gw0 crashed" in done.stdout
+    assert done.returncode == pytest.ExitCode.TESTS_FAILED

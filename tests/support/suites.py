@@ -88,6 +88,13 @@ def skip_without_vllm() -> None:
         pytest.skip(_SKIP_REASON, allow_module_level=True)
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any, error: object | None) -> None:
+    """Fails the run if a test process dies. If that happens outside a test, xdist stops but reports no failure."""
+    if error:
+        node.config.pluginmanager.get_plugin("session").testsfailed += 1
+
+
 @pytest.hookimpl(tryfirst=True)  # before conftest.py reads the selection
 def pytest_configure(config: pytest.Config) -> None:
     if not config.option.markexpr and config.args_source is not pytest.Config.ArgsSource.ARGS:
