@@ -24,6 +24,5 @@ def test_each_method_keeps_async_scheduling_and_cuda_graphs(tmp_path: Path) -> N
         "Gemma 4": {**fast, "method": "mtp"},
         "Qwen 3.5": {**fast, "method": "mtp"},
         "Qwen 3.5 draft": {"remedy": "Set speculation.method=mtp, and remove speculation.model."},
-        # The reason for refusing it. vLLM 0.36 keeps the name of the method, but also loads only the MTP layers.
-        "Qwen 3.5 draft, unchecked": {**fast, "method": "draft_model" if has_vllm_0_36() else "mtp"},
+        "Qwen 3.5 draft, unchecked": {**fast, "method": "mtp"},  # the reason for refusing it
     }
