@@ -190,3 +190,16 @@ def test_a(): pass
     done = run_project(tmp_path, {"test_a.py": code}, *options)
     assert "gw0 crashed" in done.stdout
     assert done.returncode == pytest.ExitCode.TESTS_FAILED
+
+
+def test_an_internal_error_in_the_last_running_process_fails_the_run(tmp_path: Path) -> None:
+    code = """
+import time
+def test_a(record_property):
+    time.sleep(2)  # until the other process has ended
+    record_property("can't be sent to the main process", object())
+    assert False
+"""
+    done = run_project(tmp_path, {"test_a.py": code, "test_b.py": "def test_b(): pass"}, "-p", "xdist", "-n", "2")
+    assert "INTERNALERROR" in done.stdout
+    assert done.returncode in (pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.INTERNAL_ERROR)

@@ -88,11 +88,23 @@ def skip_without_vllm() -> None:
         pytest.skip(_SKIP_REASON, allow_module_level=True)
 
 
-@pytest.hookimpl(optionalhook=True)
-def pytest_testnodedown(node: Any, error: object | None) -> None:
-    """Fails the run if a test process dies. If that happens outside a test, xdist stops but reports no failure."""
-    if error:
-        node.config.pluginmanager.get_plugin("session").testsfailed += 1
+class CrashCounter:
+    """Fails the run if a test process dies or has an internal error. xdist itself only counts a death inside a test."""
+
+    def __init__(self, session: pytest.Session) -> None:
+        self._session = session
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, error: object | None) -> None:
+        if error:
+            self._session.testsfailed += 1
+
+    def pytest_internalerror(self) -> None:
+        self._session.testsfailed += 1
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    session.config.pluginmanager.register(CrashCounter(session))
 
 
 @pytest.hookimpl(tryfirst=True)  # before conftest.py reads the selection
