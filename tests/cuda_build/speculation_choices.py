@@ -50,9 +50,9 @@ def describe(model: str, settings: dict[str, Any]) -> dict[str, object]:
     except ModelError as error:
         return {"remedy": error.remedy}
     draft = config.speculative_config.draft_model_config
-    loads_mtp_layers = draft is not None and draft.hf_config.model_type.endswith("_mtp")
     return {
-        "method": "mtp" if loads_mtp_layers else config.speculative_config.method,  # 0.36 keeps the name it was given
+        "method": config.speculative_config.method,
+        "MTP layers": draft is not None and draft.hf_config.model_type.endswith("_mtp"),
         "V2": has_vllm_0_36() or config.use_v2_model_runner,  # 0.36 has no other runner
         "async": config.scheduler_config.async_scheduling,
         "CUDA graphs": "PIECEWISE" in config.compilation_config.cudagraph_mode.name,
