@@ -53,7 +53,10 @@ HEADLINES = (
         measured="Both train a 45M-parameter Llama on the same preference pairs of different lengths, four per step.",
         depends_on_cpu="partly",
         reason="TRL pads the shorter completion and computes each prompt twice on any device. On a CPU, it also "
-        "runs the output layer on prompts and padding, and this layer is more than half of this model.",
+        "runs the output layer on prompts and padding, and this layer is more than half of this model. "
+        "TRL also loses more time to allocation. If both keep freed memory, as PyTorch does on a GPU, the ratio is "
+        "1.9, which the README quotes. To repeat that, set "
+        "`MALLOC_ARENA_MAX=1 MALLOC_MMAP_MAX_=0 MALLOC_TRIM_THRESHOLD_=1000000000000`.",
     ),
     Headline(
         title="GRPO",
