@@ -70,7 +70,6 @@ RUNS = {
     "cluster": "",
     "data_pipeline": "",
     "sweep_overhead": "--rounds 3",
-    "quantized_loss": "DATA/gsm8k_train_alpaca_format.json --rows 100 --rounded int4",
     "served_evaluation": "--rounds 3",
     "chat_affinity": "--rounds 3",
     "speculation": "--quick --concurrencies 1 16",

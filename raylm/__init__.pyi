@@ -78,7 +78,6 @@ from .sdk.weights import export_gguf as export_gguf
 from .sdk.weights import extend_vocabulary as extend_vocabulary
 from .sdk.weights import merge_adapter as merge_adapter
 from .sdk.weights import push_to_hub as push_to_hub
-from .sdk.weights import quantize as quantize
 from .serving.deploy import Deployment as Deployment
 from .serving.server import Endpoint as Endpoint
 from .serving.verify import Verification as Verification
@@ -94,5 +93,4 @@ from .ui.server.run import UiEndpoint as UiEndpoint
 from .version import __version__ as __version__
 from .weights.gguf_export import GgufResult as GgufResult
 from .weights.merge import MergeResult as MergeResult
-from .weights.quantization.quantize import QuantizeResult as QuantizeResult
 from .weights.vocabulary.extend import VocabularyResult as VocabularyResult

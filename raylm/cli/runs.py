@@ -45,13 +45,6 @@ def add(commands: Commands) -> None:
         metavar=("FILE", "type=TYPE"),
         help="write a GGUF file: auto, f32, f16, bf16, q8_0 or q4_0",
     )
-    export.add_argument(
-        "--quantize",
-        action=StoreOnce,
-        nargs="+",
-        metavar=("FOLDER", "type=TYPE"),
-        help="quantize the model for vLLM: fp8, int8 or int4",
-    )
     export.add_argument("--push", action=StoreOnce, metavar="ORG/NAME", help="upload the model to the Hugging Face Hub")
     explain = add_command(
         commands, "explain", _explain, "show the rows a run trained on, with their losses", "runs/mine"
@@ -91,7 +84,7 @@ def _parse_step(text: str) -> int | str:
 
 
 def _export(options: Namespace) -> None:
-    publishes = options.gguf or options.push or options.quantize
+    publishes = options.gguf or options.push
     result: dict[str, Any] = {}
     model = options.model
     exports = True
@@ -109,14 +102,6 @@ def _export(options: Namespace) -> None:
     if options.gguf:
         file, *settings = options.gguf
         result["gguf"] = dataclasses.asdict(raylm.export_gguf(model, file, **_parse_gguf_settings(file, settings)))
-    if options.quantize:
-        folder, *settings = options.quantize
-        arguments = dict(setting.split("=", 1) for setting in settings if setting.startswith(("type=", "data=")))
-        if "=" in folder or len(arguments) < len(settings) or not all(arguments.values()):
-            where = f"--quantize {' '.join(options.quantize)}"
-            remedy = "Write --quantize FOLDER type=int4 data=FILE."
-            raise ConfigError(where, "is missing a folder or has an unknown, repeated or empty setting.", remedy)
-        result["quantized"] = dataclasses.asdict(raylm.quantize(model, folder, **arguments))
     if options.push:
         result["repository"] = raylm.push_to_hub(model, options.push)
     if options.json:
@@ -130,15 +115,6 @@ def _export(options: Namespace) -> None:
     if file := result.get("gguf"):
         print(f"GGUF file       {shorten_paths(file['file'])} ({file['num_bytes'] / 1e6:.0f} MB, {file['type']})")
         _print_kept_change(file["kept_ratio"])
-    if quantized := result.get("quantized"):
-        shown = shorten_paths(quantized["folder"])
-        print(f"quantized       {shown} ({quantized['num_bytes'] / 1e6:.0f} MB, {quantized['type']})")
-        if quantized["loss_before"] is None:
-            print(f"loss            not measured: {quantized['loss_note']}")
-        else:
-            losses = f"{quantized['loss_before']:.4g} before, {quantized['loss_after']:.4g} after"
-            print(f"loss            {losses} ({quantized['loss_note']})")
-        _print_kept_change(quantized["kept_ratio"])
     if options.push:
         print(f"repository      {result['repository']}")
     if not publishes:

@@ -1,4 +1,4 @@
-"""The Python API for merging, quantizing, converting, uploading and extending models."""
+"""The Python API for merging, converting, uploading and extending models."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from raylm.config.vocabulary import VocabularyConfig
     from raylm.weights.gguf_export import GgufResult
     from raylm.weights.merge import MergeResult
-    from raylm.weights.quantization.quantize import QuantizeResult
     from raylm.weights.vocabulary.extend import VocabularyResult
 
 
@@ -46,33 +45,6 @@ def merge_adapter(
     from raylm.weights.merge import run_merge
 
     return run_merge(adapter, to_local_path(output), os.fspath(base) if base else None, dtype)
-
-
-@api_function
-def quantize(model: Model, output: str | Path, type: str = "int4", data: str | Path | None = None) -> QuantizeResult:
-    """Quantizes a model for vLLM (docs/exports.md#quantization).
-
-    The loss is measured on the run's validation set, or on `data` if there isn't one.
-
-    Args:
-        model: Run directory, folder, URI or Hub ID.
-        output: Folder for the quantized model.
-        type: `fp8`, `int8` or `int4`.
-        data: Calibration dataset for int4. Default: the run's rollouts or training data.
-
-    Returns:
-        The folder, its size, and the loss before and after.
-
-    Raises:
-        RaylmError: The model cannot be quantized, or `output` cannot be written. No partial output is left behind.
-
-    Example:
-        result = raylm.quantize("runs/mine", "mine-int8", "int8")
-        print(result.loss_before, result.loss_after)
-    """
-    from raylm.weights.quantization.quantize import run_quantization
-
-    return run_quantization(os.fspath(model), to_local_path(output).resolve(), type, os.fspath(data) if data else None)
 
 
 @api_function

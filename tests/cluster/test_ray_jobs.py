@@ -118,7 +118,6 @@ def test_ray_uploads_a_project_without_its_outputs(tiny_model_dir: Path, tmp_pat
     with open_run_dir(make_config(tiny_model_dir, project / "runs/a")) as run:
         run.saved_step.write_text("1")
     raylm.extend_vocabulary(tiny_model_dir, special=["<|act|>"], output=project / "extended")
-    raylm.quantize(tiny_model_dir, project / "int8", "int8")
     Cache(str(project), "tokens").create()
     (project / "tokens/piece").touch()
     own_files = {"rows.jsonl", "runs/notes.md"}

@@ -9,6 +9,7 @@ import subprocess
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
@@ -22,9 +23,11 @@ import pytest
 from transformers import AutoTokenizer
 
 import raylm
+from raylm.cli import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.inference.plan import MAX_SMALL_REQUESTS
+from raylm.models.export.probe import read_probe
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.trials import read_trials
@@ -35,6 +38,7 @@ from tests.support.conversations import PAIRS, write_conversations
 from tests.support.ports import free_port
 from tests.support.processes import find_processes
 from tests.support.ray_head import BIN, HeadNode, head_node
+from tests.support.small_updates import build_bf16_model, train_and_export
 from tests.support.tiny_model import build_tiny_model
 from tests.support.waiting import wait_until
 from tests.ui.api import make_chats
@@ -250,6 +254,24 @@ def test_train_and_deploy_runs_as_a_job(
     finally:
         delete = [str(BIN / "raylm"), "deploy", "--delete", f"cluster_address={job_cluster.address}"]
         subprocess.run(delete, env=job_cluster.environment)
+
+
+@pytest.mark.slow
+def test_quantize_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
+    """Needs a package index. As in SmolLM2, the width is no multiple of the usual group size."""
+    base = build_bf16_model(tmp_path / "base", hidden_size=192)
+    run = train_and_export(base, tmp_path / "run", "training.max_steps=2", "data.system=hello world")
+    data = tmp_path / "rows.jsonl"
+    assert main(["data", "convert", str(write_conversations(tmp_path / "rows.json", PAIRS)), str(data)]) == 0
+    output = tmp_path / "int4"
+    job = submit("uv", "run", "jobs/quantize.py", str(run / "export"), str(output), f"--data={data}")
+    assert job.returncode == 0, job.stdout[-4000:]
+    assert (output / "model.safetensors").stat().st_size < (base / "model.safetensors").stat().st_size / 2
+    assert (output / "chat_template.jinja").read_text() == (run / "export/chat_template.jinja").read_text()
+    assert read_probe(output) == replace(read_probe(run / "export"), kept_ratio=None, dtype_ratios={})
+    result = raylm.evaluate(output, against=run, data=data, metrics="nll", output=tmp_path / "evals")
+    original, quantized = (score.value for score in result.results[0].scores.values())
+    assert quantized == pytest.approx(original, rel=0.05)
 
 
 def test_train_runs_as_a_job(

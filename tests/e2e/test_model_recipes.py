@@ -17,7 +17,6 @@ from raylm.config.train import TrainConfig
 from raylm.models.load import build_meta_model
 from raylm.runs.run_dir import RunDir
 from raylm.training.planning.fit import choose_fit
-from raylm.weights.quantization.int4_int8_fp8 import find_linear_layers
 from tests.support.machines import H100, describe_machines, describe_online_machines, describe_workload
 from tests.support.model_sizes import CONFIGS, GIB, plan_memory, write_config
 
@@ -66,8 +65,8 @@ def test_a_recipe_serves_its_result_on_the_gpu_that_trained_it(name: str, tmp_pa
     text = (FOLDER / f"{name}.yaml").read_text()
     config = load_config(TrainConfig, FOLDER / f"{name}.yaml")
     model = build_meta_model(ModelConfig(path=str(write_config(config.model.path, tmp_path))))
-    lines = re.findall(r"^#   raylm (?!train)(.*)", text.replace("\\\n#", ""), re.MULTILINE)
-    *exports, serve = [parse(shlex.split(line)) for line in lines]
+    (command,) = re.findall(r"^#   raylm (serve .*)", text.replace("\\\n#", ""), re.MULTILINE)
+    serve = parse(shlex.split(command))
     server = load_config(ServeConfig, serve.config, serve.overrides)
     sizes = {key: weight.numel() for key, weight in model.named_parameters()}
     quantized_bytes = {}
@@ -78,11 +77,10 @@ def test_a_recipe_serves_its_result_on_the_gpu_that_trained_it(name: str, tmp_pa
             RunDir(Path(config.run.output).absolute()).adapter,
         )
         quantized_bytes = {key: num_bytes for key in sizes if re.search(pattern, key)}
-    elif exports:
-        assert [(export.model, export.quantize) for export in exports] == [
-            (config.run.output, [server.model, "type=int4"])
-        ]
-        quantized_bytes = {f"{layer}.weight": INT4_BYTES for layer in find_linear_layers(model)}
+    elif f"jobs/quantize.py {config.run.output}/export {server.model} " in text:
+        layers = [layer for layer in model.get_decoder().modules() if getattr(layer, "out_features", 0) >= 64]
+        quantized = {layer.weight for layer in layers}
+        quantized_bytes = {key: INT4_BYTES for key, weight in model.named_parameters() if weight in quantized}
     else:
         assert server.model == config.run.output
     weights = sum(size * quantized_bytes.get(key, 2) for key, size in sizes.items())

@@ -22,6 +22,7 @@ from raylm.inference import chat
 from raylm.inference.fit import explain_need_for_vllm
 from raylm.models.template_defaults import set_default_system
 from tests.serving.lora.support import merged_model
+from tests.support.quantized import write_quantized
 from tests.support.suites import skip_without_vllm
 from tests.support.tiny_model import CHATML, build_tiny_model
 
@@ -186,7 +187,7 @@ def test_rope_extends_the_context(model: Path) -> None:
 
 def test_a_quantized_export_replies_like_its_original(served_model_dir: Path, tmp_path: Path) -> None:
     pytest.importorskip("compressed_tensors")
-    raylm.quantize(served_model_dir, tmp_path / "int8", "int8")
+    write_quantized(served_model_dir, tmp_path / "int8", "int8")
     settings = GREEDY | {"max_tokens": 1}
     assert raylm.chat(tmp_path / "int8", "hello", **settings) == raylm.chat(served_model_dir, "hello", **settings)
 

@@ -9,7 +9,6 @@ import pytest
 
 import raylm
 from raylm.errors import ModelError
-from raylm.models.export.probe import read_probe
 from tests.support import in_process
 from tests.support.stages import configure_dpo, configure_sft
 
@@ -50,7 +49,7 @@ def test_all_commands_name_the_same_step(
     assert "step 4" in caplog.text
     assert read_named_steps() == {"2"}
     with pytest.raises(ModelError) as raised:
-        raylm.quantize("dpo", "small", "int8")
+        raylm.export_gguf("dpo", "dpo.gguf")
     assert raised.value.where == "dpo"
 
     in_process.train(configure_sft(tiny_model_dir, tmp_path / "sft"), ["overwrite=true", "max_steps=1"])
@@ -59,8 +58,6 @@ def test_all_commands_name_the_same_step(
     assert read_named_steps() == {"6"}
     raylm.chat("dpo", "Hello", max_tokens=2)
     assert read_named_steps() == {"6"}
-    quantized = raylm.quantize("dpo", "small", "int8", data="chats.jsonl")
+    raylm.export_gguf("dpo", "dpo.gguf")
     assert read_named_steps() == {"6"}
-    assert read_probe(Path("small")).step == 6
-    assert quantized.loss_before == pytest.approx(after.results[0].scores["dpo"].value, rel=1e-3)
     assert after.results[0].scores["dpo"] != before.results[0].scores["dpo"]

@@ -64,7 +64,6 @@ REFUSED = [
     "evaluate --compare s3://b/a s3://b/c",
     "judge a.jsonl b.jsonl model=judge output=s3://b/a.jsonl",
     "export model --gguf s3://b/a.gguf",
-    "export model --quantize s3://b/a",
     "adapter merge adapter --output s3://b/a",
     "vocab extend model --special x --output s3://b/a",
     # What Path makes of a URI:
@@ -199,7 +198,6 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     assert list(result.folders) == ["base", "one"]
     assert [rows["one"].problem for rows in result.near_duplicates.rows.values()] == [""]
     assert raylm.merge_adapter(f"{RUN}/adapter", "merged").base == BASE
-    assert raylm.quantize(RUN, "int8", "int8").loss_before is not None
     assert in_process.train(settings, student).steps == 1
     (stored / "export/generation_config.json").write_bytes(b"{}")
     assert plan_server(served).models[0].version != plan.models[0].version

@@ -93,7 +93,7 @@ def test_each_reading_command_warns_once_with_both_steps(runs: Path, caplog: pyt
     assert all("step 2" in warning and "step 3" in warning for warning in warnings)
 
 
-@pytest.mark.parametrize("publish", [raylm.quantize, raylm.export_gguf, raylm.push_to_hub, raylm.merge_adapter])
+@pytest.mark.parametrize("publish", [raylm.export_gguf, raylm.push_to_hub, raylm.merge_adapter])
 def test_publishing_stops_if_training_went_on(runs: Path, tmp_path: Path, publish: Callable[..., object]) -> None:
     with pytest.raises(ModelError) as raised:
         publish(runs / "dpo", str(tmp_path / "published.gguf"))
@@ -108,9 +108,9 @@ def test_a_chosen_step_is_published_even_if_it_is_not_the_last(dpo_copy: Path, t
     follow_advice(raised.value)
     assert resolve_model(str(dpo_copy), for_publishing=True).step == 3
     raylm.export(dpo_copy, 2)
-    assert main(["export", str(dpo_copy), "--dtype", "fp32", "--quantize", f"{tmp_path}/small", "type=int8"]) == 0
-    small = resolve_model(f"{tmp_path}/small")
-    assert (small.step, small.run, len(small.ancestors)) == (2, None, 2)
+    assert main(["export", str(dpo_copy), "--dtype", "fp32", "--gguf", f"{tmp_path}/small.gguf"]) == 0
+    copy = resolve_model(str(shutil.copytree(dpo_copy / "export", tmp_path / "copy")))
+    assert (copy.step, copy.run, len(copy.ancestors)) == (2, None, 2)
 
 
 def test_a_checkpoint_gets_the_command_that_exports_it(dpo_copy: Path) -> None:
@@ -129,8 +129,8 @@ def test_a_run_without_an_export_is_exported_by_the_export_command_alone(dpo_cop
     shutil.rmtree(dpo_copy / "adapter")
     with pytest.raises(NotExportedError):
         raylm.chat(dpo_copy, "Hello")
-    assert main(["export", str(dpo_copy), "--quantize", f"{tmp_path}/small", "type=int8"]) == 0
-    assert resolve_model(f"{tmp_path}/small").step == 3
+    assert main(["export", str(dpo_copy), "--gguf", f"{tmp_path}/small.gguf"]) == 0
+    assert resolve_model(str(dpo_copy)).step == 3
 
 
 def test_rows_that_an_earlier_stage_memorized_are_no_gain(runs: Path, tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -27,7 +27,6 @@ from raylm.runs.reports.run_report import write_run_report
 from raylm.runs.run_dir import RunDir
 from raylm.runs.untrusted import check_names_no_code, replace_model_trust
 from raylm.ui.app import create_app
-from raylm.weights.quantization.calibration import read_rollout_rows
 from tests.support.in_process import train
 from tests.training.support import make_config
 from tests.ui.folders import write_run
@@ -133,9 +132,8 @@ def test_rollouts_are_not_unpickled(tmp_path: Path) -> None:
     feather.write_feather(pa.table(dict.fromkeys(ROLLOUT_SCHEMA.names, column)), file)
     with pytest.raises(RunDirError, match="pickled"):
         write_run_report(run.path)
-    for read in (_iterate_rollout_rows, read_rollout_rows):
-        with pytest.raises(RunDirError, match="pickled"):
-            list(read(run.rollouts))
+    with pytest.raises(RunDirError, match="pickled"):
+        list(_iterate_rollout_rows(run.rollouts))
     assert not (tmp_path / "trace").exists()
     feather.read_table(file).to_pylist()  # the attack works on a plain reader
     assert (tmp_path / "trace").exists()

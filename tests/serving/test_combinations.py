@@ -32,6 +32,7 @@ from raylm.engines.vllm_engine import cpu_lacks
 from tests.serving.servers import KEY, PLAIN
 from tests.support import in_process
 from tests.support.ports import free_port
+from tests.support.quantized import write_quantized
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_thinking_model
 from tests.support.vllm_programs import ALL_INSTRUCTIONS
@@ -133,7 +134,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) -> It
         train(folder, "lora", folder / "full/export", [], method="lora")
         train(folder, "vision", vision_model_dir, pictures, vision_tower=True)
         for kind in QUANTIZED:
-            raylm.quantize(folder / "full", folder / kind, kind)
+            write_quantized(folder / "full/export", folder / kind, kind)
         yield folder
 
 

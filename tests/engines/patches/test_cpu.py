@@ -105,7 +105,7 @@ print(before, in_float32, cpu.check_cpu_sgl_kernel(128, 128, torch.int8))
 
 
 def test_only_a_float32_engine_avoids_the_8_bit_kernel_for_amx(vllm: VllmPrograms, tmp_path: Path) -> None:
-    """If the first value changes, drop `exclude_float32`. tests/weights/quantization runs the kernels."""
+    """If the first value changes, drop `exclude_float32`. test_quantized_models.py runs the kernels."""
     assert vllm.run(INT8, tmp_path).splitlines()[-1] == "True False True"
 
 

@@ -40,9 +40,8 @@ def read_files(folder: Path) -> dict[str, str]:
 
 def test_every_writer_keeps_the_files(run: Path, tmp_path: Path) -> None:
     raylm.merge_adapter(run / "adapter", tmp_path / "merged")
-    raylm.quantize(run, tmp_path / "int8", "int8")
     second = train_and_export(run / "export", tmp_path / "second", "training.max_steps=1")
-    for folder in (run / "export", run / "adapter", tmp_path / "merged", tmp_path / "int8", second / "export"):
+    for folder in (run / "export", run / "adapter", tmp_path / "merged", second / "export"):
         assert read_files(folder) == INHERITED, folder
 
 

@@ -144,9 +144,8 @@ def test_a_large_model_has_no_evidence_for_verify_until_the_logged_command_is_ru
     monkeypatch.setattr(export, "_MAX_FULLY_CHECKED_PARAMETERS", load(base).num_parameters() - 1)
     step = raylm.export(run).step
     (warning,) = (record.message for record in caplog.records if record.levelno > logging.INFO)
-    assert raylm.quantize(run, tmp_path / "int8", "int8").kept_ratio is None
-    probes = [*find_probes(run), *find_probes(tmp_path / "int8")]
-    assert [probe.step for probe in probes if probe.explain_unusable()] == [step] * 3
+    probes = find_probes(run)
+    assert [probe.step for probe in probes if probe.explain_unusable()] == [step] * 2
     assert digest_probe(probes[0]) != digest_probe(replace(probes[0], step=step + 1))
     raylm.merge_adapter(run / "adapter", tmp_path / "merged")
     assert read(tmp_path / "merged")["step"] == step
@@ -298,8 +297,7 @@ def test_exports_add_the_system_prompt_and_a_shared_base_warns_that_it_does_not(
 ) -> None:
     run = train_and_export(base, tmp_path / "run", *LORA, ONE_STEP, "data.system=hello world")
     raylm.merge_adapter(run / "adapter", tmp_path / "merged")
-    raylm.quantize(run, tmp_path / "int8", "int8")
-    for folder in (run / "export", run / "adapter", tmp_path / "merged", tmp_path / "int8"):
+    for folder in (run / "export", run / "adapter", tmp_path / "merged"):
         tokenizer = AutoTokenizer.from_pretrained(folder)
         prompt = tokenizer.apply_chat_template([{"role": "user", "content": "Hi"}], tokenize=False)
         assert prompt.startswith("<|im_start|>system\nhello world<|im_end|>"), folder

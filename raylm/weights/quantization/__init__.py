@@ -1,1 +1,0 @@
-"""Post-training quantization to FP8, INT8 and INT4, in compressed-tensors format."""
