@@ -31,7 +31,7 @@ from llmcompressor.modifiers.quantization import QuantizationModifier
 from llmcompressor.utils import load_context
 
 SCHEMES = {"int4": "W4A16", "int8": "W8A8", "fp8": "FP8_DYNAMIC"}
-RECORD_FILE = "verify.json"
+RECORD_FILE = "raylm_export.json"
 LICENSE_FILES = ("*LICEN[SC]E*", "[Ll]icen[sc]e*", "NOTICE*", "Notice*", "COPYING*", "USE_POLICY*")
 MIN_OUTPUTS = 64
 """Layers with fewer outputs, such as gates, are too narrow for vLLM's kernels."""

@@ -66,7 +66,6 @@ from .sdk.inference import score as score
 from .sdk.serving import deploy as deploy
 from .sdk.serving import serve as serve
 from .sdk.serving import serve_ui as serve_ui
-from .sdk.serving import verify as verify
 from .sdk.training import connect as connect
 from .sdk.training import explain as explain
 from .sdk.training import export as export
@@ -80,7 +79,6 @@ from .sdk.weights import merge_adapter as merge_adapter
 from .sdk.weights import push_to_hub as push_to_hub
 from .serving.deploy import Deployment as Deployment
 from .serving.server import Endpoint as Endpoint
-from .serving.verify import Verification as Verification
 from .training.callbacks.base import Callback as Callback
 from .training.callbacks.base import Run as Run
 from .training.callbacks.base import StepResult as StepResult

@@ -37,7 +37,6 @@ def add(commands: Commands) -> None:
         help="checkpoint to export; best goes by checkpoint.metric (default: the run's export.which)",
     )
     export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="data type (default: the run's export.dtype)")
-    export.add_argument("--checks", metavar="auto|full|quick", help="checks to run (default: the run's export.checks)")
     export.add_argument(
         "--gguf",
         action=StoreOnce,
@@ -94,10 +93,10 @@ def _export(options: Namespace) -> None:
 
         with suppress(NotExportedError):
             step = resolve_model(model, for_publishing=True).step
-            exports = options.dtype is not None or options.checks is not None
+            exports = options.dtype is not None
     if exports:
-        keywords = {"dtype": options.dtype, "checks": options.checks, "trust_remote_code": options.trust_remote_code}
-        result = dataclasses.asdict(raylm.export(model, step, **keywords))
+        exported = raylm.export(model, step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
+        result = dataclasses.asdict(exported)
         model = result["export_dir"]  # this very step, even if training goes on
     if options.gguf:
         file, *settings = options.gguf
@@ -111,19 +110,14 @@ def _export(options: Namespace) -> None:
         print(f"exported step   {result['step']}")
         print(f"model           {shorten_paths(result['export_dir'])}")
         print(f"data type       {result['dtype']}")
-        _print_kept_change(result["kept_ratio"])
+        if result["kept_ratio"] is not None:
+            print(f"keeps           {format_percent(result['kept_ratio'])} of the fine-tuning update")
     if file := result.get("gguf"):
         print(f"GGUF file       {shorten_paths(file['file'])} ({file['num_bytes'] / 1e6:.0f} MB, {file['type']})")
-        _print_kept_change(file["kept_ratio"])
     if options.push:
         print(f"repository      {result['repository']}")
     if not publishes:
         print(f"try it          raylm chat {shlex.quote(shorten_paths(result['export_dir']))}")
-
-
-def _print_kept_change(share: float | None) -> None:
-    if share is not None:
-        print(f"keeps           {format_percent(share)} of the fine-tuning update")
 
 
 def _parse_gguf_settings(file: str, settings: list[str]) -> dict[str, str]:

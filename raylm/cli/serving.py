@@ -1,4 +1,4 @@
-"""`raylm serve`, `deploy` and `verify`."""
+"""`raylm serve` and `deploy`."""
 
 import dataclasses
 import json
@@ -17,7 +17,7 @@ from raylm.utils.formatting import join_names
 
 
 def add(commands: Commands) -> None:
-    """Declares serve, deploy and verify."""
+    """Declares serve and deploy."""
     serve = add_command(commands, "serve", _serve, "serve a model with an OpenAI-compatible API", "runs/mine port=8080")
     serve.add_argument(
         "--dry-run", action="store_true", help="check the configuration and print the plan without starting anything"
@@ -32,16 +32,6 @@ def add(commands: Commands) -> None:
         "--dry-run", action="store_true", help="check the configuration and print the plan without starting anything"
     )
     add_settings(deploy, "raylm.config.serving:ServeConfig", raylm.serve)
-    verify = add_command(
-        commands,
-        "verify",
-        _verify,
-        "check that a server is serving the model you trained (exit code: 0 yes, 3 no, 4 cannot tell)",
-        "http://127.0.0.1:8000 runs/mine",
-    )
-    verify.add_argument("url", metavar="URL", help="server URL; append #NAME to pick one of its models")
-    verify.add_argument("model", metavar="RUN_OR_MODEL", help="run directory, or an exported model or adapter folder")
-    verify.add_argument("--api-key-env", metavar="NAME", help="environment variable with the server's API key")
 
 
 def _serve(options: Namespace) -> None:
@@ -107,10 +97,3 @@ def _print_result(result: dict[str, Any], options: Namespace) -> None:
     else:
         text = yaml.safe_dump(result, sort_keys=False, allow_unicode=True, width=1000)
     print(text.rstrip(), flush=True)
-
-
-def _verify(options: Namespace) -> int:
-    result = raylm.verify(options.url, options.model, api_key_env=options.api_key_env)
-    text = f"Is {result.model} the trained model from {options.model}? {result.verdict}: {result.text}."
-    print(json.dumps(dataclasses.asdict(result)) if options.json else text)
-    return {"yes": 0, "no": 3, "cannot tell": 4}[result.verdict]

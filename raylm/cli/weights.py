@@ -73,4 +73,3 @@ def _merge(options: Namespace) -> None:
     print(f"base            {result.base}")
     if result.kept_ratio is not None:
         print(f"keeps           {format_percent(result.kept_ratio)} of the fine-tuning update")
-    print(f"largest logit difference from the unmerged model: {result.logit_difference:.3g}")

@@ -101,9 +101,6 @@ class ModelArgs(ActorPlacementConfig):
     """The engine's data type. `auto` uses 16 bits on a GPU, or float32 where `training.precision` would be fp32. On a
     CPU, it uses bfloat16 if that's natively supported (AMX, AVX512-BF16) and preserves the fine-tuning updates, and
     float32 otherwise."""
-    verify: bool = True
-    """Have each replica check the model and its adapters against their `verify.json`, and reject weights that don't
-    match."""
     kv_cache_gib: float = Field(default=1.0, gt=0)
     """KV cache size per replica in GiB, on machines without a GPU. On a GPU, set `engine.gpu_memory_utilization`."""
     num_replicas: Count | Bounds = 1
@@ -142,7 +139,7 @@ class ModelArgs(ActorPlacementConfig):
     least 64 for a folder of runs."""
     share_prefix_cache: bool = False
     """Share one prefix cache across API keys. This is faster when they use the same system prompt, but lets one key
-    probe what another has sent."""
+    record what another has sent."""
     engine: dict[str, Any] = {}
     """Extra vLLM engine and server arguments, spelled with underscores, such as `enforce_eager`."""
 

@@ -404,6 +404,3 @@ class ExportConfig(BaseConfig):
     """Data type of the exported weights. `auto` uses the base model's type, or the smallest wider one (fp16, fp32) if
     rounding would keep less than 90% of the fine-tuning update. Reward models use fp32. Tensors that a 16-bit base
     model stores in fp32, such as router biases, always stay fp32."""
-    checks: Literal["auto", "full", "quick"] = "auto"
-    """How the export is compared with the trained model. `quick` compares a sample of every weight. `full` compares all
-    values and runs the model on the CPU, which `raylm verify` needs. `auto`: `full` up to 1B parameters."""

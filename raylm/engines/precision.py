@@ -11,10 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
-from raylm.models.export.comparison import compute_rms_distance
-from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
+from raylm.models.export.record import MIN_KEPT_RATIO, RECORD_FILE, ExportRecord, read_record
 from raylm.models.files.folder import fetch_model_files, read_config_json, resolve_model_folder
-from raylm.storage.remote_path import parse_path
 from raylm.utils.formatting import format_percent
 
 if TYPE_CHECKING:
@@ -26,15 +24,15 @@ SHORT_NAMES = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
 """vLLM dtype names -> `export.dtype` names."""
 
 
-def find_probe(model: str, revision: str | None = None) -> Probe | None:
-    """Returns the probe for a folder, or for a Hub model uploaded by `raylm export --push`."""
-    return read_probe(Path(fetch_model_files([PROBE_FILE], model, revision)))
+def find_record(model: str, revision: str | None = None) -> ExportRecord | None:
+    """Returns the record for a folder, or for a Hub model uploaded by `raylm export --push`."""
+    return read_record(Path(fetch_model_files([RECORD_FILE], model, revision)))
 
 
 def needs_more_than_bf16(model: str) -> bool:
     """Returns whether running a model (folder or Hub ID) in bf16 would lose an update that its files preserve."""
-    probe = find_probe(model)
-    return probe is not None and probe.loses_change_in("bf16")
+    record = find_record(model)
+    return record is not None and record.loses_change_in("bf16")
 
 
 def choose_inference_precision(
@@ -54,9 +52,9 @@ def choose_inference_precision(
         folder = resolve_model_folder(config.model, needs_weights=False)
         if overflows_in_fp16(describe_model_type(read_config_json(folder, config.revision))):
             is_usable["fp16"] = False
-        probes = [find_probe(folder, config.revision), find_probe(config.adapter) if config.adapter else None]
+        record = find_record(folder, config.revision)
         for precision in ("bf16", "fp16"):
-            if keep_update and any(probe and probe.loses_change_in(precision) for probe in probes):
+            if keep_update and record and record.loses_change_in(precision):
                 is_usable[precision] = False
     return next(precision for precision in is_usable if is_usable[precision])
 
@@ -82,43 +80,18 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     Args:
         dtype: The user's setting, which can be `auto`.
     """
-    probe = find_probe(model)
-    if probe and probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_RATIO:
-        kept = format_percent(probe.kept_ratio)
-        remedy = "Use a more precise type" if probe.is_quantized else "Export it again with export.dtype=auto"
-        logger.warning("%s keeps only %s of the fine-tuning update. %s.", model, kept, remedy)
-    if probe is None or (dtype == "auto" and not use_gpu):
+    record = find_record(model)
+    if record and record.kept_ratio is not None and record.kept_ratio < MIN_KEPT_RATIO:
+        kept = format_percent(record.kept_ratio)
+        message = "%s keeps only %s of the fine-tuning update. Export it again with export.dtype=auto."
+        logger.warning(message, model, kept)
+    if record is None or (dtype == "auto" and not use_gpu):
         return
     if dtype == "auto":  # vLLM keeps float16, and casts float32 to bfloat16
         dtype = "float16" if read_config_json(model).get("dtype") == "float16" else "bfloat16"
-    if not probe.loses_change_in(SHORT_NAMES[dtype]):
+    if not record.loses_change_in(SHORT_NAMES[dtype]):
         return
-    remedy = _advise_dtype(probe)
-    adapter = parse_path(model).parent / "adapter"
-    if _works_in_fp16(read_probe(adapter)):
-        remedy += f", or use the base model with adapter={adapter} dtype=float16"
-    kept = format_percent(probe.dtype_ratios[SHORT_NAMES[dtype]])
+    remedy = "dtype=float32, which needs twice the memory" if record.loses_change_in("fp16") else "dtype=float16"
+    kept = format_percent(record.dtype_ratios[SHORT_NAMES[dtype]])
     message = "%s: the engine casts the weights to %s, which keeps only %s of the fine-tuning update. Set %s."
     logger.warning(message, model, dtype, kept, remedy)
-
-
-def warn_if_adapter_is_lost(name: str, probe: Probe | None, dtype: str) -> None:
-    """Warns if the engine's dtype may round away an adapter's update. Treats `auto` as bf16."""
-    engine_dtype = "bfloat16" if dtype == "auto" else dtype
-    if probe and probe.loses_change_in(SHORT_NAMES[engine_dtype]):
-        kept = format_percent(probe.dtype_ratios[SHORT_NAMES[engine_dtype]])
-        message = "%s: an engine that computes in %s keeps only about %s of its update. Set %s."
-        logger.warning(message, name, engine_dtype, kept, _advise_dtype(probe))
-
-
-def _works_in_fp16(adapter: Probe | None) -> bool:
-    """Returns whether the change of an adapter is well above the rounding of fp16, which is an eighth of bf16's."""
-    if adapter is None or adapter.explain_unusable() or adapter.loses_change_in("fp16"):
-        return False
-    return compute_rms_distance(adapter.trained, adapter.base) > adapter.rounding / 2
-
-
-def _advise_dtype(probe: Probe) -> str:
-    if probe.loses_change_in("fp16"):
-        return "dtype=float32, which needs twice the memory"
-    return "dtype=float16"

@@ -10,7 +10,7 @@ from raylm.data.templates.resolve import (
     warn_about_unknown_variables,
 )
 from raylm.engines.generation.codec import locate_tokenizer_files
-from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
+from raylm.engines.precision import warn_if_change_is_lost
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.vllm_engine import (
     check_cpu_kernels,
@@ -48,7 +48,6 @@ def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> 
     if config.adapter:
         read_adapter(locate_adapter(config.adapter), config.adapter)
         check_adapter_base(locate_adapter(config.adapter), sample_base(folder, config.revision), config.adapter)
-        warn_if_adapter_is_lost(config.adapter, find_probe(config.adapter), config.dtype)
     if config.load_in_4bit:
         _check_4bit(config, is_here=is_here)
     if not generates:

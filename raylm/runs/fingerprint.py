@@ -134,7 +134,7 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
     config = read_json(folder / "config.json")
     config = {key: value for key, value in config.items() if key not in ("_name_or_path", "transformers_version")}
     digest = hashlib.sha256(json.dumps(config, sort_keys=True).encode())
-    skipped = ("config.json", INDEX_FILE, GENERATION_FILE, "verify.json")
+    skipped = ("config.json", INDEX_FILE, GENERATION_FILE, "raylm_export.json")
     for file in sorted(list_model_files(folder)):
         if file.suffix in (".json", ".jinja", ".model") and file.name not in skipped:
             digest.update(file.name.encode() + file.read_bytes())

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from raylm.config.names import map_setting
 from raylm.config.train import TrainConfig
-from raylm.models.export.probe import read_probe
+from raylm.models.export.record import identify_export, read_record
 from raylm.storage.filesystem import format_path
 from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath, delete_path, parse_path
@@ -51,14 +51,9 @@ def warn_if_parent_changed(location: str) -> None:
     """Warns if `location` has a run's links, and their original is another model by now."""
     links = Path(location)
     original = _read_original(links)
-    if original and _identify_export(original) != _identify_export(links):
+    if original and identify_export(read_record(original)) != identify_export(read_record(links)):
         problem = f"{original} has been replaced or deleted, so this run stays with the earlier one in {links}."
         warn_once(logger, f"{problem} To train on a new model, start a new run.")
-
-
-def _identify_export(folder: Path) -> tuple[float, int] | None:
-    probe = read_probe(folder)
-    return (probe.started, probe.step) if probe else None
 
 
 def _link_folder(source: Path, target: Path) -> bool:

@@ -15,7 +15,7 @@ from raylm.config.base import ConfigT, Mark
 from raylm.config.names import map_marked
 from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError, NotExportedError, RaylmError, RunDirError, StorageError
-from raylm.models.export.probe import Probe, read_probe
+from raylm.models.export.record import ExportRecord, read_record
 from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
 from raylm.models.files.folder import is_adapter
 from raylm.models.lora.files import read_adapter_config
@@ -128,19 +128,20 @@ def _read_model(name: str, folder: AnyPath, location: str) -> ResolvedModel:
         if not (isinstance(base, str) and _may_follow(base, folder)):
             base = None
         model = ResolvedModel(name, None, location, base, peft_config.get("revision"))
-    probe = read_probe(folder)
+    record = read_record(folder)
     run = folder.parent
     started = _identify_run(run)
-    if started is not None and (probe is None or probe.started == started):
-        return _add_run(model, run, probe, Ancestor(to_location(run), started))
-    if probe and probe.started:  # a copy, or a merged or quantized model
-        own_run = _locate(Ancestor(probe.run, probe.started), [run, run.parent, parse_path("runs")])
-        return replace(model, step=probe.step, ancestors=_list_ancestors(own_run))
+    if started is not None and (record is None or record.started == started):
+        return _add_run(model, folder, record, Ancestor(to_location(run), started))
+    if record and record.started:  # a copy, or a merged or quantized model
+        own_run = _locate(Ancestor(record.run, record.started), [run, run.parent, parse_path("runs")])
+        return replace(model, step=record.step, ancestors=_list_ancestors(own_run))
     return model
 
 
-def _add_run(model: ResolvedModel, run: AnyPath, probe: Probe | None, own_run: Ancestor) -> ResolvedModel:
+def _add_run(model: ResolvedModel, folder: AnyPath, record: ExportRecord | None, own_run: Ancestor) -> ResolvedModel:
     """Returns a model with what its run directory knows about it."""
+    run = folder.parent
     model = replace(model, run=own_run.location, ancestors=_list_ancestors(own_run))
     if attempt := _read_last_attempt(run):
         source = attempt.settings["model"]
@@ -151,13 +152,14 @@ def _add_run(model: ResolvedModel, run: AnyPath, probe: Probe | None, own_run: A
             rope=source["rope"] and RopeConfig.model_validate(source["rope"]),
             is_qlora=attempt.settings["training"]["method"] == "qlora",
         )
-    if probe is None:
+    if record is None:
         return model
-    adapter_probe = read_probe(run / "adapter")
-    if model.weights and not probe.is_quantized and adapter_probe and adapter_probe.step == probe.step:
+    adapter_record = read_record(run / "adapter")
+    # The adapter must not stand in for a quantized or extended copy in the run directory.
+    if folder.name == "export" and adapter_record and adapter_record.step == record.step:
         model = replace(model, adapter=to_location(run / "adapter"))
     last_step = find_newest_step(run / "checkpoints")
-    return replace(model, step=probe.step, newer_step=last_step if last_step > probe.last_step else None)
+    return replace(model, step=record.step, newer_step=last_step if last_step > record.last_step else None)
 
 
 def _find_parent(run: AnyPath, attempt: Attempt, setting: str, fingerprint: Callable[[str], str | None]) -> str | None:

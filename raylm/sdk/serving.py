@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from raylm.sdk.calls import api_function, shows_log
+from raylm.sdk.calls import api_function
 from raylm.sdk.keywords import DEFAULT, Model, Source, drop_defaults
 
 if TYPE_CHECKING:
@@ -17,7 +16,6 @@ if TYPE_CHECKING:
     from raylm.config.ui import UiConfig
     from raylm.serving.deploy import Deployment
     from raylm.serving.server import Endpoint
-    from raylm.serving.verify import Verification
     from raylm.ui.server.run import UiEndpoint
 
 
@@ -197,27 +195,3 @@ def serve_ui(
     from raylm.ui.server.run import run_ui
 
     return run_ui(resolved)
-
-
-@shows_log
-def verify(url: str, model: Model, *, api_key_env: str | None = None) -> Verification:
-    """Checks that a server has the weights, tokenizer and chat template you trained (docs/serving.md).
-
-    Args:
-        url: URL of a raylm or vLLM server. Append `#NAME` to pick one of its models.
-        model: Run directory, or folder of an exported model or adapter.
-        api_key_env: Environment variable with the server's API key. Default: VLLM_API_KEY for localhost.
-
-    Returns:
-        The verdict, which is `yes`, `no` or `cannot tell`. The result is truthy only for `yes`.
-
-    Raises:
-        ServingError: The server does not respond, rejects the key or has no model NAME.
-
-    Example:
-        assert raylm.verify("http://127.0.0.1:8000", "runs/mine")
-    """
-    from raylm.serving.verify import verify_server
-    from raylm.storage.remote_path import parse_path
-
-    return verify_server(url, parse_path(os.fspath(model)), api_key_env)

@@ -286,7 +286,6 @@ def export(
     step: int | str | None = None,
     *,
     dtype: str | None = None,
-    checks: str | None = None,
     trust_remote_code: bool = False,
 ) -> ExportResult:
     """Exports a checkpoint as a model, replacing the run's previous export.
@@ -295,7 +294,6 @@ def export(
         run_dir: The run's folder or URI. The run may still be training.
         step: A number, `last`, or `best` (by `checkpoint.metric`). Default: the run's `export.which`.
         dtype: Overrides the run's `export.dtype`.
-        checks: Overrides the run's `export.checks`.
         trust_remote_code: Allows the model's own Python code to run. The run's stored setting isn't enough.
 
     Returns:
@@ -321,7 +319,7 @@ def export(
         logger.info("preparing the export")
         from raylm.training.export import export_run
 
-        return export_run(run, step, trust_remote_code=trust_remote_code, dtype=dtype, checks=checks)
+        return export_run(run, step, trust_remote_code=trust_remote_code, dtype=dtype)
 
 
 @shows_log

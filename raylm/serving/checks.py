@@ -13,14 +13,14 @@ from raylm.cluster.placement import Demand, Node, find_shortage, raise_or_wait
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs
 from raylm.engines.footprint import BITSANDBYTES, read_footprint
-from raylm.engines.precision import find_probe
+from raylm.engines.precision import find_record
 from raylm.engines.tensor_parallel import Split
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.files.folder import read_config_json
 from raylm.runs.resolve import resolve_model
-from raylm.serving.engine_check import describe_template_mismatch
+from raylm.serving.templates import describe_template_mismatch
 from raylm.utils.formatting import format_count, format_gib
 from raylm.utils.sockets import bind_port
 
@@ -109,9 +109,7 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
             "To chat, set template to a preset (`raylm data templates` lists them).",
             args.model,
         )
-    if not args.verify:
-        logger.info("%s: verify=false, so replicas do not check the model or adapter weights", args.model)
-    if warning := describe_template_mismatch(args, find_probe(folder, args.engine.get("revision")), args.model):
+    if warning := describe_template_mismatch(args, find_record(folder, args.engine.get("revision")), args.model):
         logger.warning("%s", warning)
     if args.engine.get("trust_remote_code"):
         logger.warning(

@@ -78,7 +78,7 @@ class PlannedModel(BaseConfig):
     split: Split | None
     """The tensor parallelism, if raylm chose it."""
     adapters: dict[str, str]
-    """Name -> `digest_probe` of the adapters that can be served when the server starts."""
+    """Name -> `identify_export` of the adapters that can be served when the server starts."""
     uses_all_cores: bool
     """Whether this is the application's only replica and has no GPU, so its engine can use all of its node's cores."""
     version: str

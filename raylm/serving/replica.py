@@ -33,7 +33,6 @@ from raylm.engines.openai_app import (
     remove_unsafe_routes,
     set_http_server,
 )
-from raylm.engines.precision import find_probe
 from raylm.engines.request_parsing import list_tokenizer_arguments
 from raylm.engines.stream_merging import merge_busy_streams
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
@@ -44,7 +43,6 @@ from raylm.models.files.download import watch_hub_download
 from raylm.models.files.folder import read_config_json
 from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
-from raylm.serving.engine_check import EngineCheck
 from raylm.serving.ingress import add_admission
 from raylm.serving.lora.generation import add_adapter_end_tokens
 from raylm.serving.lora.routes import serve_adapters
@@ -126,8 +124,6 @@ class Replica:
             self._engine = await self._exit_stack.enter_async_context(open_engine(self._server_args))
             export_engine_metrics(self._engine)
             await self._generate_one_token(args.model)
-            self._engine_check = EngineCheck(self._engine, args)
-            await self._engine_check.check_model(find_probe(folder, args.engine.get("revision")))
         except Exception as error:
             unknown = explain_unknown_type(args.model, read_config_json(folder, args.engine.get("revision")), error)
             # vLLM can raise any exception here, and the reason may be only in the log of the engine's own process.
@@ -139,9 +135,7 @@ class Replica:
         app = await build_openai_app(self._engine, self._server_args)
         remove_unsafe_routes(app)
         models = get_serving_models(app)
-        load_adapter = await serve_adapters(
-            models, self._engine, self._args, self._exit_stack, self._engine_check, self._adapters
-        )
+        load_adapter = await serve_adapters(models, self._engine, self._args, self._exit_stack, self._adapters)
         if load_adapter:
             add_adapter_end_tokens(self._engine)
         add_request_validation(

@@ -6,12 +6,10 @@ through launch/export_task.py.
 """
 
 import logging
-import math
-import shlex
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -20,22 +18,19 @@ from torch import Tensor, nn
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
-from raylm.data.templates.resolve import AUTO, build_prompt_renderer, find_end_tokens, load_chat_template
+from raylm.data.templates.resolve import AUTO, find_end_tokens, load_chat_template
 from raylm.errors import CheckpointError, ModelError
-from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks, replace_weights, track_blocks
-from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts
 from raylm.models.export.read_back import (
     TrainedModel,
-    attach_adapter,
     export_and_read_back,
     load_memory_mapped,
     read_back_adapter,
     warn_if_unreadable,
 )
+from raylm.models.export.record import ExportRecord
 from raylm.models.export.save import export_adapter, resolve_export_dtype
 from raylm.models.export.shards import iterate_merged_tensors, iterate_unique_tensors
-from raylm.models.export.weight_change import sample_weight
-from raylm.models.files.download import fetch_adapter
+from raylm.models.export.weight_change import sample_tensors
 from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_for_sharding, read_stored_dtype
 from raylm.models.prepare import prepare_model
@@ -69,14 +64,12 @@ from raylm.training.resume.pins import pin_defaults
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+    from transformers import PreTrainedTokenizerBase
 
 logger = logging.getLogger(__name__)
 
-_MAX_FULLY_CHECKED_PARAMETERS = 10**9
-"""Full checks take about 4,000 FLOPs per parameter, so this is a minute or two on two cores."""
-_NUM_ROUNDS = {"full": 7, "quick": 2}
-"""Trips through the model: writing, plus either four forward passes and two comparisons, or sampling."""
+_NUM_ROUNDS = 2
+"""Trips through the weights: one to sample them, and one to write them."""
 
 
 def prepare_export_tokenizer(
@@ -123,14 +116,15 @@ class ExportResult(ReadableResult):
 
 
 def export_run(
-    run: RunDir, step: int | str | None = None, *, trust_remote_code: bool = False, **settings: str | None
+    run: RunDir, step: int | str | None = None, *, trust_remote_code: bool = False, dtype: str | None = None
 ) -> ExportResult:
     """Exports one of a run's checkpoints, replacing any earlier export. See `raylm.export` for the settings."""
     config, checkpoint = read_export_source(run, step, trust_remote_code=trust_remote_code)
     if step == "best":
         _warn_about_unsaved_best(config, run, read_meta(checkpoint))
-    overrides = {key: value for key, value in settings.items() if value is not None}
-    config = config.model_copy(update={"export": load_config(ExportConfig, {**dict(config.export), **overrides})})
+    if dtype is not None:
+        export = load_config(ExportConfig, {**dict(config.export), "dtype": dtype})
+        config = config.model_copy(update={"export": export})
     with watch_export(run.path), log_to_events(run.path, rank=0, is_driver=True):
         return export_checkpoint(config, run, checkpoint)
 
@@ -244,16 +238,15 @@ def _check_unchanged(config: TrainConfig, model: nn.Module, checkpoint: AnyPath,
 class _Progress:
     """Writes an export's progress to events.jsonl, where the driver reads it from any node (runs/progress.py)."""
 
-    def __init__(self, run: RunDir, total_rounds: int) -> None:
+    def __init__(self, run: RunDir) -> None:
         self._events = EventsWriter(run.path)
-        self._total_rounds = total_rounds
         self._num_rounds = 0.0
         self._percent = 0
 
     def advance(self, fraction: float) -> None:
         """Adds a fraction of a round."""
         self._num_rounds += fraction
-        percent = min(100, 2 * round(50 * self._num_rounds / self._total_rounds))
+        percent = min(100, 2 * round(50 * self._num_rounds / _NUM_ROUNDS))
         if percent > self._percent:
             self._percent = percent
             self._events.write_message(**{EXPORT_PERCENT: percent})
@@ -272,24 +265,23 @@ def _export_model(
         if num_in_experts:  # loading the base copies them to the disk, which must still have room for the export
             _check_disk_space(config, run, model, num_in_experts * read_stored_dtype(config.model).itemsize)
         base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
-    checks = config.export.checks
-    if checks == "auto":
-        checks = "full" if unwrap_model(model).num_parameters() <= _MAX_FULLY_CHECKED_PARAMETERS else "quick"
-    advance = _Progress(run, _NUM_ROUNDS[checks]).advance
-    trained = _measure_trained_model(config, model, base, state, tokenizer, advance, is_quick=checks == "quick")
-    probe = replace(
-        trained.probe,
-        run=run.path.name,
-        started=read_start_time(run.path),
-        step=meta.step,
-        last_step=last_step,
+    record = ExportRecord(run=run.path.name, started=read_start_time(run.path), step=meta.step, last_step=last_step)
+    trained = TrainedModel(
+        unwrap_model(model),
+        weights=partial(_iterate_trained_weights, config, model, state, _Progress(run)),
+        base={} if base is None else sample_tensors(base.state_dict().items()),
+        record=record.add_template(tokenizer),
+        trust_remote_code=config.model.trust_remote_code,
     )
-    trained = replace(trained, probe=probe)
     adapter_error = None
     if config.method.adapter:
         try:
-            adapter_probe = _export_adapter(config, run, model, meta, tokenizer, trained, base)
-            trained = replace(trained, probe=replace(probe, rounding=adapter_probe.rounding))
+            with write_model_folder(run.adapter) as scratch:  # a server must not see it without its record
+                export_adapter(model, tokenizer, scratch, end_tokens)
+                trained.record.write(scratch)
+                if base is not None:
+                    read_back_adapter(trained.model, base, scratch, str(run.adapter))
+            write_model_card(config, run, run.adapter, meta)
         except Exception as error:  # the merged model is still written, but not after ctrl-c
             adapter_error = error
     written = export_and_read_back(
@@ -303,98 +295,17 @@ def _export_model(
     )
     if adapter_error:
         raise adapter_error
-    if checks == "quick":
-        command = f"raylm export {shlex.quote(str(run.store))} --step {meta.step} --dtype {written.dtype} --checks full"
-        logger.warning("Checked a sample of the export's weights, not its outputs. `raylm verify` needs `%s`.", command)
     write_model_card(config, run, run.export, meta)
     adapter_dir = store_model(run, run.adapter) if config.method.adapter else None
     return ExportResult(meta.step, store_model(run, run.export), adapter_dir, written.dtype, written.kept_ratio)
 
 
-def _export_adapter(
-    config: TrainConfig,
-    run: RunDir,
-    model: nn.Module,
-    meta: CheckpointMeta,
-    tokenizer: "PreTrainedTokenizerBase",
-    trained: TrainedModel,
-    base: "PreTrainedModel | None",
-) -> Probe:
-    """Writes the adapter, and returns its verify.json."""
-    with write_model_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
-        export_adapter(model, tokenizer, scratch, find_end_tokens(tokenizer, config.model.path))
-        probe = read_back_adapter(trained, base, scratch, str(run.adapter))
-    write_model_card(config, run, run.adapter, meta)
-    return probe
-
-
-def _measure_trained_model(
-    config: TrainConfig,
-    model: nn.Module,
-    base: "PreTrainedModel | None",
-    state: State,
-    tokenizer: "PreTrainedTokenizerBase",
-    advance: Callable[[float], None],
-    *,
-    is_quick: bool,
-) -> TrainedModel:
-    """Computes the log-probabilities of the trained weights and of the base, without the code that merges and writes.
-
-    Adapters run as in training. Other weights are read from the checkpoint, and run in the memory-mapped base.
-
-    Args:
-        base: None if it cannot be loaded. Nothing is measured then.
-        advance: Gets the progress of each forward pass, and of each iteration over the weights.
-        is_quick: Sample the weights instead.
-    """
-    unwrapped = unwrap_model(model)
-    in_memory = dict(iterate_unique_tensors(unwrapped))
-
-    def read_weight(name: str) -> Tensor:
-        if f"model/{name}" in state:
-            return read_trained_weight(state, name, config)
-        return in_memory[name]
-
-    def iterate_weights() -> Iterator[tuple[str, Tensor]]:
-        weights: Iterator[tuple[str, Tensor]] = ((name, read_weight(name)) for name in in_memory)
-        if config.method.merges:
-            weights = iterate_merged_tensors(model)
-        num_elements = sum(weight.numel() for weight in in_memory.values())
-        for name, weight in weights:
-            yield name, weight
-            advance(weight.numel() / num_elements)
-
-    def run_trained(prompts: list[list[int]], *hooks: AbstractContextManager[None]) -> list[float]:
-        if not config.method.merges:
-            hooks = (replace_weights(runner, read_weight), *hooks)
-        return compute_probe_log_probs(runner, prompts, record_peaks(runner, peaks), *hooks)
-
-    def measure_peak() -> float:
-        if probe.is_quick:
-            with warn_if_unreadable("the exported model"):
-                run_trained(make_probe_prompts(tokenizer)[:1])
-                return max(peaks)
-        return max(peaks) if probe.prompts else math.inf
-
-    probe = Probe([], [], [])
-    peaks = [0.0]
-    if base is not None and not config.objective.spec.scores:
-        runner = model if config.method.merges else base
-        with warn_if_unreadable("the exported model"):
-            if is_quick:
-                probe = replace(probe, is_quick=True)
-            else:
-                prompts = make_probe_prompts(tokenizer)
-                trained = run_trained(prompts, track_blocks(runner, advance))
-                start = []
-                if config.method.adapter and config.lora.adapter:
-                    start = compute_probe_log_probs(attach_adapter(base, fetch_adapter(config.lora.adapter)), prompts)
-                untrained = compute_probe_log_probs(base, prompts, track_blocks(base, advance))
-                probe = Probe(prompts, trained, untrained, start)
-            render = build_prompt_renderer(tokenizer, config.data.chat_template_kwargs)
-            probe = add_tokenizer_encodings(probe, tokenizer, render, unwrapped.config.get_text_config().vocab_size)
-    base_weights = {} if base is None else base.state_dict()
-    samples = {name: sample_weight(weight).clone() for name, weight in iterate_weights()} if is_quick else None
-    return TrainedModel(
-        unwrapped, iterate_weights, base_weights, probe, measure_peak, config.model.trust_remote_code, advance, samples
-    )
+def _iterate_trained_weights(
+    config: TrainConfig, model: nn.Module, state: State, progress: _Progress
+) -> Iterator[tuple[str, Tensor]]:
+    """Yields each weight from the checkpoint's `state`, or else from the model, with any adapter merged."""
+    num_elements = sum(weight.numel() for _, weight in iterate_unique_tensors(model))
+    weights = iterate_merged_tensors(model) if config.method.merges else iterate_unique_tensors(unwrap_model(model))
+    for name, weight in weights:
+        yield name, read_trained_weight(state, name, config) if f"model/{name}" in state else weight
+        progress.advance(weight.numel() / num_elements)

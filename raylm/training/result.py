@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
-from raylm.models.export.probe import PROBE_FILE, parse_probe
+from raylm.models.export.record import RECORD_FILE, parse_record
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.folder import has_score_head, read_json
 from raylm.runs.attempts import find_first_comparable_step, read_attempts
@@ -185,7 +185,7 @@ def has_all_results(config: TrainConfig, run: RunDir) -> bool:
 def _find_model(run: RunDir, name: str) -> AnyPath | None:
     folder = run.store / name
     has_config = any((folder / file).is_file() for file in MODEL_CONFIGS)
-    return folder if has_config and (folder / PROBE_FILE).is_file() else None
+    return folder if has_config and (folder / RECORD_FILE).is_file() else None
 
 
 def _read_result(run: RunDir) -> TrainResult:
@@ -193,10 +193,10 @@ def _read_result(run: RunDir) -> TrainResult:
     assert end is not None
     export = _find_model(run, run.export.name) if end["model"] else None
     adapter = _find_model(run, run.adapter.name) if end["model"] else None
-    probe = parse_probe((export / PROBE_FILE).read_bytes()) if export else None
+    record = parse_record((export / RECORD_FILE).read_bytes()) if export else None
     lines = read_metrics(run.path)
     attempts = read_attempts(run.path)
-    exported_step = probe.step if probe else None
+    exported_step = record.step if record else None
     checkpoints = [read_meta(path) for path in list_checkpoints(run.checkpoints)]
     best = select_best_checkpoint(checkpoints)
     outcome = describe_outcome(
@@ -217,7 +217,7 @@ def _read_result(run: RunDir) -> TrainResult:
         report=to_location(run.store / _REPORT_FILE),
         exported_step=exported_step,
         best_step=best.step if best and checkpoints[-1].score is not None else None,
-        kept_ratio=probe.kept_ratio if probe else None,
+        kept_ratio=record.kept_ratio if record else None,
         outcome=outcome,
         output=format_output(attempts[-1].settings),
         is_reward_model=bool(export and has_score_head(read_json(export / "config.json").get("architectures"))),

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.errors import ModelError
-from raylm.models.export.probe import read_probe
+from raylm.models.export.record import read_record
 from raylm.models.files.gguf_tokenizer import NeedsConverterError
 from raylm.runs.resolve import resolve_model
 from raylm.utils.display import ReadableResult
@@ -24,10 +24,6 @@ _FLOAT_TYPES = {"bf16": "bf16", "f16": "fp16", "f32": "fp32"}
 class GgufResult(ReadableResult):
     """A GGUF file.
 
-    Attributes:
-        kept_ratio: Fraction of the fine-tuning update that its weights keep, from 0 (the base model) to 1. None if
-            unknown, for example if raylm didn't export the model.
-
     Example:
         print(raylm.export_gguf("runs/mine", "mine.gguf").num_bytes)
     """
@@ -35,7 +31,6 @@ class GgufResult(ReadableResult):
     file: str
     type: str
     num_bytes: int
-    kept_ratio: float | None
 
 
 def run_gguf_export(model: str, file: Path, gguf_type: str) -> GgufResult:
@@ -51,15 +46,15 @@ def run_gguf_export(model: str, file: Path, gguf_type: str) -> GgufResult:
         folder = resolve_dequantized_folder(resolved, check_gguf_architecture)
         if gguf_type == "auto":
             gguf_type = _choose_float_type(folder)
-        kept_ratio = write_gguf(folder, file, gguf_type)
+        write_gguf(folder, file, gguf_type)
     except NeedsConverterError as error:
         raise ModelError(error.where, error.problem, _suggest_converter(error.where, file, gguf_type)) from None
-    return GgufResult(str(file), gguf_type, file.stat().st_size, kept_ratio)
+    return GgufResult(str(file), gguf_type, file.stat().st_size)
 
 
 def _choose_float_type(folder: Path) -> str:
-    probe = read_probe(folder)
-    return next(name for name, dtype in _FLOAT_TYPES.items() if not (probe and probe.loses_change_in(dtype)))
+    record = read_record(folder)
+    return next(name for name, dtype in _FLOAT_TYPES.items() if not (record and record.loses_change_in(dtype)))
 
 
 def _suggest_converter(model: str, file: Path, gguf_type: str) -> str:

@@ -9,27 +9,24 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line, suggest_name
-from raylm.models.export.probe import PROBE_FILE
-from raylm.models.export.read_back import read_back_derived
 from raylm.models.files.folder import has_score_head, read_json
 from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.models.files.gguf_tokenizer import NeedsConverterError, write_gguf_tokenizer
 from raylm.models.files.weight_files import list_weight_files, read_headers
-from raylm.models.load import check_not_quantized, load_for_sharding, load_model_config
+from raylm.models.load import check_not_quantized, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
 from raylm.storage.locks import work_folder
 
 if TYPE_CHECKING:
     import numpy as np
-    import torch
     from gguf import GGMLQuantizationType, GGUFWriter, TensorNameMap
     from safetensors import safe_open
-    from transformers import PreTrainedConfig, PreTrainedModel
+    from transformers import PreTrainedConfig
 
 GGUF_TYPES = ("f32", "f16", "bf16", "q8_0", "q4_0")
 """Matrix data types, using llama.cpp's names."""
@@ -77,14 +74,11 @@ class GgufTensor(NamedTuple):
     read: "Callable[[], np.ndarray]"
 
 
-def write_gguf(folder: Path, file: Path, gguf_type: str) -> float | None:
+def write_gguf(folder: Path, file: Path, gguf_type: str) -> None:
     """Writes the model in a folder to a new GGUF file.
 
     Args:
         gguf_type: One of GGUF_TYPES. Vectors are stored in fp32.
-
-    Returns:
-        The fraction of the fine-tuning update that the weights in the file keep, or None if it is unknown.
 
     Raises:
         ModelError: The model is not supported, or the file exists or cannot be written.
@@ -94,41 +88,9 @@ def write_gguf(folder: Path, file: Path, gguf_type: str) -> float | None:
     try:
         with work_folder(file) as work:
             _write_file(folder, work / file.name, gguf_type)
-            kept_ratio = None
-            if (folder / PROBE_FILE).is_file():
-                kept_ratio = read_back_derived(folder, work, _read_back(folder, work / file.name))
             (work / file.name).rename(file)
     except (OSError, ValueError) as error:
         raise ModelError(str(file), f"cannot be written: {first_line(error)}") from None
-    return kept_ratio
-
-
-def _read_back(folder: Path, file: Path) -> "PreTrainedModel":
-    """Returns the model of the folder, in which each module reads its weights from the GGUF file when it is called."""
-    import gguf
-    import torch
-
-    model = load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32")
-    architecture = _find_architecture(model.config, str(folder))
-    names = _get_tensor_name_map(model.config, architecture)
-    tensors = {tensor.name: tensor for tensor in gguf.GGUFReader(file).tensors}
-    keys = {weight: key for key, weight in model.named_parameters()}
-
-    def forward(module: torch.nn.Module, *arguments: torch.Tensor, **options: Any) -> torch.Tensor:
-        originals = {weight: weight.data for weight in module.parameters()}
-        for weight in originals:
-            stored = tensors[names.get_name(keys[weight], try_suffixes=(".weight", ".bias"))]
-            values = torch.tensor(gguf.quants.dequantize(stored.data, stored.tensor_type))
-            weight.data = _restore_layout(values, keys[weight], model.config, architecture)
-        outputs = type(module).forward(module, *arguments, **options)
-        for weight, original in originals.items():
-            weight.data = original
-        return outputs
-
-    for module in model.modules():
-        if list(module.parameters(recurse=False)):
-            module.forward = partial(forward, module)
-    return model
 
 
 def _write_file(folder: Path, file: Path, gguf_type: str) -> None:
@@ -360,17 +322,6 @@ def _read_tensor(
     if heads := _count_swapped_heads(key, config, architecture):
         tensor = tensor.unflatten(0, (heads, 2, -1)).swapaxes(1, 2).reshape(tensor.shape)
     return tensor.contiguous().numpy()
-
-
-def _restore_layout(
-    tensor: "torch.Tensor", key: str, config: "PreTrainedConfig", architecture: Architecture
-) -> "torch.Tensor":
-    """Reverses the changes of `_read_tensor`."""
-    if key.endswith("norm.weight"):
-        tensor = tensor - architecture.norm_offset
-    if heads := _count_swapped_heads(key, config, architecture):
-        tensor = tensor.unflatten(0, (heads, -1, 2)).swapaxes(1, 2).reshape(tensor.shape)
-    return tensor
 
 
 def _count_swapped_heads(key: str, config: "PreTrainedConfig", architecture: Architecture) -> int:

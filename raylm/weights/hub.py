@@ -3,7 +3,7 @@
 import logging
 
 from raylm.errors import ModelError, first_line
-from raylm.models.export.probe import PROBE_FILE
+from raylm.models.export.record import RECORD_FILE
 from raylm.models.files.folder import list_code_files, list_model_files
 from raylm.models.files.licenses import is_own_file, list_licenses
 from raylm.runs.resolve import resolve_model
@@ -35,7 +35,7 @@ def upload_model(model: str, repository: str) -> str:
             folder_path=folder,
             repo_id=url.repo_id,
             allow_patterns=[f"{path.name}/*" if path.is_dir() else path.name for path in paths],
-            delete_patterns=["*.safetensors", "*.safetensors.index.json", PROBE_FILE],  # of another model
+            delete_patterns=["*.safetensors", "*.safetensors.index.json", RECORD_FILE],  # of another model
             commit_message="Model trained with raylm",
         )
     except Exception as error:  # the errors of the Hub and of its HTTP client have no common class

@@ -1,38 +1,41 @@
-"""`raylm adapter merge`: merges an adapter into its base model."""
+"""`raylm adapter merge`: merges an adapter into its base model, one weight at a time, as a run's export does."""
 
-import math
 import os
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from torch import Tensor
 
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import ExportConfig
-from raylm.data.templates.resolve import build_prompt_renderer, find_end_tokens
-from raylm.errors import ModelError
-from raylm.models.export.comparison import compare_with_files
-from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks
-from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts, read_probe
-from raylm.models.export.read_back import TrainedModel, export_and_read_back, load_memory_mapped, warn_if_unreadable
+from raylm.data.templates.resolve import find_end_tokens
+from raylm.errors import ModelError, first_line
+from raylm.models.export.read_back import TrainedModel, export_and_read_back, load_memory_mapped
+from raylm.models.export.record import ExportRecord, read_record
 from raylm.models.export.save import check_output_folder, check_savable, resolve_export_dtype
-from raylm.models.export.shards import iterate_unique_tensors
+from raylm.models.export.shards import iterate_merged_tensors
+from raylm.models.export.weight_change import sample_tensors
 from raylm.models.files.download import fetch_adapter
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import load_model_config
+from raylm.models.lora.apply import untie_adapted
 from raylm.models.lora.base_model import check_adapter_base, sample_base
-from raylm.models.lora.load import compute_sample_logits, load_base_with_adapter, merge_and_verify, read_peft_config
-from raylm.models.structure import unwrap_model
+from raylm.models.lora.load import attach_adapter, load_exact_weights, read_peft_config
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_model
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
     from peft import PeftModel
-    from transformers import PreTrainedTokenizerBase
+
+
+_MERGEABLE_TYPES = ("LORA", "ADALORA", "IA3", "LOHA", "LOKR", "TRAINABLE_TOKENS")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +43,6 @@ class MergeResult(ReadableResult):
     """The merged model.
 
     Attributes:
-        logit_difference: Largest logit difference between the saved model and the base model with its adapter.
         dtype: bf16, fp16 or fp32.
         kept_ratio: Fraction of the adapter's change that the files keep, from 0 to 1. None if it changes nothing.
 
@@ -50,7 +52,6 @@ class MergeResult(ReadableResult):
 
     output: str
     base: str
-    logit_difference: float
     dtype: str
     kept_ratio: float | None
 
@@ -65,7 +66,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
         dtype: As `export.dtype`.
 
     Raises:
-        RaylmError: The adapter can't be merged or saved, or merging changes the logits.
+        RaylmError: The adapter can't be merged or saved.
     """
     check_output_folder(output)
     load_config(ExportConfig, {"dtype": dtype})
@@ -73,11 +74,16 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     location = source.adapter or source.name
     adapter = fetch_adapter(location)
     peft_config = read_peft_config(adapter)
+    if peft_config.peft_type not in _MERGEABLE_TYPES:
+        problem = f"is of type {peft_config.peft_type.value}, which raylm can't merge."
+        raise ModelError(str(adapter), problem, "Use PEFT to run or merge it.")
+    if getattr(peft_config, "layer_replication", None):
+        raise ModelError(str(adapter), "replicates layers, which share their weights.", "Run it with PEFT.")
     base = resolve_model(base).require_weights() if base else source.base or peft_config.base_model_name_or_path
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")
     revision = peft_config.revision if base == peft_config.base_model_name_or_path else None
-    base_config = ModelConfig(path=base, revision=revision, attention="eager")  # the prompts of the probe are padded
+    base_config = ModelConfig(path=base, revision=revision)
     if getattr(load_model_config(base_config), "quantization_config", None) is not None:
         raise ModelError(
             base, "is quantized, so an adapter cannot be merged into it.", "Pass the original model with --base."
@@ -88,22 +94,16 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     ends = find_end_tokens(tokenizer, str(adapter))
     find_original_files(base_config, download=True)
     check_adapter_base(adapter, sample_base(base, revision), location)
-    peft_model = load_base_with_adapter(base_config, adapter, tokenizer if has_tokenizer else None)
-    is_reward_model = not unwrap_model(peft_model).can_generate()
-    probe = Probe([], [], [])
-    peaks = [0.0]
-    if not is_reward_model:
-        with warn_if_unreadable(output):
-            probe = _measure_adapter(peft_model, adapter, tokenizer, peaks)
-            vocab_size = unwrap_model(peft_model).config.get_text_config().vocab_size
-            probe = add_tokenizer_encodings(probe, tokenizer, build_prompt_renderer(tokenizer), vocab_size)
-    expected = compute_sample_logits(peft_model)
-    model = merge_and_verify(peft_model, str(adapter))
+    is_reward_model = peft_config.task_type == "SEQ_CLS"
     output.parent.mkdir(parents=True, exist_ok=True)
-    base_weights = load_memory_mapped(base_config, output.parent, scores=is_reward_model).state_dict()
-    peak = max(peaks) if probe.prompts else math.inf
+    model = load_memory_mapped(base_config, output.parent, scores=is_reward_model)
+    base_samples = sample_tensors(model.state_dict().items())
+    peft_model = attach_adapter(model, adapter, tokenizer if has_tokenizer else None)
+    load_exact_weights(peft_model, adapter)
+    untie_adapted(model)
+    record = (read_record(adapter) or ExportRecord()).add_template(tokenizer)
     written = export_and_read_back(
-        TrainedModel(model, partial(iterate_unique_tensors, model), base_weights, probe, lambda: peak),
+        TrainedModel(model, partial(_iterate_weights, peft_model, adapter), base_samples, record),
         tokenizer,
         output,
         dtype=resolve_export_dtype(dtype, base_config, scores=is_reward_model),
@@ -112,26 +112,11 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
         end_tokens=ends,
     )
     exclude_from_uploads(output)
-    merged = load_memory_mapped(ModelConfig(path=str(output)), output.parent, scores=is_reward_model)
-    difference = float((compute_sample_logits(merged) - expected).abs().max())
-    return MergeResult(str(output), base, difference, written.dtype, written.kept_ratio)
+    return MergeResult(str(output), base, written.dtype, written.kept_ratio)
 
 
-def _measure_adapter(
-    peft_model: "PeftModel", folder: Path, tokenizer: "PreTrainedTokenizerBase", peaks: list[float]
-) -> Probe:
-    """Returns the log-probabilities of base and adapter before they are merged.
-
-    Args:
-        peaks: See `record_peaks`.
-    """
-    saved = read_probe(folder)
-    origin = saved.keep_origin() if saved else Probe([], [], [])
-    if saved and saved.explain_unusable():
-        saved = None
-    prompts = saved.prompts if saved else make_probe_prompts(tokenizer)
-    trained = compute_probe_log_probs(peft_model, prompts, record_peaks(peft_model, peaks))
-    if saved and compare_with_files(saved, trained, saved.trained, is_fp32=True).verdict == "yes":
-        return replace(saved, written=[], kept_ratio=None)
-    with peft_model.disable_adapter():
-        return replace(origin, prompts=prompts, trained=trained, base=compute_probe_log_probs(peft_model, prompts))
+def _iterate_weights(peft_model: "PeftModel", adapter: Path) -> Iterator[tuple[str, Tensor]]:
+    try:
+        yield from iterate_merged_tensors(peft_model)
+    except (RuntimeError, ValueError) as error:  # NotImplementedError is a RuntimeError
+        raise ModelError(str(adapter), f"cannot be merged: {first_line(error)}", "Run it with PEFT.") from None

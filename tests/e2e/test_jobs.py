@@ -27,13 +27,14 @@ from raylm.cli import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.inference.plan import MAX_SMALL_REQUESTS
-from raylm.models.export.probe import read_probe
+from raylm.models.export.record import read_record
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.trials import read_trials
 from tests.e2e.background import run_command
 from tests.integration.sweep_support import write_sweep
 from tests.serving.lora.support import greedy, merged_model
+from tests.serving.servers import score_server_and_run
 from tests.support.conversations import PAIRS, write_conversations
 from tests.support.ports import free_port
 from tests.support.processes import find_processes
@@ -245,7 +246,8 @@ def test_train_and_deploy_runs_as_a_job(
     try:
         job = submit(*command)
         assert job.returncode == 0, job.stdout[-4000:]
-        assert raylm.verify(url, tmp_path / "out/fine-tuned")
+        served, trained = score_server_and_run(f"{url}/v1", tmp_path / "out/fine-tuned", tmp_path)
+        assert served == pytest.approx(trained, abs=1e-3)
         streamed = subprocess.check_output([BIN / "python", ROOT / "serve/client.py", "why", f"--url={url}/v1"])
         request = {"model": "assistant", "messages": [{"role": "user", "content": "why"}], "temperature": 0}
         response = httpx.post(f"{url}/v1/chat/completions", json=request, trust_env=False, timeout=120)
@@ -268,7 +270,7 @@ def test_quantize_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
     assert job.returncode == 0, job.stdout[-4000:]
     assert (output / "model.safetensors").stat().st_size < (base / "model.safetensors").stat().st_size / 2
     assert (output / "chat_template.jinja").read_text() == (run / "export/chat_template.jinja").read_text()
-    assert read_probe(output) == replace(read_probe(run / "export"), kept_ratio=None, dtype_ratios={})
+    assert read_record(output) == replace(read_record(run / "export"), kept_ratio=None, dtype_ratios={})
     result = raylm.evaluate(output, against=run, data=data, metrics="nll", output=tmp_path / "evals")
     original, quantized = (score.value for score in result.results[0].scores.values())
     assert quantized == pytest.approx(original, rel=0.05)

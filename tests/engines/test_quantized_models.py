@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 import torch
-import transformers
 
 import raylm
 from examples.vision.tiny import build_model
@@ -17,16 +16,9 @@ from raylm.serving.checks import check_quantization
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
 from tests.support.quantized import write_quantized
+from tests.support.small_updates import compute_log_probs
 from tests.support.tiny_model import build_tiny_model
 from tests.support.vllm_programs import ALL_INSTRUCTIONS, VllmPrograms
-
-
-@torch.no_grad()
-def compute_log_probs(folder: Path, ids: list[int]) -> torch.Tensor:
-    """Returns the log-probabilities of all tokens but the first, from Transformers alone."""
-    (architecture,) = transformers.AutoConfig.from_pretrained(folder).architectures
-    model = getattr(transformers, architecture).from_pretrained(folder, dtype=torch.float32)
-    return model(input_ids=torch.tensor([ids])).logits[0].log_softmax(-1)[range(len(ids) - 1), ids[1:]]
 
 
 @pytest.mark.lengthy

@@ -13,7 +13,7 @@ from raylm.errors import ModelError
 from raylm.evaluation.candidates import locate_models
 from raylm.inference.fit import fit_models, fit_to_vllm
 from raylm.inference.plan import GenerationLoad, plan_engines
-from raylm.models.export.probe import Probe
+from raylm.models.export.record import ExportRecord
 from raylm.models.resolved import ResolvedModel
 from tests.support import in_process
 from tests.support.machines import H100, MODELS, RTX_4090, T4, write_model
@@ -30,7 +30,7 @@ def describe_run(folder: Path, name: str, method: str, lost_in: tuple[str, ...] 
     unquantized = {key: value for key, value in MODELS[name].items() if key != "quantization_config"}
     export = write_model(folder / "export", unquantized, FILE_GIB[name])
     (folder / "adapter").mkdir()
-    Probe([], [], [], kept_ratio=1.0, dtype_ratios=dict.fromkeys(lost_in, 0.5)).write(folder / "export")
+    ExportRecord(kept_ratio=1.0, dtype_ratios=dict.fromkeys(lost_in, 0.5)).write(folder / "export")
     run = ResolvedModel("run", export, str(folder / "adapter"), base, is_qlora=method == "qlora")
     return [ResolvedModel("base", base), run]
 

@@ -19,7 +19,6 @@ from raylm.errors import ConfigError, ModelError
 from raylm.inference.generate import check_generation
 from raylm.serving.lora.store import AdapterStore
 from raylm.serving.plan import plan_server
-from raylm.serving.verify import find_probes
 from raylm.storage.remote_path import parse_path
 from raylm.training.resolve import resolve
 from tests.support import in_process
@@ -164,7 +163,6 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     assert (plan.names, plan.models[0].args.model) == (["one"], f"{RUN}/export")
     assert str(tmp_path) not in plan.model_dump_json()
     assert AdapterStore("s3://data/runs").check("one", None, None) == 16
-    assert len(find_probes(stored)) == 2
     generation = {
         "model": BASE,
         "adapter": f"{RUN}/adapter",

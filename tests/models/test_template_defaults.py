@@ -14,10 +14,11 @@ from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs
 from raylm.config.train import TrainConfig
 from raylm.data.templates.resolve import load_chat_template
-from raylm.models.export.probe import Probe, make_probe_prompts
+from raylm.models.export.record import ExportRecord
+from raylm.models.export.save import encode_sample_chat
 from raylm.models.template_defaults import read_default_system, read_default_variables
 from raylm.rollouts.agents.server import resolve_template_and_parser
-from raylm.serving.engine_check import describe_template_mismatch
+from raylm.serving.templates import describe_template_mismatch
 from raylm.training.export import prepare_export_tokenizer
 from raylm.ui.chat.runs import ChatRun, read_chat_run
 from raylm.weights.gguf_writer import write_gguf
@@ -85,8 +86,8 @@ def test_training_an_export_again_keeps_or_replaces_its_prompt() -> None:
     assert "First" not in second.chat_template
 
 
-def test_a_long_prompt_does_not_make_the_weight_check_more_expensive() -> None:
-    assert make_probe_prompts(export(CHATML, system="word " * 1000)) == make_probe_prompts(export(CHATML))
+def test_a_long_prompt_does_not_make_the_overflow_check_more_expensive() -> None:
+    assert encode_sample_chat(export(CHATML, system="word " * 1000)) == encode_sample_chat(export(CHATML))
 
 
 def test_rendered_prompts_are_still_recognized_when_training_an_export() -> None:
@@ -158,7 +159,7 @@ def test_the_server_warns_if_vllm_ignores_the_template(model_type: str, warns: b
     folder = build_tiny_model(tmp_path)
     export(CHATML, system="Trained").save_pretrained(folder)
     (folder / "config.json").write_text(json.dumps({"model_type": model_type}))
-    warning = describe_template_mismatch(ModelArgs(model=str(folder)), Probe([], [], [], system="Trained"), "model")
+    warning = describe_template_mismatch(ModelArgs(model=str(folder)), ExportRecord(system="Trained"), "model")
     assert bool(warning) == warns
 
 

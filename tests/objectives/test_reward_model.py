@@ -17,7 +17,7 @@ from raylm.models.export.save import export_model
 from raylm.models.load import build_meta_model, load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.files import adopt_adapter_settings
-from raylm.models.lora.load import continue_adapter, load_base_with_adapter
+from raylm.models.lora.load import continue_adapter
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.reward_model import RewardModelObjective, compute_sequence_scores
@@ -122,7 +122,6 @@ def test_adapters_of_reward_models_and_language_models_are_kept_apart(tiny_model
         assert continue_adapter(load_model(model, CPU, scores=scores), adopted)
         with pytest.raises(ModelError, match=r"is an adapter for a .* model, but the run trains a"):
             continue_adapter(load_model(model, CPU, scores=not scores), adopted)
-    assert load_base_with_adapter(model, tmp_path / "True").config.num_labels == 1
 
 
 def test_a_reward_model_has_no_output_layer_to_train(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> None:

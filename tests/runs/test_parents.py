@@ -5,10 +5,10 @@ import shutil
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
 
 import raylm
 from raylm.config.ui import UiConfig
-from raylm.models.export.probe import read_probe
 from raylm.runs.resolve import resolve_model
 from raylm.ui.commands.spec import build_spec
 from tests.support import in_process
@@ -29,15 +29,15 @@ def test_a_run_resumes_on_its_old_parent_after_that_was_overwritten(
     settings = configure_dpo(sft, dpo)
     in_process.train(settings, ["export.enabled=false"])
     assert (dpo / "parent-export/model.safetensors").samefile(sft / "export/model.safetensors")
-    old_log_probs = read_probe(sft / "export").written
+    parent = load_file(sft / "export/model.safetensors")
     in_process.train(configure_sft(tiny_model_dir, sft), ["overwrite=true", "learning_rate=0.05"])
     assert "raylm.runs.parents" not in {record.name for record in caplog.records}
 
     assert in_process.train(settings, ["resume=auto", "max_steps=3"]).exported_step == 3
     assert [record.levelname for record in caplog.records if record.name == "raylm.runs.parents"] == ["WARNING"]
-    base_log_probs = read_probe(dpo / "export").base
-    assert base_log_probs == pytest.approx(old_log_probs, abs=1e-4)
-    assert base_log_probs != pytest.approx(read_probe(sft / "export").written, abs=1e-4)
+    weights = [load_file(run / "export/model.safetensors") for run in (dpo, sft)]
+    name = "model.layers.0.self_attn.q_proj.weight"
+    assert weights[0][name].dist(parent[name]) < weights[0][name].dist(weights[1][name]) / 2
     assert resolve_model(str(dpo)).base == f"{dpo}/parent-export"
     assert build_spec(UiConfig(folder=str(tmp_path)), "evaluate", "dpo").base == f"{dpo}/parent-export"
     assert "parent-export" not in (dpo / "config.yaml").read_text() + (dpo / "export/README.md").read_text()

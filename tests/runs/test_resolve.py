@@ -17,7 +17,7 @@ from raylm.config.search_space import DimensionConfig
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError, NotExportedError
-from raylm.models.export.probe import Probe
+from raylm.models.export.record import ExportRecord
 from raylm.models.resolved import ResolvedModel
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.serving.lora.checks import resolve_adapters
@@ -165,7 +165,7 @@ def test_a_strangers_files_cannot_name_an_endpoint(runs: Path, tmp_path: Path) -
     adapter = shutil.copytree(runs / "sft/adapter", tmp_path / "shared")
     with socket.create_server(("127.0.0.1", 0)) as trap:
         url = f"s3://bucket/run?region=a&scheme=http&endpoint_override=127.0.0.1:{trap.getsockname()[1]}"
-        Probe([], [], [], run=url, started=1).write(adapter)
+        ExportRecord(run=url, started=1).write(adapter)
         for base, expected in ((url, None), ("http://host#name", None), ("s3://bucket/base", "s3://bucket/base")):
             (adapter / "adapter_config.json").write_text(json.dumps({"base_model_name_or_path": base}))
             model = resolve_model(str(adapter))

@@ -14,6 +14,7 @@ import httpx
 import psutil
 from openai import OpenAI
 
+import raylm
 from raylm.config.serving import ModelArgs
 from raylm.serving.application import make_replica_environment
 from tests.support.ports import free_port
@@ -205,3 +206,14 @@ def _answers(url: str) -> bool:
         return httpx.get(f"{url}/health", **PLAIN).status_code == 200
     except httpx.TransportError:
         return False
+
+
+def score_server_and_run(url: str, run: Path, folder: Path) -> tuple[float, float]:
+    """Returns a server's loss and a run's, as docs/serving.md compares them. The results are written to `folder`."""
+    rows = [
+        {"prompt": "who are you?", "response": "the answer is yes."},
+        {"prompt": "hello", "response": "hello world"},
+    ]
+    result = raylm.evaluate(url, against=run, data=rows, metrics="nll", sample_completions=0, output=folder / "evals")
+    trained, served = (score.value for score in result.results[0].scores.values())
+    return served, trained

@@ -34,6 +34,7 @@ from tests.support import in_process
 from tests.support.ports import free_port
 from tests.support.quantized import write_quantized
 from tests.support.settings import PLAIN_FULL
+from tests.support.small_updates import compute_log_probs
 from tests.support.tiny_model import build_thinking_model
 from tests.support.vllm_programs import ALL_INSTRUCTIONS
 
@@ -240,13 +241,15 @@ def check_chat(cell: Cell) -> None:
         assert warning.called == (not reply) == warns
 
 
-def check_verify(cell: Cell) -> None:
-    """The near miss of the adapter is its base, and that of the other models is their further training."""
-    result = raylm.verify(cell.address, cell.runs / cell.model.folder)
-    is_quantized = cell.name in QUANTIZED  # the error of their kernels depends on the CPU
-    assert result.verdict == "yes" or (is_quantized and result.verdict == "cannot tell"), result.text
-    near_miss = raylm.verify(cell.address, cell.runs / ("full" if cell.model.adapter else "lora"))
-    assert near_miss.verdict == "no", near_miss.text
+def check_outputs(cell: Cell) -> None:
+    """The server's log-probabilities match Transformers' on the export, and not on the previous or next run's."""
+    ids = list(range(20, 60))
+    response = cell.client().completions.create(model=cell.served_name, prompt=ids, max_tokens=1, echo=True, logprobs=0)
+    served = torch.tensor(response.choices[0].logprobs.token_logprobs[1 : len(ids)])
+    own = cell.name if cell.name in QUANTIZED else f"{cell.model.run}/export"
+    near_miss = "full/export" if cell.model.adapter else "lora/export"
+    errors = [(served - compute_log_probs(cell.runs / folder, ids)).abs().mean() for folder in (own, near_miss)]
+    assert errors[0] < 0.1 < errors[1]
 
 
 def check_evaluate(cell: Cell) -> None:
@@ -271,7 +274,7 @@ CHECKS = {
     "serve": check_serve,
     "structure": check_structure,
     "chat": check_chat,
-    "verify": check_verify,
+    "outputs": check_outputs,
     "evaluate": check_evaluate,
 }
 

@@ -23,9 +23,6 @@ def test_an_embedding_model_starts_but_cannot_be_verified_or_evaluated(
     evaluation = {"tasks": str(tmp_path / "tasks.yaml"), "output": str(tmp_path / "evals")}
     settings = [f"model={run}/export", "name=embed", "kv_cache_gib=0.1", "dtype=float32"]
     with replica_process(vllm, [*settings, "engine={runner: pooling, convert: embed}"], tmp_path) as server:
-        result = raylm.verify(server.url, run)
-        assert result.verdict == "cannot tell"
-        assert "the server has no such model or route" in result.text
         evaluation["model"] = f"{server.url}/v1#embed"
         with pytest.raises(ServingError, match="Embedding and reward models"):
             raylm.evaluate(evaluation, against=str(served_model_dir))
@@ -33,4 +30,3 @@ def test_an_embedding_model_starts_but_cannot_be_verified_or_evaluated(
         with pytest.raises(ServingError, match="Embedding and reward models"):
             raylm.evaluate(evaluation)  # on its own, a server gets no trial request
     assert not list(tmp_path.glob("evals/*"))
-    assert "skipping the weight check because a pooling engine" in server.log.read_text()

@@ -12,10 +12,10 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.data.templates.resolve import load_chat_template
 from raylm.engines.versions import has_vllm_0_36
-from raylm.models.export.probe import Probe, digest_template
+from raylm.models.export.record import ExportRecord, digest_template
 from raylm.models.template_defaults import add_default_variable, find_default_variables
 from raylm.serving.engine_args import build_vllm_argv
-from raylm.serving.engine_check import describe_template_mismatch
+from raylm.serving.templates import describe_template_mismatch
 from raylm.serving.thinking import add_adapter_variables
 from tests.data.support import bot, user
 from tests.data.templates.support import CALL, OFFICIAL_TEMPLATES, TOOL, if_shared
@@ -118,8 +118,8 @@ def test_an_adapter_behaves_like_its_merged_export(fields: dict[str, Any], tmp_p
 
 def test_an_adapters_variables_are_no_template_mismatch(tmp_path: Path) -> None:
     build_thinking_model(tmp_path)
-    probe = Probe([], [], [], template=digest_template(EXPORTED))
-    assert describe_template_mismatch(ServeConfig(model=str(tmp_path)), probe, "adapter") is None
+    record = ExportRecord(template=digest_template(EXPORTED))
+    assert describe_template_mismatch(ServeConfig(model=str(tmp_path)), record, "adapter") is None
 
 
 @pytest.mark.parametrize(

@@ -87,7 +87,7 @@ def test_the_command_of_an_agent_is_stored_without_secrets(command: str, stored:
 
 
 @pytest.mark.parametrize("suffix", ["", "/v1#tuned", "/v1?token=s3cret"])
-def test_errors_of_verify_do_not_show_the_password_of_a_url(suffix: str, tmp_path: Path) -> None:
+def test_errors_of_a_client_do_not_show_the_password_of_a_url(suffix: str) -> None:
     with pytest.raises(ServingError, match=r"http://127\.0\.0\.1:1/v1: is not responding") as raised:
-        raylm.verify(f"http://ann:s3cret@127.0.0.1:1{suffix}", tmp_path)
+        raylm.chat(f"http://ann:s3cret@127.0.0.1:1{suffix}", "hello")
     assert "s3cret" not in str(raised.value)

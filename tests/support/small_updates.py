@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import transformers
 import yaml
 from transformers import AutoModelForCausalLM
 
@@ -33,3 +34,11 @@ def train_and_export(base: Path, run: Path, *settings: str, seed: int = 0) -> Pa
     run_in_process(config, Rows(seed=seed))
     (run / "config.yaml").write_text(yaml.safe_dump(config.model_dump(mode="json", exclude_unset=True)))
     return run
+
+
+@torch.no_grad()
+def compute_log_probs(folder: Path, ids: list[int]) -> torch.Tensor:
+    """Returns the log-probabilities of all tokens but the first, from Transformers alone."""
+    (architecture,) = transformers.AutoConfig.from_pretrained(folder).architectures
+    model = getattr(transformers, architecture).from_pretrained(folder, dtype=torch.float32)
+    return model(input_ids=torch.tensor([ids])).logits[0].log_softmax(-1)[range(len(ids) - 1), ids[1:]]

@@ -67,7 +67,7 @@ def test_the_first_step_is_that_of_the_merged_model(tiny_model_dir: Path, adapte
         load_file(path / "model.safetensors") for path in (tmp_path / "again", tmp_path / "a/run/export")
     )
     assert result.base == str(tiny_model_dir)
-    assert all(torch.allclose(merged[name], weight, atol=1e-6) for name, weight in exported.items())
+    assert all(torch.equal(merged[name], weight) for name, weight in exported.items())
 
 
 def test_an_adapter_that_cannot_be_written_does_not_cost_the_merged_model(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -144,7 +144,7 @@ def test_the_advice_trains_only_the_row_of_the_end_token(check: Check, tmp_path:
     after = load_file(tmp_path / "trained/export/model.safetensors")
     changed = (after["model.embed_tokens.weight" if tied else "lm_head.weight"] != before).any(dim=1)
     assert changed.nonzero().flatten().tolist() == [IM_END]
-    assert (tmp_path / "trained/adapter/verify.json").is_file()
+    assert (tmp_path / "trained/adapter/raylm_export.json").is_file()
     assert check(base, *LORA, f"lora.adapter={tmp_path / 'trained/adapter'}") == ""
     assert check(tmp_path / "trained/export", *LORA) == ""
 

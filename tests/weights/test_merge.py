@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import peft
 import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -20,6 +21,7 @@ from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vocabulary import get_new_token_ids
 from tests.support.published_models import Published
+from tests.support.small_updates import load
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 
 pytestmark = pytest.mark.lengthy
@@ -62,8 +64,6 @@ def test_the_merged_model_is_the_live_one_whatever_rows_the_base_has(tmp_path: P
 @pytest.mark.parametrize("tied", [True, False])
 def test_an_adapter_that_saved_whole_matrices_merges_too(tmp_path: Path, tied: bool) -> None:
     """Other tools save full matrices. Tied matrices that were trained separately."""
-    import peft
-
     _adapter(tmp_path, tied=tied)
     model = load_model(ModelConfig(path=str(tmp_path / "extended")), torch.device("cpu"))
     live = peft.get_peft_model(
@@ -106,14 +106,11 @@ def test_the_command_merges_into_the_base_that_the_adapter_names(
     assert main(["adapter", "merge", str(tmp_path / "adapter"), "--json", "--output", str(tmp_path / "out")]) == 0
     result = json.loads(capsys.readouterr().out)
     assert (result["output"], result["base"]) == (str(tmp_path / "out"), str(tmp_path / "extended"))
-    assert result["logit_difference"] < 1e-4
     assert (tmp_path / "out" / "model.safetensors").is_file()
 
 
 def _saved_by_peft(folder: Path, base: Path, **settings: Any) -> Any:
     """Saves an adapter with plain PEFT, without a tokenizer. Returns the adapted model."""
-    import peft
-
     model = AutoModelForCausalLM.from_pretrained(base)
     live = peft.get_peft_model(model, peft.LoraConfig(**{"r": 4, "target_modules": ["q_proj", "up_proj"], **settings}))
     torch.manual_seed(3)
@@ -126,10 +123,9 @@ def _saved_by_peft(folder: Path, base: Path, **settings: Any) -> Any:
 
 def test_an_adapter_of_plain_peft_merges_with_the_tokenizer_of_the_base(tmp_path: Path, tiny_model_dir: Path) -> None:
     live = _saved_by_peft(tmp_path / "adapter", tiny_model_dir)
-    result = raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
     merged = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
     torch.testing.assert_close(_logits(merged, 286), _logits(live, 286), rtol=1e-4, atol=1e-4)
-    assert result.logit_difference < 1e-4
     assert len(AutoTokenizer.from_pretrained(tmp_path / "out")) == 287
 
 
@@ -161,8 +157,6 @@ def test_a_base_whose_output_layer_has_a_bias_merges(tmp_path: Path) -> None:
 
 
 def test_embeddings_that_were_resized_for_the_adapter_merge(tmp_path: Path, tiny_model_dir: Path) -> None:
-    import peft
-
     model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
     model.resize_token_embeddings(320)
     live = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules=["q_proj"]))
@@ -174,8 +168,6 @@ def test_embeddings_that_were_resized_for_the_adapter_merge(tmp_path: Path, tiny
 
 def _save_with_pad_token(folder: Path, target: str, *, tied: bool, size: int = 288, **tokens: str) -> torch.nn.Module:
     """Adds a pad token to a base with 287 tokens, and saves an adapter with plain PEFT. Returns the adapted model."""
-    import peft
-
     model = AutoModelForCausalLM.from_pretrained(build_tiny_model(folder / "base", tie_word_embeddings=tied))
     tokenizer = build_tokenizer()
     tokenizer.add_special_tokens({"pad_token": "[PAD]", **tokens})
@@ -222,20 +214,13 @@ def test_tensors_that_match_no_module_are_refused(tmp_path: Path, tiny_model_dir
     assert not (tmp_path / "out").exists()
 
 
-def test_rounding_to_the_bases_type_is_reported(tmp_path: Path) -> None:
-    base = build_tiny_model(tmp_path / "base")
-    AutoModelForCausalLM.from_pretrained(base, dtype=torch.bfloat16).save_pretrained(base)
-    _saved_by_peft(tmp_path / "adapter", base)
-    assert 1e-3 < raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out").logit_difference < 0.5
-
-
 def test_a_merged_model_has_the_type_of_the_weights_if_the_configuration_names_none(tmp_path: Path) -> None:
     """GPT-2."""
     base = build_tiny_model(tmp_path / "base")
     config = json.loads((base / "config.json").read_text())
     (base / "config.json").write_text(json.dumps({key: config[key] for key in config if key != "dtype"}))
     _saved_by_peft(tmp_path / "adapter", base)
-    assert raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out").logit_difference < 1e-4
+    raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
     assert AutoModelForCausalLM.from_pretrained(tmp_path / "out", dtype="auto").dtype == torch.float32
 
 
@@ -251,11 +236,50 @@ def test_weights_that_are_not_safetensors_and_quantized_bases_are_refused(tmp_pa
         raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
 
 
-def test_a_merge_that_changes_the_logits_is_refused(tmp_path: Path, tiny_model_dir: Path) -> None:
-    """Replicated layers share their weights, so PEFT merges the updates of several layers into one."""
-    _saved_by_peft(tmp_path / "adapter", tiny_model_dir, layer_replication=[(0, 2), (1, 2)])
-    with pytest.raises(ModelError, match="logits differ from the adapter model's"):
+TARGETS = {"target_modules": ["q_proj", "v_proj"]}
+MERGEABLE = {
+    "dora": peft.LoraConfig(use_dora=True, **TARGETS),
+    "lora_bias": peft.LoraConfig(lora_bias=True, **TARGETS),
+    "trained_biases": peft.LoraConfig(bias="all", **TARGETS),
+    "tied_embedding": peft.LoraConfig(modules_to_save=["embed_tokens"], **TARGETS),
+    "tied_head": peft.LoraConfig(modules_to_save=["lm_head"], **TARGETS),
+    "tokens": peft.TrainableTokensConfig(token_indices=[5, 9]),
+    "adalora": peft.AdaLoraConfig(total_step=1, **TARGETS),
+    "ia3": peft.IA3Config(),
+    "loha": peft.LoHaConfig(**TARGETS),
+    "lokr": peft.LoKrConfig(**TARGETS),
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*LoRA tensor.* invalid shape")  # PEFT, about its own lora_bias
+@pytest.mark.parametrize("name", MERGEABLE)
+def test_other_tools_adapters_merge_into_a_bf16_base_without_rounding(name: str, tmp_path: Path) -> None:
+    base = load(build_tiny_model(tmp_path / "base", attention_bias=True))
+    for layer in base.model.layers:
+        torch.nn.init.normal_(layer.self_attn.v_proj.bias)
+    base.bfloat16().save_pretrained(tmp_path / "base")
+    live = peft.get_peft_model(load(tmp_path / "base"), MERGEABLE[name])
+    for parameter in live.parameters():
+        if parameter.requires_grad:
+            torch.nn.init.normal_(parameter, std=0.2)
+    live.save_pretrained(tmp_path / "adapter")
+    raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out", dtype="fp32")
+    torch.testing.assert_close(_logits(load(tmp_path / "out"), 286), _logits(live, 286), rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        peft.LoraConfig(layer_replication=[(0, 2), (1, 2)]),
+        peft.LoraConfig(alora_invocation_tokens=[5], task_type="CAUSAL_LM"),
+        peft.PromptTuningConfig(num_virtual_tokens=2, task_type="CAUSAL_LM"),
+    ],
+)
+def test_an_adapter_that_cannot_be_merged_is_refused(config: Any, tmp_path: Path, tiny_model_dir: Path) -> None:
+    peft.get_peft_model(load(tiny_model_dir), config).save_pretrained(tmp_path / "adapter")
+    with pytest.raises(ModelError) as raised:
         raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    assert raised.value.where == str(tmp_path / "adapter")
     assert not (tmp_path / "out").exists()
 
 

@@ -18,7 +18,6 @@ import torch
 from raylm.cluster.ray_jobs import IGNORE_FILE, check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
-from raylm.models.export.probe import make_probe_prompts
 from raylm.models.export.shards import iterate_unique_tensors, write_model
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import fetch_model_files, get_loaded_commit, hide_progress_bars, write_model_folder
@@ -26,6 +25,7 @@ from raylm.models.files.generation_config import DEFAULT_SAMPLING, has_sampling,
 from raylm.models.files.licenses import LICENSE_FILES, copy_licenses, is_own_file
 from raylm.models.load import read_stored_dtype
 from raylm.models.lora.base_model import BASE_FILE, sample_base
+from raylm.models.template_defaults import remove_default_system
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import accepts_images, copy_processor
 from raylm.utils.dtypes import DTYPES
@@ -157,10 +157,24 @@ def resolve_export_dtype(name: str, config: ModelConfig, *, scores: bool = False
     return read_stored_dtype(config)
 
 
+def encode_sample_chat(tokenizer: "PreTrainedTokenizerBase") -> list[int]:
+    """Returns the token IDs of a short question and its answer, in the model's chat template if it has one."""
+    question = "What is the capital of France?"
+    answer = "The capital of France is Paris."
+    if not tokenizer.chat_template:
+        return tokenizer(f"{question}\n{answer}")["input_ids"]
+    chat: list[dict[str, object]] = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+    template = remove_default_system(tokenizer.get_chat_template())  # a long prompt's logits would take gigabytes
+    if question not in tokenizer.apply_chat_template(chat[:1], chat_template=template, tokenize=False):
+        for message in chat:  # SmolVLM and LLaVA drop content that isn't a list of parts
+            message["content"] = [{"type": "text", "text": message["content"]}]
+    return tokenizer.apply_chat_template(chat, chat_template=template, return_dict=False)
+
+
 def _choose_reward_pad_token_id(tokenizer: "PreTrainedTokenizerBase") -> int | None:
     """Returns the id of the padding token, or None if conversations end with it. In that case, Transformers would use
     the score of an earlier token. Without the id, it raises an error for padded sequences."""
-    last = make_probe_prompts(tokenizer)[0][-1] if tokenizer.chat_template else tokenizer.eos_token_id
+    last = encode_sample_chat(tokenizer)[-1] if tokenizer.chat_template else tokenizer.eos_token_id
     return None if last == tokenizer.pad_token_id else tokenizer.pad_token_id
 
 

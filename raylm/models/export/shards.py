@@ -176,19 +176,17 @@ def iterate_merged_tensors(peft_model: "PeftModel", device: torch.device | None 
     layers: dict[int, list[BaseTunerLayer]] = {}
     for module in unwrapped.modules():
         if isinstance(module, BaseTunerLayer):
-            weight = getattr(module.get_base_layer(), getattr(module, "parameter_name", "weight"))
-            layers.setdefault(id(weight), []).append(module)
+            for weight in _list_adapted_weights(module):
+                layers.setdefault(id(weight), []).append(module)
     peft_infix = re.compile(rf"base_layer\.|token_adapter\.|modules_to_save\.{peft_model.active_adapter}\.")
     for name, tensor in iterate_unique_tensors(unwrapped):
-        if re.search(r"\.(lora_|trainable_tokens_|original_module\.)", name):
+        base_name = peft_infix.sub("", name)
+        if {peft_model.active_adapter, "original_module"} & set(base_name.split(".")):
             continue
         if id(tensor) in layers:
-            yield (
-                peft_infix.sub("", name),
-                _merge(tensor, layers[id(tensor)], choose_device_for(tensor, device or tensor.device)),
-            )
+            yield base_name, _merge(tensor, layers[id(tensor)], choose_device_for(tensor, device or tensor.device))
         else:
-            yield peft_infix.sub("", name), tensor
+            yield base_name, tensor
 
 
 def choose_device_for(weight: Tensor, device: torch.device) -> torch.device:
@@ -204,12 +202,13 @@ def _merge(weight: Tensor, layers: Sequence["BaseTunerLayer"], device: torch.dev
     PEFT merges in place, so the layers get copies of the weight and of their adapters for that time.
     """
     base_layers = {layer.get_base_layer() for layer in layers}
+    adapted = {parameter for layer in layers for parameter in _list_adapted_weights(layer)}
     modules = dict.fromkeys(module for layer in layers for module in layer.modules())
     copies: dict[int, nn.Parameter] = {}
     with ExitStack() as stack:
         for module in modules:
             for name, parameter in list(module.named_parameters(recurse=False)):
-                if parameter is weight or module not in base_layers:
+                if parameter in adapted or module not in base_layers:
                     if id(parameter) not in copies:
                         moved = parameter.to(device)  # before the cast, which would otherwise run on the CPU
                         copies[id(parameter)] = nn.Parameter(moved.to(torch.float32, copy=True), requires_grad=False)
@@ -218,6 +217,16 @@ def _merge(weight: Tensor, layers: Sequence["BaseTunerLayer"], device: torch.dev
         for layer in layers:
             _merge_in_place(layer)
     return copies[id(weight)].data
+
+
+def _list_adapted_weights(layer: "BaseTunerLayer") -> list[Tensor]:
+    """Returns the base model's weights that merging a layer changes. With `lora_bias` or IA3, one is the bias."""
+    from peft.tuners.ia3 import IA3Layer
+
+    base_layer = layer.get_base_layer()
+    weight = getattr(base_layer, getattr(layer, "parameter_name", "weight"))
+    changes_bias = isinstance(layer, IA3Layer) or any(getattr(layer, "lora_bias", {}).values())
+    return [weight, base_layer.bias] if changes_bias and base_layer.bias is not None else [weight]
 
 
 def _merge_in_place(layer: "BaseTunerLayer") -> None:

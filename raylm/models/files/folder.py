@@ -53,7 +53,7 @@ _LARGE_BYTES = 32 * 2**20
 _SIGNATURE = "\n<!-- written by raylm: "
 SMALL_FILES = (
     "*config.json",
-    "verify.json",
+    "raylm_export.json",
     "base_weights.json",
     "added_tokens.json",
     "*chat_template*",

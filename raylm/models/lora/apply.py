@@ -15,7 +15,7 @@ from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.experts.lora import use_low_rank_products
 from raylm.models.lora.targets import check_adapted, matches_target, select_targets
-from raylm.models.structure import get_head, unwrap_model
+from raylm.models.structure import get_head
 from raylm.models.vocabulary import get_new_token_ids
 
 if TYPE_CHECKING:
@@ -127,19 +127,24 @@ def check_new_tokens(hf_config: "PreTrainedConfig", name: str) -> range:
     return new_token_ids
 
 
-def untie_adapted(model: "PeftModel") -> None:
-    """Unties a PEFT model's embedding and output layer if either has a LoRA adapter.
+def untie_adapted(model: "PreTrainedModel") -> None:
+    """Unties the embedding and the output layer if an adapter changes or replaces either one.
 
     Otherwise, merging would add the update of one layer to the other one too.
     """
-    from peft.tuners.lora import LoraLayer
+    from peft.tuners.trainable_tokens import TrainableTokensLayer
+    from peft.tuners.tuners_utils import BaseTunerLayer
+    from peft.utils import ModulesToSaveWrapper
 
-    embedding = unwrap_model(model).get_input_embeddings()
-    head = unwrap_model(model).get_output_embeddings()
-    is_tied = head is not None and head.weight is embedding.weight
-    if is_tied and (isinstance(embedding, LoraLayer) or isinstance(head, LoraLayer)):
-        plain = head.get_base_layer() if isinstance(head, LoraLayer) else head
-        plain.weight = torch.nn.Parameter(head.weight.detach().clone(), requires_grad=False)
+    head = model.get_output_embeddings()
+    layers = [layer for layer in (model.get_input_embeddings(), head) if not isinstance(layer, TrainableTokensLayer)]
+    is_adapted = any(isinstance(layer, BaseTunerLayer | ModulesToSaveWrapper) for layer in layers)
+    if head is not None and is_adapted and getattr(model.config, "tie_word_embeddings", False):
+        for module in head.modules():
+            if isinstance(module, torch.nn.Linear):
+                module.weight = torch.nn.Parameter(module.weight.detach().clone(), requires_grad=False)
+        model.config.tie_word_embeddings = False
+        model.config.get_text_config().tie_word_embeddings = False
 
 
 def list_embedding_layers(model: "PreTrainedModel") -> list[str]:

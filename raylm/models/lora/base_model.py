@@ -59,6 +59,6 @@ def check_adapter_base(adapter: AnyPath, base: BaseSample, where: str) -> None:
 
 
 def _read_run_start(folder: AnyPath) -> float | None:
-    with suppress(ModelError, AttributeError):  # the file is damaged, or another program's
-        return read_json(folder / "verify.json").get("started")
+    with suppress(ModelError, AttributeError):  # the file is damaged
+        return read_json(folder / "raylm_export.json").get("started")
     return None

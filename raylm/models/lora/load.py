@@ -1,4 +1,4 @@
-"""Loads adapters, saved by raylm or by plain PEFT, into their base model, and merges them.
+"""Loads adapters, saved by raylm or by plain PEFT, into their base model.
 
 PEFT ignores tensors whose names match no module, and initializes missing ones. An adapter with other names, for example
 from a compiled model, would then have no effect. So raylm raises an error for unused and for missing tensors.
@@ -11,16 +11,12 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.experts.lora import list_other_parameter_adapters, use_low_rank_products
-from raylm.models.experts.routers import ExpertChoices, prepare_routers
 from raylm.models.files.download import fetch_adapter
 from raylm.models.files.folder import get_loaded_commit
-from raylm.models.layerwise import run_in_fp32
-from raylm.models.load import load_model
-from raylm.models.lora.apply import list_embedding_layers, untie_adapted
+from raylm.models.lora.apply import list_embedding_layers
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import CONFIG_FILE, TRAIN_ON_MERGED, read_adapter, warn_about_layers
 from raylm.models.vocabulary import NEW_TOKENS_KEY, get_new_token_ids
@@ -30,12 +26,6 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 logger = logging.getLogger(__name__)
-
-_PROBE_TOKENS = 16
-_TOLERANCE = 1e-3
-"""Maximum difference between logits because of rounding in fp32, as a fraction of the largest logit."""
-
-_UNMERGED = "Use the adapter without merging it."
 
 
 def read_peft_config(folder: Path) -> "PeftConfig":
@@ -131,10 +121,8 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
     return peft_model
 
 
-def load_base_with_adapter(
-    config: ModelConfig, folder: Path, tokenizer: "PreTrainedTokenizerBase | None" = None
-) -> "PeftModel":
-    """Loads a base model in fp32 on the CPU, and an adapter into it. Does not merge them.
+def attach_adapter(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrainedTokenizerBase | None") -> "PeftModel":
+    """Loads an adapter into a base model that's already loaded.
 
     Args:
         tokenizer: The one in the adapter folder, if any. If the adapter was trained with another vocabulary size, the
@@ -144,56 +132,16 @@ def load_base_with_adapter(
         ModelError: The adapter lacks the embeddings of new tokens, or belongs to another model.
     """
     peft_config = read_peft_config(folder)
-    if peft_config.is_prompt_learning:
-        raise ModelError(str(folder), f"is of PEFT type {peft_config.peft_type.value}, which changes no weights.")
-    model = load_model(config, torch.device("cpu"), scores=peft_config.task_type == "SEQ_CLS")
-    return attach_adapter(model, folder, tokenizer)
-
-
-def attach_adapter(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrainedTokenizerBase | None") -> "PeftModel":
-    """Loads an adapter into a base model that's already loaded. Arguments and errors: see `load_base_with_adapter`."""
-    peft_config = read_peft_config(folder)
     _resize_for_adapter(model, folder, peft_config, tokenizer)
     return load_peft_adapter(model, folder, peft_config)
 
 
-@torch.no_grad()
-def merge_and_verify(peft_model: "PeftModel", name: str) -> "PreTrainedModel":
-    """Merges an adapter into its base in place, and returns the model.
-
-    Args:
-        name: The adapter, for messages.
-
-    Raises:
-        ModelError: Merging changes the logits.
-    """
-    choices = ExpertChoices()  # merging changes the rounding, which could send a token to other experts
-    with choices.reuse(prepare_routers(peft_model)):
-        expected = compute_sample_logits(peft_model)
-    untie_adapted(peft_model)
-    try:
-        model = peft_model.merge_and_unload()
-    except (RuntimeError, ValueError) as error:  # NotImplementedError is a RuntimeError
-        raise ModelError(name, f"cannot be merged: {first_line(error)}", _UNMERGED) from None
-    with choices.reuse(prepare_routers(model)):
-        difference = float((compute_sample_logits(model) - expected).abs().max())
-    if not difference <= _TOLERANCE * max(1.0, float(expected.abs().max())):  # also True for NaN
-        raise ModelError(
-            name,
-            f"cannot be merged: the merged model's logits differ from the adapter model's by up to {difference:.3g}.",
-            _UNMERGED,
-        )
-    return model
-
-
-@torch.no_grad()
-def compute_sample_logits(model: "PreTrainedModel | PeftModel") -> torch.Tensor:
-    """Returns the logits of a short sequence with tokens from the full range of the vocabulary, in fp32."""
-    vocab_size = model.get_input_embeddings().weight.shape[0]
-    ids = torch.linspace(0, vocab_size - 1, _PROBE_TOKENS).long()[None]
-    with run_in_fp32(model):
-        logits: torch.Tensor = model(input_ids=ids, use_cache=False).logits
-    return logits.float()
+def load_exact_weights(peft_model: "PeftModel", folder: Path) -> None:
+    """Loads an adapter's weights in fp32. PEFT would round full modules, tokens and biases to the base's dtype."""
+    for name, weight in peft_model.named_parameters():
+        if ".modules_to_save." in name or ".trainable_tokens_" in name or name.endswith(".bias"):
+            weight.data = weight.data.float()
+    peft_model.load_adapter(str(folder), "default", torch_device="cpu")
 
 
 @torch.no_grad()

@@ -13,7 +13,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import find_digest
 from raylm.errors import ConfigError, ModelError, RunDirError
-from raylm.models.export.probe import read_probe
+from raylm.models.export.record import read_record
 from raylm.models.files.folder import derive_model_name
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events, read_start_time
@@ -131,13 +131,13 @@ def find_origin(model: AnyPath, folder: AnyPath) -> tuple[AnyPath, int]:
         ModelError: The model doesn't name its run.
         RunDirError: The run can't be found.
     """
-    probe = read_probe(model)
-    if probe is None or not probe.started:
+    record = read_record(model)
+    if record is None or not record.started:
         raise ModelError(str(model), "doesn't record which run produced it.", "Pass a folder written by `raylm train`.")
-    for run in (model.parent, Path(probe.run), *_find_runs(folder)):
-        if read_start_time(run) == probe.started:
-            return run, probe.step
-    raise RunDirError(probe.run, f"produced {model}, but was moved or deleted.", "Pass the folder with your runs.")
+    for run in (model.parent, Path(record.run), *_find_runs(folder)):
+        if read_start_time(run) == record.started:
+            return run, record.step
+    raise RunDirError(record.run, f"produced {model}, but was moved or deleted.", "Pass the folder with your runs.")
 
 
 def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
@@ -231,8 +231,8 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         events = read_events(local.path)
         state = _describe_state(local.path, events)
     final_model = _find_final_model(events)
-    probe = read_probe(run / "export") if final_model else None
-    metrics = select_latest(series, last_step=probe.step if probe else None)
+    record = read_record(run / "export") if final_model else None
+    metrics = select_latest(series, last_step=record.step if record else None)
     config = _read_settings(run)
     try:
         names = [_name_dataset(source["path"]) for source in config["data"]["train"]]

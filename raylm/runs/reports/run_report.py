@@ -19,7 +19,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.errors import CheckpointError, ConfigError, RunDirError
-from raylm.models.export.probe import read_probe
+from raylm.models.export.record import read_record
 from raylm.pages.render import render, write_report
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
@@ -114,7 +114,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         phases={phase: format_duration(seconds) for phase, seconds in sum_phase_seconds(events, metrics).items()},
         checkpoints=_tabulate_checkpoints(run),
         hosts=read_hosts(run_dir),
-        exported_step=probe.step if (probe := read_probe(run.store / run.export.name)) else None,
+        exported_step=record.step if (record := read_record(run.store / run.export.name)) else None,
     )
 
 

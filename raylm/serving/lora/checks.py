@@ -8,10 +8,9 @@ from itertools import compress
 from typing import Any
 
 from raylm.config.serving import ModelArgs
-from raylm.engines.precision import warn_if_adapter_is_lost
 from raylm.engines.vllm_engine import make_lora_arguments
 from raylm.errors import ConfigError, ModelError, ServingError, StorageError
-from raylm.models.export.probe import digest_probe
+from raylm.models.export.record import identify_export
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import sample_base
 from raylm.models.lora.files import (
@@ -21,8 +20,8 @@ from raylm.models.lora.files import (
     round_up_lora_rank,
 )
 from raylm.runs.resolve import resolve_model
-from raylm.serving.engine_check import describe_template_mismatch
 from raylm.serving.lora.store import AdapterStore
+from raylm.serving.templates import describe_template_mismatch
 from raylm.storage.filesystem import describe_io_error, format_path
 from raylm.storage.remote_path import parse_path, to_location
 
@@ -45,7 +44,7 @@ class ResolvedAdapters:
 
     Attributes:
         settings: The ModelArgs settings that depend on the adapters.
-        accepted: Name -> `digest_probe` of each adapter that can be served, except for runs.
+        accepted: Name -> `identify_export` of each adapter that can be served, except for runs.
     """
 
     settings: dict[str, int | None]
@@ -114,7 +113,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
             results = list(pool.map(get_rank_or_error, names))
             servable = [name for name, result in zip(names, results, strict=True) if isinstance(result, int)]
             list(pool.map(lambda name: store.check_base(name, base), servable))
-            probes = list(pool.map(store.read_probe, names))
+            records = list(pool.map(store.read_record, names))
     except OSError as error:
         remedy = "Use a PEFT adapter folder, or a folder that contains several."
         raise ServingError(where, f"cannot be read: {describe_io_error(error)}.", remedy) from None
@@ -125,16 +124,15 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     if fits_none and any(isinstance(get_rank_or_error(name, None), int) for name in names):
         problem = f"none of them fits {args.model}: {errors[0].where} {errors[0].problem}"
         raise ModelError(where, problem, "Serve the model that they were trained on.")
-    for name, probe in zip(names, probes, strict=True):
-        warn_if_adapter_is_lost(f"adapter {name}", probe, args.dtype)
-        if warning := describe_template_mismatch(args, probe, f"adapter {name}"):
+    for name, record in zip(names, records, strict=True):
+        if warning := describe_template_mismatch(args, record, f"adapter {name}"):
             logger.warning("%s", warning)
     for outcome in errors:
         logger.warning("%s Other adapters are still served.", outcome)
     ranks = [outcome for outcome in (*results, *run_ranks) if isinstance(outcome, int)]
     if runs or not ranks:  # later runs can have higher ranks
         ranks.append(DEFAULT_RANK)
-    accepted = {name: digest_probe(probe) for name, probe in zip(names, probes, strict=True) if name in servable}
+    accepted = {name: identify_export(record) for name, record in zip(names, records, strict=True) if name in servable}
     return ResolvedAdapters({"max_lora_rank": max_rank or round_up_lora_rank(max(ranks))}, accepted)
 
 

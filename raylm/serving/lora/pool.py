@@ -11,7 +11,7 @@ import asyncio
 import logging
 import shutil
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -47,7 +47,7 @@ class AdapterPool:
         base: The model that the engine loaded. Its files may be replaced later.
         linear: See `check_servable`.
         max_rank: See `check_servable`.
-        verify: Called with the name and the LoRARequest of a loaded adapter; raises ModelError to refuse it.
+        on_load: Called with an adapter's name and its copy's folder, just before the engine loads it.
     """
 
     def __init__(
@@ -59,9 +59,9 @@ class AdapterPool:
         base: BaseSample,
         linear: dict[str, Shape] | None,
         max_rank: int,
-        verify: Callable[[str, "LoRARequest"], Awaitable[None]] | None = None,
+        on_load: Callable[[str, Path], None] = lambda name, folder: None,
     ) -> None:
-        self._verify = verify
+        self._on_load = on_load
         self._base = base
         self._store = store
         self._engine = engine
@@ -139,6 +139,7 @@ class AdapterPool:
             finally:
                 if await asyncio.to_thread(self._store.read_version, name) != version:
                     raise ServingError(f"adapter {name}", "its files are being written.", "Try again.")
+            await asyncio.to_thread(self._on_load, name, folder)
             lora_request = await self._add_to_engine(name, version, folder)
         except BaseException:
             shutil.rmtree(folder, ignore_errors=True)
@@ -152,15 +153,11 @@ class AdapterPool:
         lora_request = make_lora_request(f"{name}@{version}", self._next_id, str(folder))
         try:
             await self._engine.add_lora(lora_request)
-            if self._verify:
-                await self._verify(name, lora_request)
         except Exception as error:  # vLLM reports the worker's error as a plain Exception with its text
             if is_engine_dead(error):
                 raise
             with suppress(Exception):  # it may be partly loaded
                 await self._engine.remove_lora(lora_request.lora_int_id)
-            if isinstance(error, ModelError):
-                raise
             problem = (
                 f"vLLM rejected it: {describe_io_error(error).removeprefix('Call to add_lora method failed: ')[:300]}"
             )

@@ -10,7 +10,7 @@ import logging
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,16 +20,16 @@ from raylm.config.serving import ModelArgs
 from raylm.engines.openai_app import ServedModels
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.errors import ModelError, RaylmError, ServingError, StorageError
-from raylm.models.export.probe import Probe, digest_probe
+from raylm.models.export.record import ExportRecord, identify_export, read_record
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import BaseSample, sample_base
 from raylm.models.lora.files import read_linear_shapes
 from raylm.models.template_defaults import read_default_variables
-from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.checks import DEFAULT_RANK, open_adapter_store
 from raylm.serving.lora.generation import AdapterSampling
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
 from raylm.serving.lora.store import AdapterStore
+from raylm.serving.templates import describe_template_mismatch
 from raylm.serving.thinking import add_adapter_variables
 
 if TYPE_CHECKING:
@@ -44,13 +44,18 @@ def _check_planned_adapter(store: AdapterStore, name: str, base: BaseSample, pla
         with suppress(OSError, StorageError):  # the base model is served even if the storage does not respond
             store.check_base(name, base)
     except ModelError as error:
-        if not _is_replaced(name, store.read_probe(name), planned):
+        if not _is_replaced(name, store.read_record(name), planned):
             raise ServingError(base.model, f"the engine did not start: {error}") from None
 
 
-def _is_replaced(name: str, probe: Probe | None, planned: Mapping[str, str]) -> bool:
+def _is_replaced(name: str, record: ExportRecord | None, planned: Mapping[str, str]) -> bool:
     """Returns whether another export has replaced a planned adapter. It must not keep a replica from restarting."""
-    return probe is not None and name in planned and planned[name] != digest_probe(probe)
+    return record is not None and name in planned and planned[name] != identify_export(record)
+
+
+def _warn_about_template(args: ModelArgs, name: str, folder: Path) -> None:
+    if warning := describe_template_mismatch(args, read_record(folder), f"adapter {name}"):
+        logger.warning("%s", warning)
 
 
 async def serve_adapters(
@@ -58,7 +63,6 @@ async def serve_adapters(
     engine: "AsyncLLM",
     args: ModelArgs,
     exit_stack: AsyncExitStack,
-    engine_check: EngineCheck,
     planned: Mapping[str, str],
 ) -> Callable[[dict[str, JsonValue]], Awaitable[None]] | None:
     """Returns a function that loads the adapter named by `model` in a request, or None if no adapters are configured.
@@ -80,14 +84,20 @@ async def serve_adapters(
     linear = await asyncio.to_thread(read_linear_shapes, resolve_model_folder(args.model))
     max_rank = args.max_lora_rank or DEFAULT_RANK
     pool = AdapterPool(
-        store, engine, Path(folder), base=base, linear=linear, max_rank=max_rank, verify=engine_check.check_adapter
+        store,
+        engine,
+        Path(folder),
+        base=base,
+        linear=linear,
+        max_rank=max_rank,
+        on_load=partial(_warn_about_template, args),
     )
     if args.adapter is not None:
         [name] = store.list_names()
         try:
             await pool.get(name)
         except RaylmError as error:
-            if not _is_replaced(name, await asyncio.to_thread(store.read_probe, name), planned):
+            if not _is_replaced(name, await asyncio.to_thread(store.read_record, name), planned):
                 raise ServingError(args.model, f"the engine did not start: {error}") from None
             logger.warning("%s Only the base model is served until the adapter is replaced again.", error)
     return AdapterResolver(models, pool, await asyncio.to_thread(AdapterSampling, args)).resolve

@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 
 from raylm.errors import ModelError, ServingError, StorageError
-from raylm.models.export.probe import PROBE_FILE, Probe, parse_probe
+from raylm.models.export.record import RECORD_FILE, ExportRecord, parse_record
 from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.lora.base_model import BASE_FILE, BaseSample, check_adapter_base
 from raylm.models.lora.files import (
@@ -120,16 +120,16 @@ class AdapterStore:
         """Raises ModelError if an adapter is known to belong on another model."""
         check_adapter_base(self._get_path(name, BASE_FILE).parent, base, f"adapter {name}")
 
-    def read_probe(self, name: str) -> Probe | None:
-        """Returns an adapter's verify.json, or None if it's missing or unreadable."""
+    def read_record(self, name: str) -> ExportRecord | None:
+        """Returns an adapter's record, or None if it's missing or unreadable."""
         try:
-            return parse_probe(self._get_path(name, PROBE_FILE).read_bytes())
+            return parse_record(self._get_path(name, RECORD_FILE).read_bytes())
         except (OSError, StorageError, ModelError):
             return None
 
     def copy(self, name: str, folder: Path) -> None:
         """Copies an adapter's files into a local folder."""
-        for file in (*_FILES, PROBE_FILE, TEMPLATE_FILE, GENERATION_FILE):
+        for file in (*_FILES, RECORD_FILE, TEMPLATE_FILE, GENERATION_FILE):
             source = self._get_path(name, file)
             if file in _FILES or source.is_file():
                 copy_file(source, folder / file)

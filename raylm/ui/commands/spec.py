@@ -13,7 +13,7 @@ from pydantic import AliasPath, BaseModel, Field, ValidationError
 from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import ErrorReport, RunDirError
-from raylm.models.export.probe import read_probe
+from raylm.models.export.record import read_record
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step
 from raylm.runs.resolve import resolve_model
@@ -104,11 +104,11 @@ def read_export_time(run: RunDir) -> float | None:
 
 def describe_export_lag(run: RunDir) -> str:
     """Returns a notice if a run has trained past its exported model, or "" if it hasn't."""
-    probe = read_probe(run.export)
+    record = read_record(run.export)
     last_step = max(map(parse_checkpoint_step, list_checkpoint_folders(run.checkpoints)), default=0)
-    if probe is None or not 0 < probe.step < last_step:
+    if record is None or not 0 < record.step < last_step:
         return ""
-    return f"Chat and Evaluate use the model exported at step {probe.step}. The last checkpoint is step {last_step}."
+    return f"Chat and Evaluate use the model exported at step {record.step}. The last checkpoint is step {last_step}."
 
 
 def _check_links(folder: Path, run: RunDir, name: CommandName) -> None:

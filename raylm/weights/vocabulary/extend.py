@@ -10,7 +10,7 @@ from raylm.config.vocabulary import VocabularyConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError, ModelError
 from raylm.models.export.base_files import report_differences
-from raylm.models.export.probe import read_probe
+from raylm.models.export.record import read_record
 from raylm.models.export.save import check_output_folder, copy_base_files
 from raylm.models.export.shards import iterate_unique_tensors, write_model
 from raylm.models.files.download import fetch_model
@@ -107,7 +107,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
         extension.save(scratch)
         exclude_from_uploads(scratch)
         copy_base_files(model, scratch, tokenizer=None)
-        if probe := read_probe(Path(folder)):
-            probe.keep_origin().write(scratch)
+        if record := read_record(Path(folder)):
+            record.keep_origin().write(scratch)
     report_differences(model, output)
     return VocabularyResult(str(output), num_listed, num_learned, extension.first_id, old_vocab_size, vocab_size)

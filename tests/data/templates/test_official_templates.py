@@ -16,7 +16,7 @@ from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import list_control_tokens
-from raylm.models.export.probe import make_probe_prompts
+from raylm.models.export.save import encode_sample_chat
 from tests.data.support import bot, user
 from tests.data.templates.support import (
     CALL,
@@ -215,9 +215,9 @@ def test_the_table_in_the_docs_is_of_these_templates() -> None:
 
 
 @pytest.mark.parametrize("name", TRL_TEMPLATES)
-def test_an_export_is_verified_on_whole_conversations(name: str) -> None:
+def test_the_sample_chat_is_a_whole_conversation(name: str) -> None:
     tokenizer = build_template_tokenizer(TRL_TEMPLATES[name])
-    text = tokenizer.decode(make_probe_prompts(tokenizer)[0])
+    text = tokenizer.decode(encode_sample_chat(tokenizer))
     assert "What is the capital of France?" in text
     assert "The capital of France is Paris." in text
     assert "'type'" not in text

@@ -8,14 +8,12 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from raylm.config.trainer import LoraConfig, TrainerConfig
+from raylm.config.trainer import TrainerConfig
 from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
 from raylm.models.attention import packed
 from raylm.models.experts.routers import ExpertChoices, find_routers
 from raylm.models.gradient_checkpointing import enable_checkpointing
-from raylm.models.lora.apply import add_lora
-from raylm.models.lora.load import merge_and_verify
 from raylm.objectives.module import LossModule, try_prefix_sharing, verify_model_outputs
 from tests.models.experts.support import SETTINGS
 from tests.support.families import BATCH, CPU, EXPERTS, IDS, build_config, build_random_model
@@ -117,14 +115,6 @@ def test_prompts_are_shared_although_rounding_chooses_the_experts() -> None:
     module = LossModule(model)
     try_prefix_sharing(module)
     assert module.shares_prefixes
-
-
-def test_an_adapter_is_merged_although_rounding_chooses_the_experts() -> None:
-    model = add_lora(_make_scores_close(build_random_model("mixtral", EXPERTS), 1e-7), LoraConfig(), seed=0)
-    for name, parameter in model.named_parameters():
-        if "lora_B" in name:
-            parameter.data.normal_(std=0.1)
-    merge_and_verify(model, "adapter")
 
 
 @pytest.mark.slow

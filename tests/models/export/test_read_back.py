@@ -3,11 +3,9 @@
 import json
 import logging
 import shutil
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from peft import PeftModel
@@ -23,13 +21,11 @@ from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ModelError
 from raylm.inference.generate import check_generation
 from raylm.models.export import read_back, save
-from raylm.models.export.comparison import compare_with_trainer
-from raylm.models.export.probe import digest_probe, read_probe
+from raylm.models.export.weight_change import measure_kept_fraction
 from raylm.models.files.folder import resolve_model_folder
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
-from raylm.serving.verify import find_probes
 from raylm.training import export
 from tests.support.small_updates import GENTLE, LORA, build_bf16_model, load, train_and_export
 from tests.training.support import ONE_PASS, read_checkpoint
@@ -42,7 +38,7 @@ ONE_STEP = "training.max_steps=1"
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build_bf16_model(tmp_path_factory.mktemp("base"))
+    return build_bf16_model(tmp_path_factory.mktemp("base"), hidden_size=256)  # enough weights for a sample
 
 
 @pytest.fixture(scope="module")
@@ -50,18 +46,34 @@ def gentle(base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return train_and_export(base, tmp_path_factory.mktemp("runs") / "gentle", *LORA, ONE_PASS, GENTLE)
 
 
-def read(folder: Path, name: str = "verify.json") -> Any:
+def read(folder: Path, name: str = "raylm_export.json") -> Any:
     return json.loads((folder / name).read_text())
 
 
 @torch.no_grad()
-def log_probs(model: Any, prompts: list[list[int]]) -> np.ndarray:
-    """One prompt at a time, without raylm."""
-    rows = [
-        model.eval()(torch.tensor([ids])).logits[0].float().log_softmax(-1)[range(len(ids) - 1), ids[1:]]
-        for ids in prompts
-    ]
-    return torch.cat(rows).numpy()
+def log_probs(model: Any) -> torch.Tensor:
+    return model.eval()(torch.arange(3, 60)[None]).logits[0].log_softmax(-1)
+
+
+def load_trained(base: Path, run: Path) -> Any:
+    """Returns the trained model without the code that merges and exports it."""
+    if (run / "adapter").is_dir():
+        return with_adapter(base, run)
+    state = read_checkpoint(find_newest_checkpoint(run / "checkpoints") or Path())
+    model = load(base)
+    for name, weight in model.named_parameters():
+        weight.data = state.get(f"optimizer/{name}/ema", state.get(f"model/{name}", weight.data))
+    return model
+
+
+def assert_trained_outputs(base: Path, run: Path) -> None:
+    """The export's log-probabilities are far closer to the trained model's than the base's are."""
+    trained = log_probs(load_trained(base, run))
+    assert log_probs(load(run / "export")).dist(trained) < 0.1 * log_probs(load(base)).dist(trained)
+
+
+def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.message for record in caplog.records if ".export" in record.name and record.levelno > logging.INFO]
 
 
 def share_of(model: Any, trained: Any, base: Any) -> float:
@@ -78,40 +90,7 @@ def test_a_gentle_adapter_is_merged_into_a_type_that_keeps_it(base: Path, gentle
     share = share_of(load(gentle / "export"), with_adapter(base, gentle).merge_and_unload(), load(base))
     assert share > 0.9
     assert read(gentle / "export")["kept_ratio"] == pytest.approx(share, abs=0.03)
-    assert read(gentle / "adapter")["kept_ratio"] == pytest.approx(1, abs=0.001)
-    assert str(gentle.parent.parent) not in (gentle / "export/verify.json").read_text()
-
-
-@pytest.mark.parametrize("folder", ["export", "adapter"])
-def test_the_base_is_rejected_after_a_gentle_lora_run(base: Path, gentle: Path, folder: str) -> None:
-    probe = read_probe(gentle / folder)
-    assert probe is not None
-    trained = load(gentle / "export") if folder == "export" else with_adapter(base, gentle)
-    for model, verdict in ((load(base), "no"), (trained, "yes")):
-        assert compare_with_trainer(probe, list(log_probs(model, probe.prompts)), is_fp32=True).verdict == verdict
-    # The noise of a 16-bit server may hide the difference, but must not certify the base.
-    in_bf16 = log_probs(load(base).bfloat16(), probe.prompts)
-    assert compare_with_trainer(probe, list(in_bf16), is_fp32=False).verdict != "yes"
-
-
-@pytest.mark.parametrize(
-    ("settings", "num_passes"),
-    [((*LORA, ONE_PASS), 4), (FULL, 4), ((*LORA, ONE_PASS, GENTLE), 5)],
-    ids=["lora", "full", "gentle"],
-)
-def test_an_ordinary_export_takes_four_forward_passes(
-    base: Path, tmp_path: Path, settings: tuple[str, ...], num_passes: int
-) -> None:
-    """If bf16 would lose an adapter's change, one more pass finds out whether fp16 keeps it."""
-    run = train_and_export(base, tmp_path, *settings, "export.enabled=false")
-    modules: list[torch.nn.Module] = []
-    with register_module_forward_pre_hook(lambda module, _: modules.append(module)):
-        raylm.export(run)
-    assert sum(isinstance(module, LlamaModel) for module in modules) == num_passes
-    for file in run.glob("*/verify.json"):
-        probe = read(file.parent)
-        assert probe["written"]
-        assert probe["rounding"] > 0
+    assert str(gentle.parent.parent) not in (gentle / "export/raylm_export.json").read_text()
 
 
 @pytest.mark.parametrize(
@@ -122,48 +101,39 @@ def test_an_ordinary_export_takes_four_forward_passes(
         ((*FULL, "optimizer.learning_rate=2e-7"), "fp32", 0),
     ],
 )
-def test_quick_checks_protect_small_updates_and_run_the_model_only_for_fp16(
-    tmp_path: Path, settings: tuple[str, ...], dtype: str, num_passes: int
+def test_small_updates_are_protected_and_the_model_only_runs_for_fp16(
+    base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, settings: tuple[str, ...], dtype: str, num_passes: int
 ) -> None:
-    base = build_bf16_model(tmp_path / "base", hidden_size=256)
-    run = train_and_export(base, tmp_path / "run", *settings)
-    full = read(run / "export")
+    run = train_and_export(base, tmp_path, *settings, "export.enabled=false")
     modules: list[torch.nn.Module] = []
     with register_module_forward_pre_hook(lambda module, _: modules.append(module)):
-        result = raylm.export(run, checks="quick")
+        result = raylm.export(run)
     assert sum(isinstance(module, LlamaModel) for module in modules) == num_passes
     assert result.dtype == dtype
-    assert result.kept_ratio == pytest.approx(full["kept_ratio"], abs=0.05)
-    assert read(run / "export")["encodings"] == full["encodings"]
+    assert list_warnings(caplog) == []
 
 
-def test_a_large_model_has_no_evidence_for_verify_until_the_logged_command_is_run(
-    base: Path, gentle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    run = shutil.copytree(gentle, tmp_path / "run")
-    monkeypatch.setattr(export, "_MAX_FULLY_CHECKED_PARAMETERS", load(base).num_parameters() - 1)
-    step = raylm.export(run).step
-    (warning,) = (record.message for record in caplog.records if record.levelno > logging.INFO)
-    probes = find_probes(run)
-    assert [probe.step for probe in probes if probe.explain_unusable()] == [step] * 2
-    assert digest_probe(probes[0]) != digest_probe(replace(probes[0], step=step + 1))
-    raylm.merge_adapter(run / "adapter", tmp_path / "merged")
-    assert read(tmp_path / "merged")["step"] == step
-    assert main(warning.split("`")[-2].split()[1:]) == 0
-    assert [probe.explain_unusable() for probe in find_probes(run)] == [None, None]
+def test_fp16_is_not_chosen_if_an_activation_would_overflow(base: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(base, tmp_path / "base")
+    model = load(base)
+    model.model.norm.weight.data[0] = 50_000  # the weight itself fits
+    model.bfloat16().save_pretrained(folder)
+    run = train_and_export(folder, tmp_path / "run", *FULL, "optimizer.learning_rate=6e-5")
+    assert read(run / "export", "config.json")["dtype"] == "float32"
+    assert read(run / "export")["dtype_ratios"]["fp16"] == 0
 
 
-def test_quick_checks_read_the_written_files(gentle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_written_files_are_measured(gentle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def write_unmerged(model: Any, tokenizer: Any, folder: Path, weights: Any, **options: Any) -> None:
         save.export_model(load(model.name_or_path), tokenizer, folder, **options)
 
     monkeypatch.setattr(read_back, "export_model", write_unmerged)
-    assert raylm.export(shutil.copytree(gentle, tmp_path / "run"), checks="quick").kept_ratio == 0
+    assert raylm.export(shutil.copytree(gentle, tmp_path / "run")).kept_ratio == 0
 
 
 @pytest.mark.parametrize("damage", ["weights", "scale"])
-def test_an_adapter_whose_files_differ_from_the_trained_one_is_measured(
-    base: Path, gentle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
+def test_an_adapter_whose_files_differ_from_the_trained_one_gets_a_warning(
+    gentle: Path, caplog: pytest.LogCaptureFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:
     def write_half(model: Any, tokenizer: Any, folder: Path, end_tokens: list[str]) -> None:
         save.export_adapter(model, tokenizer, folder, end_tokens)
@@ -177,9 +147,8 @@ def test_an_adapter_whose_files_differ_from_the_trained_one_is_measured(
     run = shutil.copytree(gentle, tmp_path / "run")
     monkeypatch.setattr(export, "export_adapter", write_half)
     raylm.export(run)
-    probe = read(run / "adapter")
-    np.testing.assert_allclose(probe["written"], log_probs(with_adapter(base, run), probe["prompts"]), atol=3e-5)
-    assert probe["kept_ratio"] == pytest.approx(0.5, abs=0.05)
+    (warning,) = list_warnings(caplog)
+    assert warning.startswith(str(run / "adapter"))
 
 
 @pytest.mark.parametrize(("rate", "dtype"), [(1e-2, "bfloat16"), (6e-5, "float16"), (2e-7, "float32")])
@@ -195,45 +164,35 @@ def test_auto_writes_the_smallest_type_that_keeps_the_change(
     assert "of the fine-tuning update" not in caplog.text
 
 
-def test_an_explicit_type_warns_and_the_file_has_trainer_base_and_files(
+def test_an_explicit_type_that_loses_the_update_gets_a_warning(
     base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = train_and_export(base, tmp_path, *LORA, ONE_PASS, GENTLE, "export.dtype=bf16")
-    probe = read(run / "export")
-    models = {"trained": with_adapter(base, run), "base": load(base), "written": load(run / "export")}
-    for key, model in models.items():
-        np.testing.assert_allclose(probe[key], log_probs(model, probe["prompts"]), atol=3e-5)
-    assert probe["kept_ratio"] < 0.5
+    record = read(run / "export")
+    assert record["kept_ratio"] < 0.5
     assert (
-        f"keeps only {100 * probe['kept_ratio']:.0f}% of the fine-tuning update. Set export.dtype=auto" in caplog.text
+        f"keeps only {100 * record['kept_ratio']:.0f}% of the fine-tuning update. Set export.dtype=auto" in caplog.text
     )
-    assert raylm.export(run).kept_ratio == pytest.approx(probe["kept_ratio"])
+    assert raylm.export(run).kept_ratio == pytest.approx(record["kept_ratio"])
     assert raylm.export(run, dtype="auto").kept_ratio > 0.9  # type: ignore[operator]
 
 
 @pytest.mark.parametrize(
     "settings", [(), ("training.ema_decay=0.9",), ("training.method=lisa", "lisa.num_active_layers=1")]
 )
-def test_the_trainers_values_come_from_the_checkpoint(base: Path, tmp_path: Path, settings: tuple[str, ...]) -> None:
-    run = train_and_export(base, tmp_path, *FULL, GENTLE, "export.dtype=bf16", *settings)
-    state = read_checkpoint(find_newest_checkpoint(run / "checkpoints") or Path())
-    model = load(base)
-    for name, weight in model.named_parameters():
-        weight.data = state.get(f"optimizer/{name}/ema", state.get(f"model/{name}", weight.data))
-    probe = read(run / "export")
-    np.testing.assert_allclose(probe["trained"], log_probs(model, probe["prompts"]), atol=3e-5)
-    assert probe["kept_ratio"] < 0.9
+def test_the_export_has_the_checkpoints_outputs(base: Path, tmp_path: Path, settings: tuple[str, ...]) -> None:
+    assert_trained_outputs(base, train_and_export(base, tmp_path, *FULL, *settings))
 
 
 def test_large_changes_of_a_few_rows_do_not_hide_the_loss_of_the_others() -> None:
-    from raylm.models.export.weight_change import measure_weight_fractions
-
-    before = {"rows": torch.ones(100, 8).bfloat16(), "linear": torch.ones(64, 64).bfloat16()}
-    after = {"rows": torch.ones(100, 8), "linear": torch.ones(64, 64) + 1e-3}
-    after["rows"][0] = 9.0
-    versions = [lambda _, weight: weight.bfloat16(), lambda name, weight: before[name] + torch.randn_like(weight) / 1e3]
-    assert max(measure_weight_fractions(before, after.items(), versions) or [1]) < 0.1
-    assert measure_weight_fractions(before, before.items(), versions) is None
+    before = {"rows": torch.ones(800).bfloat16(), "linear": torch.ones(4096).bfloat16()}
+    after = {"rows": torch.ones(800), "linear": torch.ones(4096) + 1e-3}
+    after["rows"][:8] = 9.0
+    rounded = {name: weight.bfloat16() for name, weight in after.items()}
+    noisy = {name: weight + torch.randn(weight.shape) / 1e3 for name, weight in before.items()}
+    assert measure_kept_fraction(before, after, rounded) < 0.1
+    assert measure_kept_fraction(before, after, noisy) < 0.1
+    assert measure_kept_fraction(before, before, rounded) is None
 
 
 def test_a_merge_keeps_the_change_and_knows_its_run(
@@ -252,14 +211,11 @@ def test_a_merge_keeps_the_change_and_knows_its_run(
     assert refused.value.where == str(gentle / "adapter")
 
 
-def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path) -> None:
     result = raylm.export_gguf(gentle, tmp_path / "auto.gguf")
     assert result.type != "bf16"
-    assert result.kept_ratio == pytest.approx(read(gentle / "export")["kept_ratio"], abs=0.05)
     converted = load(Path(resolve_model_folder(result.file)))
     torch.testing.assert_close(converted.state_dict(), load(gentle / "export").state_dict(), rtol=0, atol=0)
-    assert (raylm.export_gguf(gentle, tmp_path / "bf16.gguf", "bf16").kept_ratio or 1) < 0.9
-    assert "Choose a more precise type" in caplog.text
 
 
 def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -273,11 +229,6 @@ def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog:
     assert plan.models[0].args.dtype == "auto"
     assert "casts the weights to bfloat16, which keeps only" in caplog.text
     assert "Set dtype=float32" in caplog.text
-    assert "adapter=" not in caplog.text  # 16 bits would hide its change too
-    lossy = {**read(tmp_path / "adapter"), "dtype_ratios": {"bf16": 0.5}}
-    (tmp_path / "adapter/verify.json").write_text(json.dumps(lossy))
-    plan_server(ServeConfig(model=str(base), adapter=str(tmp_path / "adapter")), gpu)
-    assert "adapter adapter: an engine that computes in bfloat16 keeps only about 50%" in caplog.text
 
 
 def test_a_server_with_another_chat_template_is_announced(
@@ -315,12 +266,6 @@ def test_exports_add_the_system_prompt_and_a_shared_base_warns_that_it_does_not(
     )
     assert check_generation(generation).config.system == "hello world"
 
-    # `raylm verify` still accepts the adapter on its base.
-    _, chat = read(run / "adapter")["encodings"]
-    tokenizer = AutoTokenizer.from_pretrained(base)
-    assert chat["ids"] == tokenizer.apply_chat_template(chat["prompt"], add_generation_prompt=True, return_dict=False)
-    assert read(tmp_path / "merged")["encodings"] == read(run / "export")["encodings"]
-
 
 def test_adapters_of_which_none_fits_the_model_stop_the_server(gentle: Path, tmp_path: Path) -> None:
     other = build_bf16_model(tmp_path, hidden_size=64)
@@ -337,37 +282,13 @@ def test_an_adapter_that_is_refused_is_not_planned(base: Path, gentle: Path, tmp
     assert plan.names == ["m", "m:fits"]
 
 
-def test_verify_sends_no_token_that_the_model_lacks(base: Path, tmp_path: Path) -> None:
-    model = shutil.copytree(base, tmp_path / "base")
-    num_rows = read(base, "config.json")["vocab_size"]
-    tokenizer = AutoTokenizer.from_pretrained(base)
-    tokenizer.add_tokens([f"<extra_{number}>" for number in range(len(tokenizer), num_rows + 1)])
-    tokenizer.save_pretrained(model)
-    run = train_and_export(model, tmp_path / "run", *LORA, ONE_STEP)
-    assert max(read(run / "export")["encodings"][0]["ids"]) == num_rows - 1
-
-
-def test_a_continued_adapter_is_the_start_of_the_training(base: Path, gentle: Path, tmp_path: Path) -> None:
-    run = train_and_export(base, tmp_path, "training.method=lora", f"lora.adapter={gentle / 'adapter'}", ONE_STEP)
-    assert not read(gentle / "export")["start"]
-    for folder in ("adapter", "export"):
-        np.testing.assert_allclose(read(run / folder)["start"], read(gentle / "adapter")["trained"], atol=3e-5)
-        assert read(run / folder)["base"] == read(gentle / folder)["base"]
-
-
-def test_verify_finds_the_adapter_of_a_sweep(gentle: Path, tmp_path: Path) -> None:
-    (tmp_path / "best").symlink_to(gentle)
-    assert len(find_probes(tmp_path)) == 2
-    assert len(find_probes(gentle / "adapter")) == 1
-
-
 def test_fp16_is_not_chosen_for_a_model_that_has_not_run(
     base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any) -> None:
         raise RuntimeError("needs a GPU")
 
-    monkeypatch.setattr(export, "compute_probe_log_probs", fail)
+    monkeypatch.setattr(read_back, "fits_in_fp16", fail)
     train_and_export(base, tmp_path, *FULL, "optimizer.learning_rate=6e-5")
     assert read(tmp_path / "export", "config.json")["dtype"] == "float32"
 
@@ -376,7 +297,6 @@ def test_fp16_is_not_chosen_for_a_vision_tower(vision_model_dir: Path, tmp_path:
     model = shutil.copytree(vision_model_dir, tmp_path / "base")
     AutoModelForImageTextToText.from_pretrained(vision_model_dir, dtype=torch.bfloat16).save_pretrained(model)
     run = train_and_export(model, tmp_path / "run", *FULL, "optimizer.learning_rate=6e-5")
-    assert read(run / "export")["written"]
     assert read(run / "export")["dtype_ratios"]["fp16"] == 0
 
 
@@ -445,14 +365,10 @@ def test_other_architectures_are_read_back(
     torch.manual_seed(0)
     AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained(tmp_path / "base")
     AutoTokenizer.from_pretrained(base).save_pretrained(tmp_path / "base")
-    run = train_and_export(tmp_path / "base", tmp_path / "run", *settings, ONE_PASS, "optimizer.learning_rate=2e-5")
-    assert [
-        record.message
-        for record in caplog.records
-        if record.name.endswith("read_back") and record.levelno > logging.INFO
-    ] == []
-    for file in run.glob("*/verify.json"):
-        probe = read(file.parent)
-        assert probe["kept_ratio"] > 0.9
-        np.testing.assert_allclose(probe["written"], probe["trained"], atol=2e-3)
-    assert kind != "gemma2" or read(run / "export", "config.json")["dtype"] == "float32"
+    run = train_and_export(
+        tmp_path / "base", tmp_path / "run", *settings, ONE_PASS, "optimizer.learning_rate=2e-5", "export.enabled=false"
+    )
+    assert kind != "gemma2" or raylm.export(run).dtype == "fp32"
+    raylm.export(run, dtype="fp32")
+    assert list_warnings(caplog) == []
+    assert_trained_outputs(tmp_path / "base", run)

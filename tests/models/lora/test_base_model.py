@@ -17,14 +17,13 @@ from raylm.config.serving import ServeArgs
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, ServingError
 from raylm.inference.generate import check_generation
-from raylm.models.export.probe import Probe
+from raylm.models.export.record import ExportRecord
 from raylm.models.export.save import export_adapter
 from raylm.models.files.folder import convert_once, read_json
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.base_model import BASE_FILE, check_adapter_base, sample_base
 from raylm.models.lora.load import continue_adapter
 from raylm.models.tokenizer import load_tokenizer
-from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.lora.routes import serve_adapters
 from raylm.weights.merge import run_merge
@@ -95,7 +94,7 @@ def test_a_running_replica_keeps_its_base_but_a_new_one_does_not_start(
     retrain(base)
     asyncio.run(pool.get(adapter.name))
     with pytest.raises(ServingError) as refused:
-        asyncio.run(serve_adapters(None, None, args, AsyncExitStack(), EngineCheck(None, args), planned))
+        asyncio.run(serve_adapters(None, None, args, AsyncExitStack(), planned))
     assert refused.value.where == str(base)
 
 
@@ -103,10 +102,10 @@ def test_a_quantized_base_is_refused_only_if_the_same_run_exported_it(base: Path
     retrain(base)
     config = read_json(base / "config.json") | {"quantization_config": {"quant_method": "compressed-tensors"}}
     (base / "config.json").write_text(json.dumps(config))
-    Probe([], [], [], started=2.0).write(adapter)
-    Probe([], [], [], started=1.0).write(base)
+    ExportRecord(started=2.0).write(adapter)
+    ExportRecord(started=1.0).write(base)
     check(adapter, base)
-    Probe([], [], [], started=2.0).write(base)
+    ExportRecord(started=2.0).write(base)
     with pytest.raises(ModelError) as refused:
         check(adapter, base)
     assert refused.value.where == "here"

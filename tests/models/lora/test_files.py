@@ -11,13 +11,12 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
+import raylm
 from raylm.config.generate import GenerateConfig
 from raylm.config.serving import ServeArgs
-from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.inference.generate import run_generation
 from raylm.models.lora.files import check_adapter_folder
-from raylm.models.lora.load import load_base_with_adapter
 from raylm.serving.lora.checks import resolve_adapters
 from tests.serving.lora.support import build_adapter, edit_config, only_pickle
 from tests.support.families import SMALL
@@ -152,10 +151,10 @@ def test_an_adapter_of_a_smaller_model_is_a_warning(tmp_path: Path, caplog: pyte
     names = [f"model.layers.0.self_attn.{name}" for name in ("q_proj", "v_proj")]
     adapter = build_adapter(tmp_path / "adapter", small, seed=1, target_modules=names)
     check_adapter_folder(str(adapter), str(small))
-    load_base_with_adapter(ModelConfig(path=str(small)), adapter)
+    raylm.merge_adapter(adapter, tmp_path / "small", base=small)
     assert "smaller model" not in caplog.text
     check_adapter_folder(str(adapter), str(large))
-    load_base_with_adapter(ModelConfig(path=str(large)), adapter)
+    raylm.merge_adapter(adapter, tmp_path / "large", base=large)
     assert caplog.text.count("Was it trained on a smaller model?") == 2
 
 

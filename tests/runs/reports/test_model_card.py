@@ -11,7 +11,7 @@ from huggingface_hub import ModelCard
 from raylm.cli.entry import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.models.export.probe import Probe
+from raylm.models.export.record import ExportRecord
 from raylm.models.export.save import export_model
 from raylm.models.files.folder import list_model_files
 from raylm.runs.attempts import Attempt, DatasetRecord
@@ -148,7 +148,7 @@ def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: p
     model.mkdir()
     (run / "config.yaml").touch()
     (run / "events.jsonl").write_text('{"phase": "starting Ray", "time": 17.5}\n')
-    Probe([], [], [], run="/former/place", started=17.5, step=3).write(model)
+    ExportRecord(run="/former/place", started=17.5, step=3).write(model)
     assert main(["runs", str(tmp_path / "runs"), "--of", str(model)]) == 0
     assert capsys.readouterr().out == f"{run}  step 3\n"
     assert main(["runs", str(model), "--of", str(model)]) == 2

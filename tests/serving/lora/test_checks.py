@@ -19,10 +19,9 @@ from raylm.config.serving import ServeArgs
 from raylm.engines.versions import has_vllm_0_36
 from raylm.engines.vllm_engine import CPU_LORA_WORKER_EXTENSION
 from raylm.errors import ConfigError, ModelError, ServingError
-from raylm.models.export.probe import Probe
+from raylm.models.export.record import ExportRecord
 from raylm.models.lora.files import round_up_lora_rank
 from raylm.serving.engine_args import build_vllm_argv
-from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.checks import make_lora_options, resolve_adapters
 from raylm.serving.lora.routes import serve_adapters
 from tests.serving.lora.support import edit_config
@@ -54,19 +53,19 @@ def test_a_later_export_of_the_single_adapter_does_not_prevent_a_restart(
     adapter_root: Path, served_model_dir: Path
 ) -> None:
     folder = adapter_root / "one"
-    Probe([[1, 2]], [-1.0], [-2.0]).write(folder)
+    ExportRecord(step=1).write(folder)
     args = ServeArgs(model=str(served_model_dir), adapter=str(folder))
     planned = resolve_adapters(args).accepted
 
     async def start() -> None:
         models = SimpleNamespace(base_model_paths=[SimpleNamespace(name="m")])
         async with AsyncExitStack() as stack:
-            await serve_adapters(models, None, args, stack, EngineCheck(None, args), planned)
+            await serve_adapters(models, None, args, stack, planned)
 
     edit_config(use_dora=True)(folder)  # refused before it reaches an engine
     with pytest.raises(ServingError, match="did not start"):
         asyncio.run(start())
-    Probe([[1, 2]], [-1.0], [-3.0]).write(folder)
+    ExportRecord(step=2).write(folder)
     asyncio.run(start())
 
 

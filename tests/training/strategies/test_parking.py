@@ -1,6 +1,5 @@
 """Parking LISA's frozen blocks saves memory, and changes no bit of the losses, the checkpoints and the exports."""
 
-import json
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -156,8 +155,6 @@ def test_one_process_trains_resumes_and_exports_as_without_parking(
     assert parked.count_differences(expected) == resumed.count_differences(expected) == 0
     folders = [run.folder / "export" for run in (parked, expected)]
     torch.testing.assert_close(*(load_file(folder / "model.safetensors") for folder in folders), rtol=0, atol=0)
-    probes = [json.loads((folder / "verify.json").read_text()) for folder in folders]
-    assert probes[0]["trained"] == probes[1]["trained"]
     with mock.patch("raylm.training.strategies.parking.Parking._keep"):
         rounded = _train(pool, model, tmp_path / "rounded", (), parks=True)
     assert rounded.count_differences(expected) > 0, "the comparison notices if exact values are lost"

@@ -7,7 +7,7 @@ from fastapi.testclient import TestClient
 
 from raylm.config.ui import UiConfig
 from raylm.errors import ClusterError, RunDirError
-from raylm.models.export.probe import Probe
+from raylm.models.export.record import ExportRecord
 from raylm.runs.run_dir import HELD_OUT_FILE, MARKER, RunDir
 from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.app import create_app
@@ -114,9 +114,9 @@ def test_the_page_says_if_the_export_is_behind(tmp_path: Path) -> None:
     (run.path / "checkpoints" / "step-00000500").mkdir(parents=True)
     client = TestClient(create_app(UiConfig(folder=str(tmp_path))))
     run.export.mkdir(exist_ok=True)
-    Probe([], [], [], step=10).write(run.export)
+    ExportRecord(step=10).write(run.export)
     assert "exported at step 10. The last checkpoint is step 500." in client.get("/views/run?name=a").text
-    Probe([], [], [], step=500).write(run.export)
+    ExportRecord(step=500).write(run.export)
     assert "exported at step" not in client.get("/views/run?name=a").text
 
 

@@ -11,7 +11,7 @@ from starlette.testclient import TestClient
 from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.run import compare_folders
-from raylm.models.export.probe import PROBE_FILE, Probe
+from raylm.models.export.record import RECORD_FILE, ExportRecord
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.storage.locks import lock_file
@@ -90,7 +90,7 @@ def test_a_finished_run_says_where_its_model_is_and_how_to_serve_it(client: Test
 def test_the_list_averages_the_loss_up_to_the_exported_step(client: TestClient, folder: Path) -> None:
     run = write_run(folder / "run", [9, 8, 7, 4, 5, 0])
     (run / "export").mkdir()
-    (run / "export" / PROBE_FILE).write_text(json.dumps(asdict(Probe([], [], [], step=4))))
+    (run / "export" / RECORD_FILE).write_text(json.dumps(asdict(ExportRecord(step=4))))
     EventsWriter(run).write("done", model=str(run / "export"))
     EventsWriter(run).write_message(info="from a later command")
     assert list_runs(client)["run"] == ["done", "loss 5.5", "6"]
@@ -108,7 +108,7 @@ def test_the_list_does_not_give_an_export_the_untrained_loss(
         metrics.write(2, {"train/loss": 8})
         metrics.write(3, {"eval/loss": 1})
     (run / "export").mkdir()
-    (run / "export" / PROBE_FILE).write_text(json.dumps(asdict(Probe([], [], [], step=exported_step))))
+    (run / "export" / RECORD_FILE).write_text(json.dumps(asdict(ExportRecord(step=exported_step))))
     EventsWriter(run).write("done", model=str(run / "export"))
     assert list_runs(client)["run"][1] == result
 
@@ -123,7 +123,7 @@ def test_a_later_message_does_not_hide_a_model_in_a_bucket(client: TestClient, f
 def test_a_damaged_export_does_not_break_the_list(client: TestClient, folder: Path) -> None:
     run = write_run(folder / "run", [3])
     (run / "export").mkdir()
-    (run / "export" / PROBE_FILE).write_text(json.dumps(asdict(Probe([], [], [])) | {"step": "x"}))
+    (run / "export" / RECORD_FILE).write_text(json.dumps(asdict(ExportRecord()) | {"step": "x"}))
     EventsWriter(run).write("done", model=str(run / "export"))
     assert list_runs(client)["run"][1] == "loss 3"
 

@@ -1,0 +1,30 @@
+"""Compares a server's chat template and system prompt with the ones that a model or adapter was trained with."""
+
+from raylm.config.serving import ModelArgs
+from raylm.engines.tool_parsers import find_tokenizer_folder, read_chat_template
+from raylm.models.export.record import ExportRecord, digest_template
+from raylm.models.files.folder import read_config_json, resolve_model_folder
+from raylm.models.template_defaults import find_default_system
+
+
+def describe_template_mismatch(args: ModelArgs, record: ExportRecord | None, where: str) -> str | None:
+    """Returns a warning if the server's chat template differs from the one used to train a model or adapter."""
+    if not (record and (record.template or record.system)):
+        return None
+    folder = resolve_model_folder(args.model)
+    served_template = read_chat_template(args.engine, find_tokenizer_folder(folder, args.engine))
+    if record.template and digest_template(served_template) != record.template:
+        return (
+            f"{where} was trained with a different chat template from the server's, so its prompts may not match. "
+            "Set template to the run's data.template, or engine.chat_template to its exported chat_template.jinja."
+        )
+    served_system = find_default_system(served_template)
+    if served_system and read_config_json(folder).get("model_type") == "gpt_oss":
+        served_system = None  # vLLM renders these chats with the Harmony library, not with the template
+    if served_system == record.system:
+        return None
+    if record.system is None:
+        return f"{where} was trained without the default system prompt that the server's chat template adds."
+    return (
+        f"{where} was trained with a system prompt (data.system) that the server won't add. Send it with each request."
+    )
