@@ -1,6 +1,6 @@
 # /// script
 # requires-python = ">=3.11,<3.14"
-# dependencies = ["llmcompressor==0.15.0", "transformers==5.19.0"]
+# dependencies = ["llmcompressor==0.15.0", "torchvision", "transformers==5.19.0"]
 # ///
 """Quantizes an exported model for vLLM with llm-compressor (docs/exports.md#quantization).
 
@@ -67,6 +67,8 @@ def main(args: argparse.Namespace) -> None:
         oneshot(model, processor=tokenizer, recipe=recipe, dataset=dataset, num_calibration_samples=len(dataset or ()))
         folder = Path(scratch) / "model"
         model.save_pretrained(folder)
+        for file in folder.glob("*.safetensors"):  # they're created private, and a server may run as another user
+            shutil.copymode(folder / "config.json", file)
         copy_other_files(args.model, folder)
         (folder / ".rayignore").write_text("*\n")  # too large for a later job's --working-dir
         folder.rename(args.output)

@@ -21,11 +21,6 @@ Generate = Callable[..., AsyncGenerator["RequestOutput", None]]
 """`AsyncLLM.generate`: called with a prompt, SamplingParams, a request id and options."""
 
 
-def runs_on_cpu(engine: "AsyncLLM") -> bool:
-    """Returns whether the engine uses vLLM's CPU backend. Only its resolved configuration has the device."""
-    return engine.vllm_config.device_config.device_type == "cpu"
-
-
 def get_reasoning_parser(engine: "AsyncLLM") -> str:
     """Returns the reasoning parser that vLLM selected, or an empty string. Only the resolved config has its name."""
     return engine.vllm_config.structured_outputs_config.reasoning_parser

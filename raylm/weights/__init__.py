@@ -1,1 +1,1 @@
-"""Commands that work on model weights: LoRA merging, quantization, GGUF export, Hub uploads and new tokens."""
+"""Commands that work on model weights: LoRA merging, GGUF export, Hub uploads and new tokens."""
