@@ -25,6 +25,7 @@ import torch
 import transformers
 from compressed_tensors.quantization import preset_name_to_scheme
 from datasets import Dataset
+from jinja2 import TemplateError
 from llmcompressor import oneshot
 from llmcompressor.modifiers.gptq import GPTQModifier
 from llmcompressor.modifiers.quantization import QuantizationModifier
@@ -79,7 +80,7 @@ def main(args: argparse.Namespace) -> None:
 
 def read_calibration_data(args: argparse.Namespace, tokenizer: transformers.PreTrainedTokenizerBase) -> Dataset:
     """Returns a random sample of the rows as token IDs, with the chat template and system prompt from training."""
-    remedy = "Write your training data with `raylm data convert SOURCE rows.jsonl`, and pass --data rows.jsonl."
+    remedy = "--data takes JSON Lines with `messages`, `prompt` or `text`, such as `raylm data convert` writes."
     if not (args.data and args.data.is_file()):
         parser.error(f"{args.type} needs a file with calibration data. {remedy}")
     lines = [(number, line) for number, line in enumerate(args.data.read_bytes().splitlines(), 1) if line.strip()]
@@ -89,24 +90,35 @@ def read_calibration_data(args: argparse.Namespace, tokenizer: transformers.PreT
     for number, line in random.Random(0).sample(lines, min(args.max_rows, len(lines))):
         try:
             input_ids = tokenize(json.loads(line), tokenizer)[: args.max_seq_len]
-        except (ValueError, KeyError, TypeError) as error:
+        except (ValueError, KeyError, TypeError, AttributeError, TemplateError) as error:
             parser.error(f"{args.data}: line {number} can't be tokenized: {error!r}. {remedy}")
         rows.append({"input_ids": input_ids, "attention_mask": [1] * len(input_ids)})
     return Dataset.from_list(rows)
 
 
 def tokenize(row: dict[str, Any], tokenizer: transformers.PreTrainedTokenizerBase) -> list[int]:
-    if "messages" in row:
-        variables = row.get("chat_template_kwargs", {})
-        return tokenizer.apply_chat_template(row["messages"], tools=row.get("tools"), return_dict=False, **variables)
-    return tokenizer.encode(row["text"] if "text" in row else row["input"] + row["output"])
+    """Returns the token IDs of a conversation, a text, or a prompt with its chosen answer, if any."""
+    messages = row.get("messages") or to_messages(row, "prompt", "user") + to_messages(row, "chosen", "assistant")
+    if not messages:
+        return tokenizer.encode(row["text"] if "text" in row else row["input"] + row["output"])
+    variables = row.get("chat_template_kwargs", {})
+    return tokenizer.apply_chat_template(messages, tools=row.get("tools"), return_dict=False, **variables)
+
+
+def to_messages(row: dict[str, Any], key: str, role: str) -> list[dict[str, Any]]:
+    value = row.get(key) or []
+    return [{"role": role, "content": value}] if isinstance(value, str) else value
 
 
 def make_recipe(model: transformers.PreTrainedModel, kind: str) -> GPTQModifier | QuantizationModifier:
-    """Quantizes the decoder's linear layers. The output layer and any vision tower keep their precision."""
+    """Quantizes the decoder's linear layers. The output layer, expert routers and any vision tower keep their precision."""
     layers = {name: module for name, module in model.named_modules() if isinstance(module, torch.nn.Linear)}
     in_decoder = set(model.get_decoder().modules())
-    ignore = [name for name, layer in layers.items() if layer not in in_decoder or layer.out_features < MIN_OUTPUTS]
+    ignore = [
+        name
+        for name, layer in layers.items()
+        if layer not in in_decoder or layer.out_features < MIN_OUTPUTS or name.endswith((".gate", ".router"))
+    ]
     widths = [layer.in_features for name, layer in layers.items() if name not in ignore]
     if not widths:
         parser.error(f"{model.name_or_path} has no linear layers to quantize. Serve it as it is.")
@@ -119,10 +131,14 @@ def make_recipe(model: transformers.PreTrainedModel, kind: str) -> GPTQModifier 
 
 def copy_other_files(source: Path, target: Path) -> None:
     """Copies the tokenizer, image processor and license, and the record of the run that trained the model."""
-    for pattern in ("*.json", "*.jinja", "*.model", "*.txt", *LICENSE_FILES):
+    for pattern in ("*.json", "**/*.jinja", "*.model", "*.txt", *LICENSE_FILES):
         for file in source.glob(pattern):
-            if not (file.name.endswith(".index.json") or (target / file.name).exists()):
-                shutil.copyfile(file, target / file.name)
+            copy = target / file.relative_to(source)
+            # Outside the Hub's cache, a link in a cloned model could point to a private file.
+            is_own_file = file.is_file() and (not file.is_symlink() or file.resolve().parent.name == "blobs")
+            if is_own_file and not copy.exists() and not file.name.endswith(".index.json"):
+                copy.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(file, copy)
     if (file := target / RECORD_FILE).is_file():
         record = json.loads(file.read_text())
         file.write_text(json.dumps({**record, "kept_ratio": None, "dtype_ratios": {}}))  # they describe the source

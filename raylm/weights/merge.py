@@ -26,6 +26,7 @@ from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import load_model_config
 from raylm.models.lora.apply import untie_adapted
 from raylm.models.lora.base_model import check_adapter_base, sample_base
+from raylm.models.lora.files import changes_base_weights
 from raylm.models.lora.load import attach_adapter, load_exact_weights, read_peft_config
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_model
@@ -98,6 +99,8 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     output.parent.mkdir(parents=True, exist_ok=True)
     model = load_memory_mapped(base_config, output.parent, scores=is_reward_model)
     base_samples = sample_tensors(model.state_dict().items())
+    if changes_base_weights(getattr(peft_config, "init_lora_weights", None)):
+        model.float()  # PEFT stores the result in the base's dtype
     peft_model = attach_adapter(model, adapter, tokenizer if has_tokenizer else None)
     load_exact_weights(peft_model, adapter)
     untie_adapted(model)

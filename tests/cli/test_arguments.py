@@ -127,9 +127,7 @@ def test_an_empty_setting_is_refused(line: str, where: str) -> None:
     assert load("serve M api_key_file=null").api_key_file is None
 
 
-@pytest.mark.parametrize(
-    "line", ["verify U M --api-key-env ''", "sweep resume=", "report ''", "export R --gguf a --gguf b"]
-)
+@pytest.mark.parametrize("line", ["export R --push ''", "sweep resume=", "report ''", "export R --gguf a --gguf b"])
 def test_an_option_that_would_be_dropped_is_refused(line: str) -> None:
     with pytest.raises(SystemExit) as end:
         parse(shlex.split(line))

@@ -239,6 +239,8 @@ def test_weights_that_are_not_safetensors_and_quantized_bases_are_refused(tmp_pa
 TARGETS = {"target_modules": ["q_proj", "v_proj"]}
 MERGEABLE = {
     "dora": peft.LoraConfig(use_dora=True, **TARGETS),
+    "pissa": peft.LoraConfig(init_lora_weights="pissa", **TARGETS),
+    "saved_embeddings": peft.LoraConfig(**TARGETS),
     "lora_bias": peft.LoraConfig(lora_bias=True, **TARGETS),
     "trained_biases": peft.LoraConfig(bias="all", **TARGETS),
     "tied_embedding": peft.LoraConfig(modules_to_save=["embed_tokens"], **TARGETS),
@@ -259,10 +261,12 @@ def test_other_tools_adapters_merge_into_a_bf16_base_without_rounding(name: str,
         torch.nn.init.normal_(layer.self_attn.v_proj.bias)
     base.bfloat16().save_pretrained(tmp_path / "base")
     live = peft.get_peft_model(load(tmp_path / "base"), MERGEABLE[name])
+    if saves_embeddings := name == "saved_embeddings":
+        live.get_input_embeddings().requires_grad_()
     for parameter in live.parameters():
         if parameter.requires_grad:
             torch.nn.init.normal_(parameter, std=0.2)
-    live.save_pretrained(tmp_path / "adapter")
+    live.save_pretrained(tmp_path / "adapter", save_embedding_layers=saves_embeddings)
     raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out", dtype="fp32")
     torch.testing.assert_close(_logits(load(tmp_path / "out"), 286), _logits(live, 286), rtol=1e-4, atol=1e-4)
 

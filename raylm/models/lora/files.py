@@ -71,6 +71,11 @@ def round_up_lora_rank(rank: int) -> int | None:
     return next((allowed for allowed in SERVABLE_RANKS if allowed >= rank), None)
 
 
+def changes_base_weights(init_lora_weights: object) -> bool:
+    """Returns whether loading an adapter with this initialization rewrites the base model's weights."""
+    return isinstance(init_lora_weights, str) and init_lora_weights.lower() not in _PLAIN_INITS
+
+
 def read_adapter_config(stream: BinaryIO, where: str) -> dict[str, Any]:
     """Reads adapter_config.json from a stream. Raises ModelError if it isn't a JSON object."""
     try:
@@ -342,7 +347,7 @@ def _describe_extra_feature(config: Mapping[str, Any], *, ignored: tuple[str, ..
         return f"is of PEFT type {config.get('peft_type')}"
     if config.get("bias", "none") != "none":
         return f"has biases (bias={config['bias']})"
-    if isinstance(init, str) and init.lower() not in _PLAIN_INITS:
+    if changes_base_weights(init):
         return f"changed the base's weights as well (init_lora_weights={init})"
     return next((text for key, text in _FEATURES.items() if config.get(key) and key not in ignored), "")
 

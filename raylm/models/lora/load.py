@@ -138,8 +138,9 @@ def attach_adapter(model: "PreTrainedModel", folder: Path, tokenizer: "PreTraine
 
 def load_exact_weights(peft_model: "PeftModel", folder: Path) -> None:
     """Loads an adapter's weights in fp32. PEFT would round full modules, tokens and biases to the base's dtype."""
-    for name, weight in peft_model.named_parameters():
-        if ".modules_to_save." in name or ".trainable_tokens_" in name or name.endswith(".bias"):
+    _, saved = read_adapter(folder, str(folder))
+    for name, weight in peft_model.named_parameters(remove_duplicate=False):
+        if name in saved or ".modules_to_save." in name or ".trainable_tokens_" in name:
             weight.data = weight.data.float()
     peft_model.load_adapter(str(folder), "default", torch_device="cpu")
 
