@@ -111,7 +111,7 @@ def to_messages(row: dict[str, Any], key: str, role: str) -> list[dict[str, Any]
 
 
 def make_recipe(model: transformers.PreTrainedModel, kind: str) -> GPTQModifier | QuantizationModifier:
-    """Quantizes the decoder's linear layers. The output layer, expert routers and any vision tower keep their precision."""
+    """Quantizes the decoder's linear layers. The output layer, routers and any vision tower stay as they are."""
     layers = {name: module for name, module in model.named_modules() if isinstance(module, torch.nn.Linear)}
     in_decoder = set(model.get_decoder().modules())
     ignore = [

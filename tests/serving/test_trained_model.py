@@ -11,6 +11,7 @@ import raylm
 from tests.serving.servers import KEY, Running, replica_process, score_server_and_run
 from tests.support.small_updates import LORA, build_bf16_model, train_and_export
 from tests.support.vllm_programs import VllmPrograms
+from tests.support.waiting import wait_until
 
 SETTINGS = (
     *LORA,
@@ -61,6 +62,7 @@ def test_only_the_trained_model_has_the_runs_loss(server: Running, runs: Path, n
 
 def test_a_later_adapter_with_another_template_gets_a_warning(server: Running, runs: Path) -> None:
     shutil.copytree(runs / "template/adapter", runs / "adapters/template")
+    wait_until(lambda: "base:template" in server.get("/v1/models").text, "the adapter is listed")
     for name in ("right", "template"):
         body = {"model": name, "prompt": "a", "max_tokens": 1}
         assert server.get("/v1/completions", "POST", json=body).status_code == 200

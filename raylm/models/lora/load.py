@@ -19,6 +19,7 @@ from raylm.models.files.folder import get_loaded_commit
 from raylm.models.lora.apply import list_embedding_layers
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import CONFIG_FILE, TRAIN_ON_MERGED, read_adapter, warn_about_layers
+from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vocabulary import NEW_TOKENS_KEY, get_new_token_ids
 
 if TYPE_CHECKING:
@@ -160,6 +161,8 @@ def _resize_for_adapter(
     layers = list_embedding_layers(model)
     old_size = model.get_input_embeddings().weight.shape[0]
     saved_sizes = _read_saved_vocab_sizes(model, folder)
+    if tokenizer and len(tokenizer) > old_size and not saved_sizes and _is_base_vocabulary(model, tokenizer):
+        return  # like Gemma 3 1B, the base has a token without an embedding
     new_size = max(saved_sizes.values(), default=max(old_size, len(tokenizer or ())))
     added = set(range(old_size, len(tokenizer) if tokenizer else new_size))
     needed = added - {tokenizer.pad_token_id} if tokenizer and _has_dedicated_pad_token(tokenizer) else added
@@ -177,6 +180,13 @@ def _resize_for_adapter(
                 parameter[old_size:] = parameter[:old_size].mean(0)
     if tokenizer and added:
         setattr(model.config, NEW_TOKENS_KEY, [old_size, len(added)])
+
+
+def _is_base_vocabulary(model: "PreTrainedModel", tokenizer: "PreTrainedTokenizerBase") -> bool:
+    try:
+        return len(tokenizer) == len(load_tokenizer(model.name_or_path, revision=get_loaded_commit(model.config)))
+    except ModelError:
+        return False
 
 
 def _has_dedicated_pad_token(tokenizer: "PreTrainedTokenizerBase") -> bool:
