@@ -51,9 +51,6 @@ class TaskConfig(BaseConfig):
     """Strings that end a completion."""
     rewards: RewardSources = ()
     """Reward functions or reward models that score the completion, instead of `answer`."""
-    code: str = ""
-    """Python program template, where {{ text }} is the generated code. The answer is correct if the program's last line
-    runs without an error, so exiting early fails. Requires `allow_code=true`."""
     num_fewshot: int | None = Field(default=None, ge=0)
     """Number of few-shot examples for an lm-evaluation-harness task. Default: the task's own."""
 
@@ -152,8 +149,6 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     max_model_len: Annotated[int, Field(ge=8)] | None = None
     """Maximum tokens per row. Longer plain text is scored in chunks; other long rows are skipped and counted. Default:
     the model's or server's limit."""
-    allow_code: bool = False
-    """Allow tasks that run generated code, such as `humaneval`."""
     against_api_key_env: str | None = None
     """Environment variable with the API key for `against`. Default: `api_key_env`, if there's only one server."""
     tokenizer: Annotated[Location, Field(min_length=1)] | None = None

@@ -106,7 +106,7 @@ def grade_completion(task: TaskConfig, question: Question, completion: Completio
     matches = [match[0] for match in re.finditer(task.pattern, text)]
     answer = matches[-1] if matches else None
     expected = question.choices[0]
-    if (is_truncated or has_only_thought) and not task.code:
+    if is_truncated or has_only_thought:
         is_correct = False
     elif question.is_correct:
         is_correct = question.is_correct(text)

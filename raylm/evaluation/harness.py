@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.evaluation import HARNESS, TaskConfig
 from raylm.data.sources.resolve import SourceFile, list_files
@@ -21,6 +21,7 @@ from raylm.utils.formatting import format_count
 if TYPE_CHECKING:
     from lm_eval.api.instance import Instance
     from lm_eval.api.task import ConfigurableTask
+    from lm_eval.tasks import TaskManager
 
 _ACCURACIES = re.compile("(.*_)?(acc|acc_norm|accuracy|em|exact_match)")
 
@@ -92,6 +93,9 @@ def _load_harness_tasks(name: str, task: str, folder: str | None) -> list["Confi
         raise ConfigError(
             f"task {name}", "is not an lm-evaluation-harness task.", suggest_name(task, manager.all_tasks)
         )
+    if _runs_code(task, manager):
+        remedy = "Run it with lm-eval in a container (docs/evaluation.md#code-benchmarks)."
+        raise ConfigError(f"task {name}", "runs generated code, which raylm doesn't support.", remedy)
     local_data = Path(folder or "", task).absolute()
     dataset_options: dict[str, str | None] = {}
     if folder and local_data.is_dir():
@@ -107,7 +111,6 @@ def _load_harness_tasks(name: str, task: str, folder: str | None) -> list["Confi
         raise DataError(f"task {name}", f"lm-eval cannot load it: {first_line(error).rstrip('.')}.", remedy) from error
     for member in members:
         reasons = {
-            "it runs generated code": getattr(member, "UNSAFE_CODE", False),
             "it has images or audio": getattr(member, "MULTIMODAL", False),
             f"it has no accuracy, only {', '.join(member.aggregation())}": not _find_accuracy_metric(member),
         }
@@ -115,6 +118,26 @@ def _load_harness_tasks(name: str, task: str, folder: str | None) -> list["Confi
             if applies:
                 raise ConfigError(f"task {name}", f"{member.task_name} is not supported: {reason}.")
     return members
+
+
+def _runs_code(task: str | dict[str, Any], manager: "TaskManager") -> bool:
+    """Returns whether lm-eval marks a task, or any member of a group or tag, as running generated code.
+
+    This reads only the YAML files, because merely loading HumanEval downloads and runs a program.
+
+    Args:
+        task: A name, or a member that a group defines inline.
+    """
+    if isinstance(task, dict):
+        config = task
+        names = [config[key] for key in ("task", "group") if isinstance(config.get(key), str)]
+    elif entry := manager.task_index.get(task):
+        config = entry.cfg or {}
+        names = list(entry.tags) if task in manager.all_tags else []
+    else:
+        return False
+    members = config["task"] if isinstance(config.get("task"), list) else []
+    return bool(config.get("unsafe_code")) or any(_runs_code(member, manager) for member in [*names, *members])
 
 
 def _find_accuracy_metric(task: "ConfigurableTask") -> str | None:

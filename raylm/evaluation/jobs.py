@@ -25,14 +25,7 @@ from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.statistics import METRICS, check_metrics
-from raylm.evaluation.tasks import (
-    DATASET_PROMPT,
-    SourceRow,
-    build_dataset_questions,
-    check_tests_can_fail,
-    load_tasks,
-    read_source_rows,
-)
+from raylm.evaluation.tasks import DATASET_PROMPT, SourceRow, build_dataset_questions, load_tasks, read_source_rows
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_models
 
@@ -103,12 +96,7 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
     """Reads all tasks. Raises RaylmError for unknown tasks, missing files and rows that do not fit."""
     jobs = []
     for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
-        if task.code and not config.allow_code:
-            problem = f"{name} runs model-generated code."
-            raise ConfigError("allow_code", problem, "Set allow_code=true if you trust the model (docs/evaluation.md).")
         task, files, questions = read_task(name, resolve_models(task), config.task_data, config.max_rows)
-        if task.code:
-            check_tests_can_fail(name, questions)
         jobs.append(Job(name, files, questions, task))
     return jobs
 

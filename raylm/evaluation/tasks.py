@@ -8,7 +8,7 @@ import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,6 @@ from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.data.tokenization.prompts import serialize_reward_arguments
 from raylm.engines.generation.protocol import add_system_prompt
 from raylm.errors import ConfigError, DataError, first_line, suggest_name
-from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, execute_program
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.utils.formatting import join_names
 
@@ -35,9 +34,6 @@ logger = logging.getLogger(__name__)
 SHIPPED = Path(__file__).with_name("tasks.yaml")
 DATASET_PROMPT = "a row"
 """Placeholder `prompt` for a task made from `data`, whose rows have their own prompts."""
-_WRONG_CODE = ("None", "    None")
-"""Completions that solve nothing. One of them is valid Python in most places of a program."""
-_NUM_TRIED_PROGRAMS = 3
 
 
 Prompt = str | list[Message]
@@ -222,19 +218,6 @@ def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], lim
     return questions
 
 
-def check_tests_can_fail(name: str, questions: Sequence[Question]) -> None:
-    """Runs a task's first few tests against deliberately wrong code.
-
-    Raises:
-        DataError: They all pass.
-        ConfigError: This system can't run any program.
-    """
-    judges = [question.is_correct for question in questions[:_NUM_TRIED_PROGRAMS] if question.is_correct]
-    if judges and all(any(map(is_correct, _WRONG_CODE)) for is_correct in judges):
-        problem = "its program accepts a wrong answer, because a failing test raises no error."
-        raise DataError(f"task {name}", problem, f"{END_WITH_ASSERTION}.")
-
-
 def build_dataset_questions(
     config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
 ) -> list[Question]:
@@ -294,7 +277,6 @@ class _QuestionRenderer:
         try:
             self._prompt = environment.from_string(task.prompt)
             self._completion = environment.from_string(task.completion)
-            self._program = environment.from_string(task.code) if task.code else None
             self._choices: Callable[..., Any] | None = None
             if task.choices:
                 self._choices = environment.compile_expression(task.choices, undefined_to_none=False)
@@ -315,12 +297,7 @@ class _QuestionRenderer:
             prompt = self._prompt.render(row)
             answer = _format_reference(self._answer(**row)).strip()
             arguments = json.dumps({"prompt": prompt, "columns": row}, ensure_ascii=False)
-            is_correct = None
-            if self._program:
-                for text in _WRONG_CODE:
-                    check_program(self._program.render(row, text=text))
-                is_correct = partial(self._passes_tests, row)
-            return Question(index, (prompt,), (), (answer,), 0, is_correct, arguments)
+            return Question(index, (prompt,), (), (answer,), 0, row=arguments)
         rendered_choices = self._choices(**row)
         if isinstance(rendered_choices, str):
             raise ValueError(f"its choices are not a list: {rendered_choices!r:.80}")
@@ -328,10 +305,6 @@ class _QuestionRenderer:
         prompts = tuple(self._prompt.render(row, choice=choice) for choice in choices)
         completions = tuple(self._completion.render(row, choice=choice) for choice in choices)
         return Question(index, prompts, completions, choices, int(self._answer(**row)))
-
-    def _passes_tests(self, row: dict[str, Any], text: str) -> bool:
-        assert self._program
-        return execute_program(self._program.render(row, text=text))
 
 
 def _format_reference(value: Any) -> str:

@@ -66,13 +66,6 @@ tasks:
     prompt: "Q: {{ question }}\nA:"
     choices: mc1_targets.choices
     answer: mc1_targets.labels.index(1)
-  humaneval:
-    data: {path: "hf://openai/openai_humaneval", split: test}
-    prompt: "{{ prompt }}"
-    code: "{{ prompt }}{{ text }}\n{{ test }}\ncheck({{ entry_point }})"
-    answer: canonical_solution
-    max_tokens: 1024
-    stop: ["\nclass", "\ndef", "\n#", "\nif", "\nprint"]
   gsm8k:
     data: {path: "hf://openai/gsm8k", config: main, split: test}
     prompt: "{{ question }}\nThink step by step, and end with the answer as a number."

@@ -220,3 +220,30 @@ def test_the_number_of_examples_can_be_set_and_missing_data_are_reported(harness
     assert [questions[3].is_correct(text) for text in ("so #### 4", "#### 5")] == [True, False]
     with pytest.raises(DataError, match=r"lm-eval cannot load it: .* add a folder hellaswag"):
         questions_of("lm_eval:hellaswag", tmp_path)
+
+
+@pytest.mark.parametrize("task", ["humaneval", "mbpp_plus", "humaneval_infilling"])
+def test_code_benchmarks_are_refused(harness: Any, tmp_path: Path, task: str) -> None:
+    with pytest.raises(ConfigError, match="code-benchmarks") as error:
+        questions_of(f"lm_eval:{task}", tmp_path)
+    assert error.value.where == f"task lm_eval:{task}"
+
+
+@pytest.mark.parametrize("task", ["my_code", "my_tag", "my_group", "my_nested", "my_inline"])
+def test_a_task_that_runs_code_is_refused_before_its_module_is_imported(
+    harness: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, task: str
+) -> None:
+    unsafe = "unsafe_code: true, process_results: !function grader.grade"
+    files = {
+        "grader.py": "raise SystemExit('imported')",
+        "code.yaml": f"{{task: my_code, tag: my_tag, {unsafe}}}",
+        "group.yaml": "{group: my_group, task: [{task: my_tag}]}",
+        "nested.yaml": "{group: my_nested, task: [{group: inner, task: [{group: my_group}]}]}",
+        "inline.yaml": f"{{group: my_inline, task: [{{task: new, {unsafe}}}]}}",
+    }
+    (tmp_path / "my").mkdir()
+    for name, text in files.items():
+        (tmp_path / "my" / name).write_text(text)
+    monkeypatch.setattr("lm_eval.tasks.__file__", str(tmp_path / "__init__.py"))
+    with pytest.raises(ConfigError, match="code-benchmarks"):
+        questions_of(f"lm_eval:{task}", tmp_path)
