@@ -12,8 +12,7 @@ from raylm.models.load import load_model_config
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import get_optimizer_spec
 from raylm.training.data.workload import Workload
-from raylm.training.planning.fit import Fit, choose_fit
-from raylm.training.planning.gradient_checkpointing import MARGIN
+from raylm.training.planning.fit import MARGIN, Fit, choose_fit
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 
 Settings = dict[str, str]

@@ -4,7 +4,6 @@ It doesn't start Ray or read the weights, and checks the settings, model and fil
 """
 
 from dataclasses import replace
-from functools import partial
 
 import torch
 
@@ -30,10 +29,8 @@ from raylm.training.passes import (
 from raylm.training.planning.advice import advise_settings, list_overrides
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
 from raylm.training.planning.fit import choose_fit
-from raylm.training.planning.footprint import build_meta_module
-from raylm.training.planning.gradient_checkpointing import Setting, advise_checkpointing
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines
-from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
+from raylm.training.planning.memory import estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.plan import Plan
 from raylm.training.resolve import ResolvedRun
 
@@ -100,8 +97,9 @@ def plan_training(
     else:
         duration = Duration.from_throughput(tokens, tokens_per_second)
     shape = workload.describe_pass(config)
-    estimate_memory = partial(
-        estimate_memory_by_strategy,
+    estimates = estimate_memory_by_strategy(
+        module,
+        config,
         tokens=shape.tokens,
         loss_tokens=max(shape.loss_tokens, passes.max_tree_labels),
         seq_len=shape.seq_len,
@@ -110,20 +108,10 @@ def plan_training(
         limit_bytes=limit,
         on_gpu=on_gpu,
     )
-
-    def estimate_with_checkpointing(setting: Setting) -> Memory:
-        variant = config.replace_checkpointing(setting)
-        variant_module, _ = build_meta_module(variant, precision)
-        return estimate_memory(variant_module, variant, alternatives=())[0]
-
     memory = tuple(
-        replace(each, fits=each.fits and fit.engine.compute_worker_peak(each) <= limit)
-        for each in estimate_memory(module, config)
+        replace(each, fits=each.fits and fit.engine.compute_worker_peak(each) <= limit) for each in estimates
     )
     chosen = next(estimate for estimate in memory if estimate.chosen)
-    advice = advise_checkpointing(
-        config, unwrap_model(module.model), chosen, estimate_with_checkpointing, on_gpu=on_gpu, limit_bytes=limit
-    )
     fit = replace(fit, memory=chosen)
     fitting_settings = {} if fit.has_room() else advise_settings(requested, workload, machines)
     return Plan(
@@ -154,7 +142,6 @@ def plan_training(
         flops=flops * tokens,
         duration=duration,
         gradient_checkpointing=config.training.gradient_checkpointing,
-        checkpointing_advice=advice,
         limit_bytes=limit,
         limit_source=_describe_limit(machines, workers, is_given=memory_gib is not None),
         memory=memory,

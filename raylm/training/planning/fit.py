@@ -27,11 +27,12 @@ from raylm.training.data.workload import Workload
 from raylm.training.passes import MAX_QUIET_IDLING, estimate_passes, make_pass_options
 from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
 from raylm.training.planning.footprint import Footprint, load_footprint
-from raylm.training.planning.gradient_checkpointing import MARGIN
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.memory import Memory
 from raylm.utils.dtypes import has_native_bf16
 
+MARGIN = 0.1
+"""Fraction of the memory that should stay free for fragmentation and kernel buffers, which the planner can't count."""
 _WORKER_STEP_TOKENS = 2048
 """With fewer tokens per step, a GPU mostly waits for Python and for the other GPUs."""
 _LARGER_PASSES = (8192, 4096, 2048)

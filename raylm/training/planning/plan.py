@@ -34,7 +34,6 @@ class Plan(ReadableResult):
         flops: Floating-point operations of all matrix products (models/flops.py).
         duration: The time that the training steps take, from `min_s` to `max_s`.
         gradient_checkpointing: Its value, with `auto` resolved.
-        checkpointing_advice: A recommendation for a faster or leaner value, or an empty string.
         limit_bytes: Memory available for tensors on each rank.
         memory: Per-rank memory for each strategy.
         engine: The memory of each vLLM engine that generates rollouts on a GPU.
@@ -75,7 +74,6 @@ class Plan(ReadableResult):
     flops: float
     duration: Duration
     gradient_checkpointing: bool | int | str
-    checkpointing_advice: str
     limit_bytes: int
     limit_source: str
     memory: tuple[Memory, ...]
@@ -159,8 +157,6 @@ def format_plan(plan: Plan) -> list[str]:
         lines.append(f"{plan.strategy} does not fit.")
     if plan.fitting_settings:
         lines.append(f"{'It has more room' if plan.fits else 'It fits'} with {plan.fitting_settings}")
-    if plan.checkpointing_advice:
-        lines.append(plan.checkpointing_advice)
     return lines
 
 

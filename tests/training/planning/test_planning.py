@@ -317,31 +317,23 @@ def test_time_and_room(make_plan: Any) -> None:
 
 
 @pytest.mark.integration
-def test_a_plan_for_gpus_advises_on_checkpointing(
-    plan_three_blocks: Any, large_micro_batch: list[str], tmp_path: Path
+def test_a_plan_for_gpus_has_checkpointing_and_saves_more_by_offloading(
+    plan_three_blocks: Any, large_micro_batch: list[str]
 ) -> None:
     settings = ["cluster.use_gpu=true", *large_micro_batch]
     roomy = plan_three_blocks(*settings, memory_gib=80)
     assert "checkpointing   true" in format_plan(roomy)
-    assert format_plan(roomy)[-1].startswith("training.gradient_checkpointing=false is faster and also fits")
-    assert not plan_three_blocks(*settings, "model.attention=eager", memory_gib=80).checkpointing_advice
-    assert not plan_three_blocks(*settings, "training.strategy=deepspeed", memory_gib=80).checkpointing_advice
-    windowed = build_tiny_model(tmp_path / "windowed", sliding_window=16, max_position_embeddings=512)
-    assert not plan_three_blocks(*settings, f"model.path={windowed}", memory_gib=80).checkpointing_advice
     peak_gib = roomy.chosen.peak / 2**30
-    assert not plan_three_blocks(*settings, memory_gib=1.2 * peak_gib).checkpointing_advice
-    tight = plan_three_blocks(*settings, memory_gib=0.99 * peak_gib)
-    assert tight.checkpointing_advice.startswith("training.gradient_checkpointing=offload would fit")
     assert plan_three_blocks(*settings, "training.gradient_checkpointing=offload", memory_gib=0.99 * peak_gib).fits
 
 
-def test_a_plan_for_cpus_advises_checkpointing_only_if_memory_is_tight(
+def test_a_plan_for_cpus_advises_settings_only_if_memory_is_tight(
     plan_three_blocks: Any, large_micro_batch: list[str]
 ) -> None:
     roomy = plan_three_blocks(*large_micro_batch, memory_gib=80)
-    assert (roomy.gradient_checkpointing, roomy.checkpointing_advice) == (False, "")
+    assert (roomy.gradient_checkpointing, roomy.fitting_settings) == (False, "")
     tight = plan_three_blocks(*large_micro_batch, memory_gib=(PROCESS_BYTES + 0.99 * roomy.chosen.peak) / 2**30)
-    assert tight.checkpointing_advice.startswith("training.gradient_checkpointing=true would fit")
+    assert tight.fitting_settings == "training.micro_batch_tokens=auto"
 
 
 def test_the_tables_of_a_plan_have_at_most_100_characters() -> None:
