@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +16,12 @@ from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
 from raylm.data.schema import load_json
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
-from raylm.data.sources.rows import check_unused_content, iterate_rows, parse_text
+from raylm.data.sources.rows import check_unused_content, iterate_file, parse_text
 from raylm.errors import DataError
 from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
+
+_COLUMN_SYNTAX = "`--columns prompt=NAME response=NAME`, or another format's keys"
 
 
 def convert_dataset(config: DataConfig, target: Path) -> int:
@@ -36,14 +39,15 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
         raise DataError(str(target), "already exists.", "Remove it, or choose another name.")
     if any(source.weight != 1 for source in config.train):
         raise DataError("weight", "has no effect on a conversion.", "Remove it.")
-    files = list_files(config.train, for_training=False)
+    files = [replace(file, column_syntax=_COLUMN_SYNTAX) for file in list_files(config.train, for_training=False)]
     check_unused_content(files, config.role_map)
     log_layouts(files)
+    file_rows = (row for file in files for row in iterate_file(file, config.role_map))
     num_rows = 0
     try:
         with work_folder(target) as work_dir:
             with (work_dir / target.name).open("w", encoding="utf-8", newline="\n") as file:
-                for file_row in iterate_rows(config.train, config.role_map):
+                for file_row in file_rows:
                     if file_row.row is None:
                         raise DataError(file_row.where, file_row.problem)
                     file.write(json.dumps(_to_json_object(file_row.row, file_row.where), ensure_ascii=False) + "\n")

@@ -92,7 +92,11 @@ class PromptParser:
 
     def load(self, text: str) -> dict[str, Any]:
         """Loads a row from JSON and applies `columns`, but no aliases. See `as_row_problem` for errors."""
-        return rename_columns(load_json(text), self.columns)
+        row = load_json(text)
+        try:
+            return rename_columns(row, self.columns)
+        except LayoutProblem as problem:
+            raise add_advice(problem, row, self.file, self.use) from None
 
     def parse(self, row: Mapping[str, Any], declared_format: str = "") -> ParsedRow:
         """Parses a row returned by `load`.

@@ -111,7 +111,7 @@ class RowProblem(Exception):
 
 
 class LayoutProblem(RowProblem):
-    """A row whose columns don't match a format. data/sources/advice.py suggests a `columns` mapping."""
+    """A row whose columns don't match a format. data/sources/advice.py adds how to map them."""
 
 
 class WrongType(RowProblem):

@@ -2,7 +2,6 @@
 
 import csv
 import json
-import re
 from pathlib import Path
 from typing import Any
 
@@ -83,12 +82,16 @@ class _Loaded(TokenizerSource):
         return _Loaded.tokenizer
 
 
-def advice_for(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> str:
-    with pytest.raises(DataError) as caught:
-        train_on(dataset, tokenizer, use)
-    match = re.search(r"write the dataset as `(.*?)`", str(caught.value))
-    assert match, caught.value
-    return match[1]
+def refuse(path: Path, tokenizer: Any, use: PromptUse | None = None) -> str:
+    """Returns the error with which training asks for a file's `columns`."""
+    with pytest.raises(DataError, match=r"columns\.prompt=NAME") as caught:
+        train_on(path, tokenizer, use)
+    assert caught.value.where.startswith(f"{path}: ")
+    return str(caught.value)
+
+
+def map_columns(path: Path, **columns: str) -> str:
+    return json.dumps({"path": str(path), "columns": columns})
 
 
 def texts_of(value: object) -> set[str]:

@@ -187,13 +187,13 @@ def read_row(source: dict[str, Any]) -> Any:
 
 
 @pytest.mark.parametrize("has_system_column", [True, False])
-def test_the_advice_for_a_transcript_gives_a_conversation(tmp_path: Path, has_system_column: bool) -> None:
+def test_a_mapped_transcript_gives_a_conversation(tmp_path: Path, has_system_column: bool) -> None:
     layout = LAYOUTS["glaive"]
     system, transcript = layout.row.values()
-    row = {"system": system, "dialog": transcript} if has_system_column else {"sample": system + transcript}
-    problem = read_row({"path": str(write_rows(tmp_path / "a.jsonl", [row]))}).problem
-    advised = yaml.safe_load(re.findall("`({.*?})`", problem)[0])
-    assert read_row(advised).row.fields == {"messages": layout.messages, "tools": layout.tools}
+    row = {"system": system, "dialog": transcript} if has_system_column else {"dialog": system + transcript}
+    path = write_rows(tmp_path / "a.jsonl", [row])
+    source = {"path": str(path), "columns": {"messages": "dialog"}}
+    assert read_row(source).row.fields == {"messages": layout.messages, "tools": layout.tools}
 
 
 def test_the_advice_to_ignore_a_column_keeps_the_chat_template(tmp_path: Path) -> None:

@@ -69,7 +69,7 @@ _SHORT_METADATA = "source sources title topic topics subject section note notes 
 """Last words in the names of columns that are metadata unless they have a long text."""
 _SENTENCE_WORDS = ("source", "note", "comment")
 """The `_SHORT_METADATA` names for which a sentence is content, such as a text to translate or to classify."""
-HEADING_WORDS = ("title", "subject")
+_HEADING_WORDS = ("title", "subject")
 """The `_SHORT_METADATA` names that count as content when they hold a question."""
 _SIDE_METADATA = "model generator source reward rank logp logps logprob logprobs length len id"
 """Words that make `chosen` and `rejected` after them metadata, as in `model_chosen`."""
@@ -369,7 +369,7 @@ def _is_content_of_metadata(meaning: ColumnName, text: str) -> bool:
 def _is_content_of_short_metadata(meaning: ColumnName, text: str) -> bool:
     if _count_words(text) >= _MIN_LONG_WORDS:
         return True
-    if meaning.stem[-1] in HEADING_WORDS:
+    if meaning.stem[-1] in _HEADING_WORDS:
         return text.rstrip().endswith(_QUESTION_ENDS)
     is_citation = _YEAR.search(text) is not None
     return meaning.stem[-1] in _SENTENCE_WORDS and _is_sentence(text) and not is_citation

@@ -16,7 +16,6 @@ import posixpath
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from difflib import get_close_matches
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -29,7 +28,7 @@ from raylm.errors import ModelError, RaylmError, first_line
 from raylm.storage.files import LFS_POINTER, is_lfs_pointer
 from raylm.storage.filesystem import describe_io_error, format_path, get_object_key, get_scheme, with_key
 from raylm.storage.streams import open_object
-from raylm.utils.formatting import format_count
+from raylm.utils.formatting import format_count, join_names
 
 if TYPE_CHECKING:
     from PIL import Image, ImageFile
@@ -115,11 +114,11 @@ class ImageTokenExpander:
         """Raises RowProblem if the model accepts images and a parsed row contains `<image>` but has no images.
 
         Args:
-            unused_columns: Searched for a likely image column to suggest.
+            unused_columns: Listed in the error, since one of them may hold the images.
         """
         if PLACEHOLDER in str(value) and self._accepts_images:
-            (column,) = get_close_matches("image_path", unused_columns, 1, 0.45) or ["NAME"]
-            remedy = f"If they are in the column {column}, add `images: {column}` to the dataset's `columns`."
+            names = join_names(unused_columns) or "none"
+            remedy = f"If they're in another column, set `columns.images=NAME`. Unused columns: {names}."
             raise RowProblem(f"contains {PLACEHOLDER}, but has no images.", remedy)
 
     def check_ids(self, ids: np.ndarray) -> None:

@@ -4,14 +4,13 @@ Their values are too short to look like content (content.py), so only the other 
 is metadata next to a URL and a title, but it's what the model should learn if the table has nothing else.
 """
 
-import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.formats.content import has_value, is_content, parse_container, read_name
+from raylm.data.formats.content import has_value, is_content, read_name
 from raylm.data.formats.renaming import fold_name
 from raylm.data.schema import parse_if_json
 
@@ -26,7 +25,6 @@ _CORPUS_WORDS = "source meta metadata title url path file filename page license 
 """Last words in the names of columns that text corpora have, and that are never labels."""
 _DATE_OR_URL = re.compile(r"\d+[-./]\d+[-./]\d|\w+://")
 _OPTION_COLUMN = re.compile(r"[A-E]|(?i:(option|opt|op|choice|ending)[ _]?[a-e\d])")
-_OPTION_KEY = re.compile(r"(?:.*answer(?: is|:) )?\(?([a-j]|\d)\)?\.?", re.I | re.S)
 
 
 def find_label_columns(row: Mapping[str, Any], text_column: str) -> list[str]:
@@ -46,20 +44,6 @@ def find_option_columns(names: Iterable[str]) -> list[str]:
     """Returns the columns that each hold one option of a multiple-choice question, such as A to D."""
     options = [name for name in names if _OPTION_COLUMN.fullmatch(name.strip())]
     return options if len(options) > 1 else []
-
-
-def refers_to_unmarked_options(rows: Sequence[Mapping[str, Any]], answer_column: str, column: str) -> bool:
-    """Returns whether the answers are letters or positions, and a column lists the options without them."""
-    rows = [row for row in rows if has_value(row.get(answer_column)) and has_value(row.get(column))]
-    is_named_options = read_name(column).stem[-1] in ("choices", "options")
-    num_unmarked = 0
-    for row in rows:
-        key = _OPTION_KEY.fullmatch(str(row[answer_column]).strip())
-        options = parse_container(row[column])
-        if key and (is_named_options or isinstance(options, list)):
-            text = options if isinstance(options, str) else json.dumps(options)
-            num_unmarked += not re.search(rf'\b{key[1]} ?[".):]', text)
-    return 2 * num_unmarked > len(rows)
 
 
 def _is_label_name(name: str) -> bool:

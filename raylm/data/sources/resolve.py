@@ -45,7 +45,7 @@ class SourceFile:
         format: The dataset's `format` setting.
         columns: Its `columns` setting.
         weight: Its `weight` setting.
-        dataset: All its settings, for advice; None for rows that are not read from a file.
+        column_syntax: The `columns` syntax that errors show, if the objective or command has its own.
         aliases: The columns that `decide_columns` has mapped.
     """
 
@@ -55,7 +55,7 @@ class SourceFile:
     columns: Columns = field(default_factory=dict)
     weight: float = 1.0
     options: ReadOptions = field(default_factory=ReadOptions)
-    dataset: SourceConfig | None = field(default=None, compare=False)
+    column_syntax: str = field(default="", compare=False)
     aliases: Aliases = field(default_factory=dict)
 
     def is_guessed(self, declared_format: str) -> bool:
@@ -65,7 +65,7 @@ class SourceFile:
     def get_row_settings(self) -> dict[str, Any]:
         """Returns the values that determine the rows of the file, for fingerprints."""
         settings = asdict(replace(self, weight=1.0))
-        del settings["dataset"]
+        del settings["column_syntax"]
         return settings
 
 
@@ -95,7 +95,7 @@ def list_files(
         for position, (path, options) in enumerate(parts):
             if position == 0 or get_scheme(path) != HUB_SCHEME:  # the Hub grants access to a whole repository
                 check_readable(path)
-            file = SourceFile(path, number, source.format, source.columns, source.weight, options, source)
+            file = SourceFile(path, number, source.format, source.columns, source.weight, options)
             if _is_sampled(file, position):
                 files.append(decide_columns(file))
             else:

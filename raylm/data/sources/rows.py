@@ -1,7 +1,7 @@
 """Reads dataset rows one by one, without Ray: for previews, conversions, counts and prompts."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
@@ -10,7 +10,7 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
-from raylm.data.sources.advice import add_advice, check_content
+from raylm.data.sources.advice import COLUMN_SYNTAX, add_advice, check_content
 from raylm.data.sources.readers import RawRow, format_position, read_rows
 from raylm.data.sources.resolve import (
     NUM_FIRST_ROWS,
@@ -53,7 +53,7 @@ def iterate_rows(sources: Sequence[SourceConfig], role_map: Mapping[str, str]) -
     """Yields all rows in order, including those with problems. Raises DataError if a file is missing."""
     files = list_files(sources, for_training=False)
     for file in files:
-        yield from _iterate_file(file, role_map)
+        yield from iterate_file(file, role_map)
 
 
 def check_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str]) -> None:
@@ -65,7 +65,7 @@ def check_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str
 def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
     """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
     check_unused_content([file], role_map)
-    return list(islice(_iterate_file(file, role_map), NUM_FIRST_ROWS))
+    return list(islice(iterate_file(file, role_map), NUM_FIRST_ROWS))
 
 
 def read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:
@@ -83,7 +83,8 @@ def read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:
     return rows
 
 
-def _iterate_file(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]:
+def iterate_file(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]:
+    """Yields a file's rows in order, including those with problems."""
     return (parse_raw_row(raw, file, role_map) for raw in read_rows(file.path, file.options))
 
 
@@ -108,9 +109,10 @@ def check_first_rows(
     Raises:
         DataError: The data can't be read or used.
     """
+    files = [replace(file, column_syntax=COLUMN_SYNTAX[objective.spec.row_kind]) for file in files]
     check_unused_content(files, role_map)
     for file in select_first_local_files(files):
-        first = next(_iterate_file(file, role_map), None)
+        first = next(iterate_file(file, role_map), None)
         if first is None:
             continue
         if first.row:

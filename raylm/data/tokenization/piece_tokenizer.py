@@ -11,7 +11,6 @@ from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED
 from raylm.data.cache import compute_key, encode_table
 from raylm.data.formats.content import PromptUse
-from raylm.data.sources.advice import DATASET_ADVICE
 from raylm.data.sources.pieces import parse_part, parse_piece
 from raylm.data.sources.raw_tables import BATCH_ROWS
 from raylm.data.sources.resolve import SourceFile
@@ -23,7 +22,7 @@ from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer,
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-TOKENS_VERSION = 41
+TOKENS_VERSION = 42
 """Part of the cache key. Bump it whenever a change affects a row's tokens or columns."""
 
 
@@ -79,8 +78,7 @@ class PieceTokens:
     Attributes:
         encoded: TOKENS_SCHEMA or PROMPTS_SCHEMA, from `encode_table`.
         is_whole: Whether they cover the whole piece.
-        may_cache: False if they depend on something that can change while the piece stays the same: on image files, or
-            on the path of the dataset, which the advice for a rejected row repeats.
+        may_cache: False if they depend on image files, which can change while the piece stays the same.
     """
 
     part: PiecePart
@@ -129,8 +127,7 @@ class PieceTokenizer:
         if not (needs_whole or is_uncached) and LABELED in pc.unique(table["kind"]).to_pylist():
             return self.tokenize(part, content)  # KTO stores each row with its neighbor's completion
         has_images = self._count_rows_with_images() > count_before
-        has_advice = pc.any(pc.match_substring(table["problem"], DATASET_ADVICE)).as_py()
-        return PieceTokens(part, encode_table(table), is_whole=needs_whole, may_cache=not (has_images or has_advice))
+        return PieceTokens(part, encode_table(table), is_whole=needs_whole, may_cache=not has_images)
 
     def _tokenize_rows(self, rows: pa.Table) -> pa.Table:
         starts = range(0, rows.num_rows, BATCH_ROWS)

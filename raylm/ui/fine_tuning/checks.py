@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from raylm.config.data import SourceConfig
 from raylm.config.train import TrainConfig
 
 if TYPE_CHECKING:
@@ -53,13 +54,15 @@ def _check_cached(config_json: str) -> CheckedRows:
 
         run = config.run.model_copy(update={"output": empty_run_dir})
         resolved = check_planned_run(config.model_copy(update={"run": run}))
-    report = _check_files(resolved, resolved.train_files)
+    report = _check_files(resolved, resolved.train_files, resolved.config.data.train)
     if resolved.eval_files:
-        _check_files(resolved, resolved.eval_files)
+        _check_files(resolved, resolved.eval_files, resolved.config.data.eval)
     return CheckedRows(report, list(preview_rows(resolved.config.data, resolved.tokenizer, count=_NUM_PREVIEW_ROWS)))
 
 
-def _check_files(resolved: "ResolvedRun", files: "Sequence[SourceFile]") -> "DataReport":
+def _check_files(
+    resolved: "ResolvedRun", files: "Sequence[SourceFile]", sources: Sequence[SourceConfig]
+) -> "DataReport":
     """Tokenizes the only file of a dataset, and keeps no tokens."""
     from raylm.data.sources.raw_tables import read_files
     from raylm.data.tokenization.report import make_table
@@ -67,11 +70,10 @@ def _check_files(resolved: "ResolvedRun", files: "Sequence[SourceFile]") -> "Dat
     from raylm.data.tokenization.source import build_row_tokenizer
 
     (file,) = files
-    assert file.dataset is not None
     data = resolved.config.data
     tokenizer = build_row_tokenizer(files, data, resolved.tokenizer)
     heads = [tokenizer.tokenize(raw).select(HEAD_SCHEMA.names) for raw in read_files([0], files, data)]
-    _, report = make_table(heads, files, [file.dataset])
+    _, report = make_table(heads, files, sources)
     report.check(file.path, on_bad_row=data.on_bad_row, max_bad_ratio=data.max_bad_ratio)
     report.check_kind(file.path, resolved.config.objective)
     return report

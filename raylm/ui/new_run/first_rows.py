@@ -1,4 +1,4 @@
-"""Reads an upload's first rows and suggests column roles and an objective."""
+"""Reads an upload's first rows and shows the column roles and objective that training detects."""
 
 import json
 from contextlib import suppress
@@ -15,7 +15,6 @@ from raylm.ui.fine_tuning.request import ColumnKey
 
 if TYPE_CHECKING:
     from raylm.data.formats.parse import ParsedRow
-    from raylm.data.formats.renaming import Columns
     from raylm.data.sources.resolve import SourceFile
 
 _NUM_SHOWN_ROWS = 4
@@ -30,7 +29,7 @@ class UploadColumn:
     """A column of an upload.
 
     Attributes:
-        key: Its suggested key in `columns`, or "".
+        key: Its detected key in `columns`, or "".
         is_listed: Whether `columns` must name it in a list, which allows missing values and converts numbers to text.
         cells: Its values in the first rows, shortened.
     """
@@ -60,7 +59,7 @@ def read_upload_start(path: Path) -> FirstRows:
     Raises:
         DataError: The file has too many columns.
     """
-    from raylm.data.formats.columns import list_columns, suggest_columns
+    from raylm.data.formats.columns import list_columns
     from raylm.data.formats.content import has_value
     from raylm.data.formats.preference_pairs import classify_row
     from raylm.data.schema import parse_if_json
@@ -70,15 +69,14 @@ def read_upload_start(path: Path) -> FirstRows:
     values = (parse_if_json(raw.text) for raw in islice(read_rows(str(path)), NUM_FIRST_ROWS))
     rows = [value for value in values if isinstance(value, dict)]
     names_in_file = list_columns(rows)
-    if len(names_in_file) > _MAX_COLUMNS:  # the time of a suggestion grows with the square of their number
+    if len(names_in_file) > _MAX_COLUMNS:
         problem = f"has {len(names_in_file):,} columns, but the web UI can only show {_MAX_COLUMNS}."
         raise DataError(path.name, problem, "Remove the columns you don't need and upload it again.")
     file = decide_columns(SourceFile(str(path)))
     parsed_rows = _parse_first_rows(file)
-    suggestion = suggest_columns(rows) if rows and not parsed_rows else {}
     roles = {}
     if not parsed_rows:
-        roles = {name: _find_suggested_role(name, suggestion) for name in names_in_file}
+        roles = dict.fromkeys(names_in_file, "")
     elif path.suffix in (".csv", ".tsv", ".xlsx") or (
         file.aliases and all(row.keys() == rows[0].keys() for row in rows)
     ):
@@ -91,9 +89,10 @@ def read_upload_start(path: Path) -> FirstRows:
     for name in names_in_file:
         key = roles.get(name, "")
         cells = [_format_cell(row.get(name, "")) for row in rows[:_NUM_SHOWN_ROWS]]
-        is_listed = isinstance(suggestion.get(key), tuple) or any(name not in row for row in rows)
+        needs_conversion = not parsed_rows and any(_needs_conversion(name, row.get(name)) for row in rows)
+        is_listed = needs_conversion or any(name not in row for row in rows)
         columns.append(UploadColumn(name, key, is_listed, cells))
-    has_pairs = "rejected" in roles.values() or any(classify_row(row) == PAIRS for row in parsed_rows[:1])
+    has_pairs = any(classify_row(row) == PAIRS for row in parsed_rows[:1])
     return FirstRows(columns, is_automatic=not roles, has_pairs=has_pairs)
 
 
@@ -106,10 +105,12 @@ def _parse_first_rows(file: "SourceFile") -> "list[ParsedRow]":
     return []
 
 
-def _find_suggested_role(name: str, suggestion: "Columns") -> str:
-    """Returns a column's role. Without a suggestion, none is preselected, since it would drop the other columns."""
-    keys = [key for key, names in suggestion.items() if name in ([names] if isinstance(names, str) else names)]
-    return next((key for key in [*keys, name] if suggestion and key in get_args(ColumnKey)), "")
+def _needs_conversion(name: str, value: JsonValue) -> bool:
+    """Returns whether a value, such as a number or a list of choices, must become text to be part of a prompt."""
+    from raylm.data.formats.content import is_messages
+    from raylm.data.formats.renaming import COMPLETION_KEYS
+
+    return not isinstance(value, str | None) and not is_messages(value) and name not in COMPLETION_KEYS
 
 
 def _format_cell(value: JsonValue) -> str:

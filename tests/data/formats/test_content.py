@@ -24,9 +24,8 @@ from tests.data.advice_support import (
     SYSTEM,
     THOUGHT,
     Row,
-    advice_for,
     name_of,
-    texts_of,
+    refuse,
     train_on,
     write,
 )
@@ -73,8 +72,6 @@ def test_kwargs_of_a_reward_do_not_hide_a_part_of_the_prompt(column: Row, tokeni
     use = use_of(tmp_path, "every")
     with pytest.raises(DataError, match="name it as an argument"):
         train_on(path, tokenizer, use)
-    (rendered,) = train_on(advice_for(path, tokenizer, use), tokenizer, use)
-    assert texts_of(rendered) == {QUESTION, *texts_of(column)}
 
 
 def test_usual_columns_for_rewards_do_not_stop_a_run(tokenizer: Any, tmp_path: Path) -> None:
@@ -96,6 +93,7 @@ def test_only_an_environment_with_reset_gets_columns(tokenizer: Any, tmp_path: P
     "row",
     [
         {"user": QUESTION, "model": ANSWER, "hint": HINT},
+        {"user": QUESTION, "model": "noon"},
         {"question": QUESTION, "answer_key": ANSWER, "hint": HINT},
         {**PAIR, "patient_info": LONG},
         {**PAIR, "web_page": LONG},
@@ -111,15 +109,7 @@ def test_only_an_environment_with_reset_gets_columns(tokenizer: Any, tmp_path: P
     ids=name_of,
 )
 def test_content_can_have_the_name_of_metadata(row: Row, tokenizer: Any, tmp_path: Path) -> None:
-    (rendered,) = train_on(advice_for(write(tmp_path / "a.jsonl", [row]), tokenizer), tokenizer)
-    prompt, _, answer = rendered.rpartition("<|im_start|>assistant")
-    assert answer.strip() == f"{ANSWER}<|im_end|>"
-    assert [text for text in row.values() if text not in prompt] == [ANSWER]
-
-
-def test_prompts_alone_are_not_suggested_as_plain_text(tokenizer: Any, tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="or convert the rows"):
-        train_on(write(tmp_path / "a.jsonl", [{"user": QUESTION, "model": "noon"}]), tokenizer)
+    refuse(write(tmp_path / "a.jsonl", [row]), tokenizer)
 
 
 @pytest.mark.parametrize(
@@ -142,15 +132,14 @@ def test_metadata_can_have_the_name_of_content(row: Row, tokenizer: Any, tmp_pat
 
 @pytest.mark.parametrize("column", [{"image_path": "a.jpg"}, {"img": "b/a.PNG"}, {"photos": ["a.jpg"]}], ids=name_of)
 def test_images_under_another_name_are_content(column: Row, tokenizer: Any, tmp_path: Path) -> None:
-    advice = advice_for(write(tmp_path / "a.jsonl", [{**PAIR, **column}]), tokenizer)
-    assert advice.endswith(f"response: answer, images: {name_of(column)}}}}}")
+    assert f"the column {name_of(column)}," in refuse(write(tmp_path / "a.jsonl", [{**PAIR, **column}]), tokenizer)
     row = {**PAIR, **column, "image": "a.jpg"}
     assert not find_content(parse_row(row, "auto", {}, {}), row)
 
 
 @pytest.mark.parametrize("column", [{"videos": ["1.mp4"]}, {"audio": {"path": "1.wav"}}], ids=name_of)
 def test_videos_and_audio_stop_a_run(column: Row, tokenizer: Any, tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=f"does not use the column {name_of(column)}, .* or convert the rows"):
+    with pytest.raises(DataError, match=f"does not use the column {name_of(column)},"):
         train_on(write(tmp_path / "a.jsonl", [{**chat(QUESTION, ANSWER), **column}]), tokenizer)
 
 
@@ -162,11 +151,10 @@ def test_a_listed_column_that_no_row_has_is_refused(use: PromptUse | None, token
     assert CONTEXT in train_on(f"{{path: {path}, columns: {{question: [passage, question]}}}}", tokenizer, use)[1]
 
 
-def test_notes_about_a_complete_conversation_stay_out_of_its_prompt(tokenizer: Any, tmp_path: Path) -> None:
+def test_notes_about_a_complete_conversation_stop_a_run(tokenizer: Any, tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [{**chat(QUESTION, ANSWER), "intent": "The user wants to know the time."}])
-    with pytest.raises(DataError, match=r"1 row\)\. If .* set `format: conversation`") as caught:
+    with pytest.raises(DataError, match=r"1 row\)\. .* set `format: conversation`"):
         train_on(path, tokenizer)
-    assert "system" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -176,7 +164,7 @@ def test_notes_about_a_complete_conversation_stay_out_of_its_prompt(tokenizer: A
 )
 def test_completions_with_the_label_0_are_not_trained_as_good(row: Row, tokenizer: Any, tmp_path: Path) -> None:
     for name in ("a.jsonl", "a.csv"):
-        assert "completion: " in advice_for(write(tmp_path / name, [row]), tokenizer)
+        refuse(write(tmp_path / name, [row]), tokenizer)
 
 
 @pytest.mark.parametrize("has_system", ["", "prompt", "answers"])

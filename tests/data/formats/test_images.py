@@ -162,8 +162,8 @@ def test_the_mark_of_an_image_that_is_missing_is_refused(
     data = tmp_path / "rows.jsonl"
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
     problem = (
-        "contains <image>, but has no images. If they are in the column image_path, add `images: image_path` to the "
-        "dataset's `columns`."
+        "contains <image>, but has no images. If they're in another column, set `columns.images=NAME`. "
+        "Unused columns: id, image_id, image_path."
     )
     assert [row["problem"] for row in _table(vision_model_dir, data)] == [problem, problem, problem, ""]
     assert [row["problem"] for row in _table(tiny_model_dir, data)] == [""] * 4

@@ -1,11 +1,11 @@
+import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raylm.data.formats.content import NO_REWARDS
-from raylm.errors import DataError
-from tests.data.advice_support import QUESTION, Row, advice_for, name_of, train_on, write
+from tests.data.advice_support import QUESTION, Row, map_columns, name_of, refuse, train_on, write
 
 OPTIONS = ["lead", "granite", "cork", "gold"]
 
@@ -29,11 +29,13 @@ OPTIONS = ["lead", "granite", "cork", "gold"]
         ({"review": QUESTION, "rating": 5}, "5"),
     ],
 )
-def test_labels_stop_a_run_and_are_trained_with_the_advice(
-    row: Row, label: str, tokenizer: Any, tmp_path: Path
-) -> None:
+def test_labels_stop_a_run_and_are_trained_once_mapped(row: Row, label: str, tokenizer: Any, tmp_path: Path) -> None:
+    prompt = "text" if "text" in row else "review"
+    (response,) = (name for name, value in row.items() if label in (value, json.dumps(value)))
     for name in ("a.jsonl", "a.csv"):
-        (rendered,) = train_on(advice_for(write(tmp_path / name, [row]), tokenizer), tokenizer)
+        path = write(tmp_path / name, [row])
+        refuse(path, tokenizer)
+        (rendered,) = train_on(map_columns(path, prompt=prompt, response=response), tokenizer)
         assert rendered.endswith(f"{row.get('text', QUESTION)}<|im_end|>\n<|im_start|>assistant\n{label}<|im_end|>\n")
 
 
@@ -60,9 +62,8 @@ def test_plain_text_with_metadata_needs_no_setting(metadata: Row, tokenizer: Any
 
 
 @pytest.mark.parametrize("labels", [{"label": 1, "topic": "sea"}, {"label_1": "sea", "label_2": "tide"}], ids=name_of)
-def test_no_mapping_is_suggested_that_drops_a_label(labels: Row, tokenizer: Any, tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="Otherwise, use `columns`"):
-        train_on(write(tmp_path / "a.jsonl", [{"text": QUESTION, **labels}]), tokenizer)
+def test_several_labels_stop_a_run(labels: Row, tokenizer: Any, tmp_path: Path) -> None:
+    refuse(write(tmp_path / "a.jsonl", [{"text": QUESTION, **labels}]), tokenizer)
 
 
 def test_prompts_do_not_need_their_labels(tokenizer: Any, tmp_path: Path) -> None:
@@ -82,16 +83,15 @@ def test_prompts_do_not_need_their_labels(tokenizer: Any, tmp_path: Path) -> Non
     ],
     ids=name_of,
 )
-def test_no_mapping_is_suggested_that_spoils_the_answers(columns: Row, tokenizer: Any, tmp_path: Path) -> None:
+def test_options_and_alternative_answers_stop_a_run(columns: Row, tokenizer: Any, tmp_path: Path) -> None:
     for name in ("a.jsonl", "a.csv"):
-        with pytest.raises(DataError, match="or convert the rows"):
-            train_on(write(tmp_path / name, [{"question": "Which one floats?", **columns}]), tokenizer)
+        refuse(write(tmp_path / name, [{"question": "Which one floats?", **columns}]), tokenizer)
 
 
 @pytest.mark.parametrize(
     ("choices", "answer"), [(OPTIONS, "cork"), (["A. lead", "B. cork"], "B"), ({"A": "lead", "B": "cork"}, "B")]
 )
-def test_options_that_show_the_answer_get_a_mapping(choices: Any, answer: str, tokenizer: Any, tmp_path: Path) -> None:
+def test_options_can_be_joined_to_the_question(choices: Any, answer: str, tokenizer: Any, tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [{"question": "Which one floats?", "choices": choices, "answer": answer}])
-    (rendered,) = train_on(advice_for(path, tokenizer), tokenizer)
+    (rendered,) = train_on(map_columns(path, question="question,choices"), tokenizer)
     assert rendered.count(answer) == 2

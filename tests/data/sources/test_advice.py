@@ -1,7 +1,8 @@
-"""The two rules for all layouts of rows: a guessed format leaves no content unused, and advice loses none."""
+"""A detected format leaves no content unused, and errors show how to map the columns."""
 
 import json
 import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -9,8 +10,10 @@ import pytest
 
 from raylm.cli import main
 from raylm.config.data import SourceConfig
+from raylm.config.load import load_config
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
+from raylm.config.train import TrainConfig
 from raylm.data.formats.content import NO_REWARDS, PromptUse
 from raylm.data.formats.parse import parse_row
 from raylm.data.formats.renaming import Columns
@@ -32,14 +35,14 @@ from tests.data.advice_support import (
     THOUGHT,
     TOOL,
     Row,
-    advice_for,
+    map_columns,
     name_of,
+    refuse,
     texts_of,
     train_on,
     write,
 )
 from tests.data.support import bot, chat, user
-from tests.support.tables import save_object
 
 TOOLS = [{"name": "tide", "description": TOOL}]
 METADATA = {
@@ -121,22 +124,39 @@ PROMPT_LAYOUTS: list[Row] = [
 
 
 @pytest.mark.parametrize("row", LAYOUTS, ids=name_of)
-def test_advice_brings_all_content_and_no_metadata_to_the_model(row: Row, tokenizer: Any, tmp_path: Path) -> None:
+def test_an_unclear_layout_stops_and_shows_its_columns(row: Row, tokenizer: Any, tmp_path: Path) -> None:
     for name in ("a.jsonl", "a.parquet", "a.csv"):
-        if name == "a.csv" and isinstance(row.get("output") or row.get("choices"), list):
-            continue  # in a CSV file, these lists are a text
-        path = write(tmp_path / name, [{**METADATA, **row}])
-        (rendered,) = train_on(advice_for(path, tokenizer), tokenizer)
+        error = refuse(write(tmp_path / name, [{**METADATA, **row}]), tokenizer)
+        assert all(repr(column) in error for column in row if row[column] is not None), name
+
+
+@pytest.mark.parametrize(
+    ("row", "columns"),
+    [
+        ({"a": CONTEXT, "b": QUESTION, "c": THOUGHT, "d": ANSWER}, {"prompt": "a,b", "response": "c,d"}),
+        ({"a": HISTORY, "b": [user(QUESTION), bot(ANSWER)], "c": SYSTEM}, {"messages": "a,b", "system": "c"}),
+        ({"instruction": QUESTION, "output": ANSWER, "a": HISTORY, "b": TOOLS}, {"history": "a", "tools": "b"}),
+        ({"a": [user(QUESTION)], "b": [bot(ANSWER)]}, {"prompt": "a", "completion": "b"}),
+        ({"a": chat(QUESTION), "b": ANSWER, "c": [bot(BAD)]}, {"prompt": "a", "chosen": "b", "rejected": "c"}),
+        ({"x: y, {z}": QUESTION, "#d": ANSWER}, {"prompt": "x: y, {z}", "response": "#d"}),
+    ],
+    ids=name_of,
+)
+def test_a_mapping_brings_all_content_and_no_metadata_to_the_model(
+    row: Row, columns: dict[str, str], tokenizer: Any, tmp_path: Path
+) -> None:
+    for name in ("a.jsonl", "a.parquet", "a.csv"):
+        (rendered,) = train_on(map_columns(write(tmp_path / name, [{**METADATA, **row}]), **columns), tokenizer)
         assert texts_of(rendered) == texts_of(row), name
         assert not any(str(value) in rendered for value in METADATA.values()), name
-        if ANSWER in rendered:
-            assert rendered.index(QUESTION) < rendered.rindex("<|im_start|>assistant", 0, rendered.index(ANSWER))
 
 
-def test_advice_for_a_python_object_is_python_and_does_not_name_its_copy(tokenizer: Any, tmp_path: Path) -> None:
-    copy = str(save_object([{"frage": QUESTION, "antwort": ANSWER}], tmp_path))
-    advice = advice_for({"path": copy, "weight": 2}, tokenizer)
-    assert advice == "{'path': YOUR_DATA, 'weight': 2.0, 'columns': {'prompt': 'frage', 'response': 'antwort'}}"
+def test_a_huge_row_is_shortened_to_one_line(tokenizer: Any, tmp_path: Path) -> None:
+    row = {"frage": QUESTION, "x": "\x1b\n" * 9999, "y": [HISTORY] * 99, **dict.fromkeys(map(str, range(999)), 1)}
+    error = refuse(write(tmp_path / "a.jsonl", [row]), tokenizer)
+    assert QUESTION in error
+    assert error.isprintable()
+    assert len(error) < 1200
 
 
 @pytest.mark.parametrize(
@@ -238,11 +258,10 @@ def test_an_empty_cell_is_reported_with_the_name_of_its_column() -> None:
 
 
 @pytest.mark.parametrize("row", PROMPT_LAYOUTS, ids=name_of)
-def test_advice_for_prompts_keeps_the_solution_out(row: Row, tokenizer: Any, tmp_path: Path) -> None:
+def test_prompts_are_not_asked_for_a_response(row: Row, tokenizer: Any, tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [{**METADATA, **row, "solution": ANSWER, "rubric": THOUGHT}])
     use = PromptUse(frozenset(["rubric"]))
-    (rendered,) = train_on(advice_for(path, tokenizer, use), tokenizer, use)
-    assert texts_of(rendered) == texts_of(row)
+    assert "columns.response" not in refuse(path, tokenizer, use)
 
 
 @pytest.mark.parametrize(
@@ -270,9 +289,8 @@ def test_metadata_and_copies_do_not_stop_a_run(row: Row, tokenizer: Any, tmp_pat
     ],
     ids=name_of,
 )
-def test_advice_keeps_short_parts(row: Row, tokenizer: Any, tmp_path: Path) -> None:
-    (rendered,) = train_on(advice_for(write(tmp_path / "a.jsonl", [row]), tokenizer), tokenizer)
-    assert [value for value in row.values() if str(value) not in rendered] == []
+def test_short_parts_are_not_dropped(row: Row, tokenizer: Any, tmp_path: Path) -> None:
+    refuse(write(tmp_path / "a.jsonl", [row]), tokenizer)
 
 
 def test_a_few_long_values_are_not_content(tokenizer: Any, tmp_path: Path) -> None:
@@ -284,7 +302,7 @@ def test_a_few_long_values_are_not_content(tokenizer: Any, tmp_path: Path) -> No
 
 def test_text_without_spaces_is_content(tokenizer: Any, tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [{"text": "满潮是几点", "回答": "今天的满潮在中午十二点左右"}])
-    assert advice_for(path, tokenizer).endswith("columns: {prompt: text, response: 回答}}")
+    assert "the column 回答" in refuse(path, tokenizer)
 
 
 @pytest.mark.parametrize("setting", ["format: text", "columns: {text: text}"])
@@ -295,21 +313,14 @@ def test_the_user_can_decide_to_ignore_a_column(setting: str, tokenizer: Any, tm
     assert texts_of(train_on(f"{{path: {path}, {setting}}}", tokenizer)) == {QUESTION}
 
 
-@pytest.mark.parametrize("keys", [("question", "answer"), ("query", "reply")])
-def test_advice_is_for_all_rows_and_files_of_a_dataset(keys: tuple[str, str], tokenizer: Any, tmp_path: Path) -> None:
-    """Only a late row of the second file has a context. The other settings of the dataset are kept."""
-    plain = dict(zip(keys, (QUESTION, ANSWER), strict=True))
+def test_the_error_shows_the_row_with_the_unused_content(tokenizer: Any, tmp_path: Path) -> None:
+    plain = {"question": QUESTION, "answer": ANSWER}
     write(tmp_path / "a.jsonl", [plain])
     write(tmp_path / "b.jsonl", [*[plain] * 60, {**plain, "context": CONTEXT}])
-    advice = advice_for(f"{{path: {tmp_path}, weight: 2}}", tokenizer)
-    assert advice.startswith(f"{{path: {tmp_path}, weight: 2.0, columns: ")
-    assert [CONTEXT in rendered for rendered in train_on(advice, tokenizer)] == [False] * 61 + [True]
-
-
-def test_advice_is_valid_for_any_name(tokenizer: Any, tmp_path: Path) -> None:
-    path = write(tmp_path / "my data, 1.csv", [{"x: y, {z}": QUESTION, "#d": ANSWER}])
-    advice = advice_for(json.dumps({"path": str(path)}), tokenizer)
-    assert texts_of(train_on(advice, tokenizer)) == {QUESTION, ANSWER}
+    with pytest.raises(DataError, match=f"b.jsonl: line 61: .*{CONTEXT}"):
+        train_on(tmp_path, tokenizer)
+    dataset = map_columns(tmp_path, prompt="context,question", response="answer")
+    assert [CONTEXT in rendered for rendered in train_on(dataset, tokenizer)] == [False] * 61 + [True]
 
 
 @pytest.mark.parametrize(
@@ -320,9 +331,8 @@ def test_advice_is_valid_for_any_name(tokenizer: Any, tmp_path: Path) -> None:
         [chat(QUESTION, ANSWER), {"query": QUESTION, "reply": ANSWER}],
     ],
 )
-def test_no_columns_are_shown_if_none_fit(rows: list[Row], tokenizer: Any, tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="or convert the rows"):
-        train_on(write(tmp_path / "a.jsonl", rows), tokenizer)
+def test_a_second_answer_or_layout_stops_a_run(rows: list[Row], tokenizer: Any, tmp_path: Path) -> None:
+    refuse(write(tmp_path / "a.jsonl", rows), tokenizer)
 
 
 def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> None:
@@ -343,23 +353,43 @@ def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> No
 
 def test_the_first_rows_stop_a_run_before_it_starts(tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [{"prompt": QUESTION, "response": ANSWER, "rejected_response": BAD}])
-    with pytest.raises(DataError, match="chosen: response, rejected: rejected_response"):
+    with pytest.raises(DataError, match="rejected=NAME"):
         check_first_rows(
             list_files([SourceConfig(path=str(path))]), {}, ObjectiveConfig(name="dpo"), on_bad_row="quarantine"
         )
+
+
+def fill_in_syntax(error: str) -> list[str]:
+    """Returns the first mapping that an error shows, for columns named like `my_prompt`."""
+    syntax = next(part for part in error.split("`") if "=NAME" in part)
+    return re.sub(r"(\w+)=NAME", r"\1=my_\1", syntax).split()
+
+
+@pytest.mark.parametrize("objective", ["sft", "dpo", "kto"])
+def test_the_syntax_fits_the_objective(objective: str, tmp_path: Path) -> None:
+    answers = dict.fromkeys(("my_response", "my_chosen", "my_completion"), ANSWER)
+    path = write(tmp_path / "a.csv", [{"my_prompt": QUESTION, **answers, "my_rejected": BAD, "my_label": True}])
+
+    def check(*settings: str) -> None:
+        config = load_config(TrainConfig, "model", [f"data={path}", f"objective.name={objective}", *settings])
+        check_first_rows(list_files(config.data.train), {}, config.objective, on_bad_row="error")
+
+    with pytest.raises(DataError) as error:
+        check()
+    check(*fill_in_syntax(str(error.value)))
 
 
 @pytest.mark.parametrize("command", ["preview", "stats", "convert"])
 def test_data_commands_stop_and_accept_their_advice(
     command: str, tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    path = write(tmp_path / "a.jsonl", [{"text": QUESTION, "antwort": ANSWER}])
+    path = write(tmp_path / "a.jsonl", [{"text": QUESTION, "my_prompt": HINT, "my_response": ANSWER}])
     argument = str(tmp_path / "b.jsonl") if command == "convert" else f"model={tiny_model_dir}"
     option = [] if command == "convert" else ["--data"]
     assert main(["data", command, *option, str(path), argument]) == 2
-    advice = capsys.readouterr().err.split("`")[1]
+    advice = fill_in_syntax(capsys.readouterr().err)
     assert not (tmp_path / "b.jsonl").exists()
-    assert main(["data", command, *option, advice, argument]) == 0
+    assert main(["data", command, *option, str(path), argument, *advice]) == 0
 
 
 def test_blank_texts_do_not_count_as_bad_rows(tokenizer: Any, tmp_path: Path) -> None:

@@ -1,8 +1,6 @@
 """People's own tables train as they are, or stop with advice that works."""
 
 import json
-import re
-import shlex
 from pathlib import Path
 
 import pytest
@@ -75,6 +73,8 @@ def test_a_clear_table_is_one_turn(header: str, cells: str, tokenizer: Tokenizer
         ("question,context", "q,a"),
         ("question,difficulty", "q,easy"),
         ("source,target,answer_no_hint", "q,a,It is at twelve."),
+        ("task,source,target", "tides,q,a"),
+        ("tone,source,target", "dry,q,a"),
         ("Question,Answer,Context", "q,a,x"),
         ("Prompt,Response,Label", "q,a,false"),
     ],
@@ -89,17 +89,6 @@ def test_an_unclear_table_stops(header: str, cells: str, tokenizer: Tokenizer, t
 def test_a_lone_column_is_text_or_a_prompt(tokenizer: Tokenizer, tmp_path: Path) -> None:
     assert train_on(write_table(tmp_path, "ID,Story", "n,a"), tokenizer)[0] == f"{ANSWER}<|im_end|>"
     assert train_on(write_table(tmp_path, "customer_message", "q"), tokenizer, NO_REWARDS)[0].endswith(PROMPT)
-
-
-@pytest.mark.parametrize("header", ["task,source,target", "Task,Source,Target", "tone,source,target", "Art,Frage,Ziel"])
-def test_the_advice_for_three_columns_uses_all(header: str, tokenizer: Tokenizer, tmp_path: Path) -> None:
-    path = write_table(tmp_path, header, "tides,q,a")
-    with pytest.raises(DataError) as error:
-        train_on(path, tokenizer)
-    (words,) = re.findall(r"`(columns\.[\w.=, ]+)`", str(error.value))
-    (source,) = load_config(TrainConfig, "model", [*shlex.split(words), f"data={path}"]).data.train
-    prompt, _, answer = train_on(source.model_dump_json(), tokenizer)[0].rpartition("assistant\n")
-    assert ("tides" in prompt, QUESTION in prompt, answer) == (True, True, f"{ANSWER}<|im_end|>\n")
 
 
 def test_the_columns_setting_reaches_every_dataset() -> None:

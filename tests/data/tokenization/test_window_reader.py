@@ -115,13 +115,6 @@ def test_another_mix_weight_or_path_tokenizes_nothing_again(tiny_model_dir: Path
     assert _read(dataset) == _read_plainly(dataset)
 
 
-def test_the_advice_for_a_rejected_row_names_the_current_path(tiny_model_dir: Path, tmp_path: Path) -> None:
-    for name in ("old.jsonl", "new.jsonl"):
-        file = write_rows(tmp_path / name, [{"frage": "What is it?", "antwort": "It is this."}])
-        dataset = open_windows(tiny_model_dir, tmp_path, file)
-        assert _read(dataset) == _read_plainly(dataset)
-
-
 def test_equal_pieces_keep_their_own_lines(tiny_model_dir: Path, tmp_path: Path) -> None:
     file = write_rows(tmp_path / "a.jsonl", make_texts([1] * 33))
     dataset = open_windows(tiny_model_dir, tmp_path, file, piece_bytes=275)

@@ -55,5 +55,5 @@ def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> N
         page.locator("[name=model]").select_option("Qwen/Qwen3.5-27B")
         assert page.get_by_label("Hub ID").is_hidden()
     assert request.keys() - changed.keys() == {"lora_rank", "eval_ratio"}
-    assert changed["columns"] == {"system": ["title"], "response": ["body"], "prompt": "reply"}
+    assert changed["columns"] == {"system": "title", "response": "body", "prompt": "reply"}
     assert changed["training_file"] == file_id != changed["validation_file"]

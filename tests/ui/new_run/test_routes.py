@@ -35,7 +35,7 @@ def find_yaml(preview: str) -> str:
     return html.unescape(re.findall(r'<pre class="yaml">(.*?)</pre>', preview, re.DOTALL)[0])
 
 
-def test_columns_and_objective_are_suggested(api: Api) -> None:
+def test_columns_and_objective_are_detected(api: Api) -> None:
     file_id = api.upload(TICKETS, "<i>tickets.csv")
     form = api.http.get("/views/new").text
     assert file_id in form
@@ -58,6 +58,14 @@ def test_a_table_shows_the_roles_of_its_columns(api: Api, header: str, roles: li
     rows = api.http.get(f"/views/new/rows?file={file_id}").text
     assert re.findall(r"<option selected>(\w+)", rows) == roles
     assert "automatic" not in rows
+
+
+def test_the_user_chooses_the_roles_in_an_unclear_file(api: Api) -> None:
+    file_id = api.upload([{"question": "Which one floats?", "choices": ["lead", "cork"], "answer": "cork"}])
+    rows = api.http.get(f"/views/new/rows?file={file_id}").text
+    assert "Choose the role" in rows
+    assert "selected" not in rows
+    assert [menu["data-column"] for menu in Page(rows).find("select") if "data-listed" in menu] == ["choices"]
 
 
 @pytest.mark.parametrize(
