@@ -1,6 +1,6 @@
 """Builds the requests for generative tasks such as GSM8K, and grades the completions.
 
-Completions are graded anew each time, so a changed pattern or metric needs no new ones. Only rewards are cached.
+Completions are graded anew each time, so a changed pattern, metric or reward needs no new ones.
 """
 
 import json
@@ -11,8 +11,6 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from decimal import Decimal, InvalidOperation
 from typing import TYPE_CHECKING
-
-from pydantic import TypeAdapter
 
 from raylm.cluster.connection import require_ray
 from raylm.cluster.placement import find_shortage, list_nodes, raise_or_wait
@@ -33,7 +31,6 @@ from raylm.evaluation.jobs import Job
 from raylm.evaluation.results import RowResult
 from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages
 from raylm.rollouts.scores import Status, find_most_common_problem
-from raylm.runs.fingerprint import digest_rewards
 from raylm.storage.absolute_paths import make_path_absolute
 
 if TYPE_CHECKING:
@@ -156,31 +153,26 @@ def _apply_stop_strings(completion: Completion, stop: Sequence[str]) -> Completi
 def _score_with_rewards(
     config: EvaluateConfig, model: InferenceConfig, task: TaskConfig, answered: Sequence[tuple[Question, Completion]]
 ) -> dict[int, "CombinedScore"]:
-    """Returns each row's reward. A failed one isn't cached, so the next evaluation tries it again."""
+    """Returns each row's reward. Rewards aren't cached, because they can depend on anything, such as a server."""
     from raylm.rollouts.groups import RolloutGroup
-    from raylm.rollouts.rewards import CombinedRewards, CombinedScore
+    from raylm.rollouts.rewards import CombinedRewards
 
     groups = {}
     for question, completion in answered:
         ids = None if config.has_server else [list(completion.token_ids or ())]  # both models get the same arguments
         groups[question.id] = RolloutGroup(question.row, [completion.parsed.text], ids)
     markers = _load_reasoning_markers(model)
-    key = (groups, markers, task.rewards, digest_rewards(task.rewards, "all"))
-    cache = CacheEntry(config.output, TypeAdapter(CombinedScore), *key)
-    scores = dict(cache.rows)
-    if missing := [row for row in groups if row not in scores]:
-        require_ray()
-        rollout = map_marked(RolloutConfig(rewards=task.rewards).inherit_nodes(config), Mark.PATH, make_path_absolute)
-        nodes = list_nodes()
-        raise_or_wait(find_shortage([source.make_demand("rewards") for source in rollout.rewards], nodes), nodes)
-        with closing(CombinedRewards(rollout, markers)) as rewards:
-            ratings = rewards.score([groups[row] for row in missing])
-        scores |= {row: rating for row, (rating,) in zip(missing, ratings, strict=True)}
+    require_ray()
+    rollout = map_marked(RolloutConfig(rewards=task.rewards).inherit_nodes(config), Mark.PATH, make_path_absolute)
+    nodes = list_nodes()
+    raise_or_wait(find_shortage([source.make_demand("rewards") for source in rollout.rewards], nodes), nodes)
+    with closing(CombinedRewards(rollout, markers)) as rewards:
+        ratings = rewards.score(list(groups.values()))
+    scores = {row: rating for row, (rating,) in zip(groups, ratings, strict=True)}
     totals = [rating.score for rating in scores.values()]
     if all(score.status != Status.SCORED for score in totals):
         problem = f"no completion has a reward. {find_most_common_problem(totals)}."
         raise ConfigError("rewards", problem, "Fix this, and run the same command again.")
-    cache.add({row: scores[row] for row in missing if not scores[row].score.is_error})
     return scores
 
 

@@ -185,16 +185,12 @@ def _fingerprint_code(names: Sequence[str]) -> str:
     return digest.hexdigest()[:16]
 
 
-def digest_rewards(sources: Sequence[RewardConfig], weights: Literal["all", "sample"] = "sample") -> str:
-    """Returns a digest of the reward functions' code and the reward models' content.
-
-    Args:
-        weights: Whether to hash each model's weights in full or only one row per tensor (see `Model`).
-    """
+def digest_rewards(sources: Sequence[RewardConfig]) -> str:
+    """Returns a digest of the reward functions' code and the reward models' content."""
     functions = [source.path for source in sources if source.is_function]
     code = fingerprint_content(Code(functions)) if functions else ""
     models = [
-        fingerprint_content(Model(source.path, source.revision, weights))
+        fingerprint_content(Model(source.path, source.revision, "sample"))
         for source in sources
         if not source.is_function
     ]

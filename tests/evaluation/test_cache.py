@@ -116,3 +116,24 @@ def test_concurrent_writers_share_an_entry_and_a_cut_line_is_a_miss(tmp_path: Pa
     second.add({2: "c"})
     file.write_bytes(file.read_bytes()[:-3])
     assert CacheEntry(str(tmp_path), TypeAdapter(str), "key").rows == {0: "a", 2: "c"}
+
+
+@pytest.mark.usefixtures("ray_cluster")
+def test_cached_completions_get_new_rewards(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The reward depends on a file, so no fingerprint of its code would show the change."""
+    starts = Mock(wraps=measure.open_engine)
+    monkeypatch.setattr(measure, "open_engine", starts)
+    verdict = tmp_path / "verdict"
+    settings = {
+        "data": write_rows(tmp_path / "rows.jsonl", ROWS),
+        "rewards": lambda completions: [float(verdict.read_text())],
+        "max_tokens": 2,
+        "sample_completions": 0,
+    }
+    for reward in (1, 2):
+        verdict.write_text(str(reward))
+        result = raylm.evaluate(tiny_model_dir, output=tmp_path / "evals", **settings)
+        assert [score.value for score in result.results[0].scores.values()] == [reward]
+    assert starts.call_count == 1

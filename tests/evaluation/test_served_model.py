@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -13,10 +12,7 @@ import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
 from raylm.evaluation.cache import CacheEntry
-from raylm.rollouts.rewards import CombinedScore
-from raylm.rollouts.scores import Score, Status
 from tests.support.http_server import serve_http
-from tests.support.tiny_model import build_tiny_model
 
 SCORE = "def short(prompts, completions, limit):\n    return [float(len(c) <= n) for c, n in zip(completions, limit)]\n"
 
@@ -228,33 +224,6 @@ def test_an_interrupted_evaluation_of_a_server_resumes_only_on_request(
     monkeypatch.setattr(Server, "message", {"content": "5"})
     assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == accuracy
     assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == 0, "finished results are not reused"
-
-
-@pytest.mark.parametrize("source", ["{folder}/outer_reward.py:short", "outer_reward:short", "{folder}/model"])
-def test_results_of_a_changed_reward_are_not_reused(
-    url: str, settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str, ray_cluster: Any
-) -> None:
-    """The change is in a file that the function's file imports, or in the folder of a reward model."""
-    score = CombinedScore(Score(Status.SCORED, 1.0), [1.0])
-    rewards = Mock(return_value=Mock(score=lambda groups: [[score]] * len(groups)))
-    monkeypatch.setattr("raylm.rollouts.rewards.CombinedRewards", rewards)
-    monkeypatch.syspath_prepend(tmp_path)
-    (tmp_path / "outer_reward.py").write_text("from inner_reward import short\n")
-    (tmp_path / "inner_reward.py").write_text(SCORE)
-    config_file = build_tiny_model(tmp_path / "model") / "config.json"
-    config = json.loads(config_file.read_text()) | {
-        "architectures": ["LlamaForSequenceClassification"],
-        "num_labels": 1,
-    }
-    config_file.write_text(json.dumps(config))
-    settings |= {"model": f"{url}#echo", "rewards": source.format(folder=tmp_path)}
-    for _ in range(2):
-        raylm.evaluate(settings)
-    assert rewards.call_count == 1
-    (tmp_path / "inner_reward.py").write_text(SCORE.replace("<=", ">"))
-    config_file.write_text(json.dumps(config | {"rms_norm_eps": 0.1}))
-    raylm.evaluate(settings)
-    assert rewards.call_count == 2
 
 
 def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any], tmp_path: Path) -> None:
