@@ -1,32 +1,37 @@
-"""Fingerprints a user's function, class or callable, even if it has no source file, as in a notebook.
+"""Fingerprints a user's function, class or callable, so that a resumed run notices when it has changed.
 
-The fingerprint covers the bytecode of the user's functions and every value they can reach: defaults, closures, globals
-and attributes. Installed packages count only by name. A pickle wouldn't work, because it contains file names, line
-numbers, random class ids and sets whose order varies by process. The drawback of using bytecode is that fingerprints
-differ between Python minor versions.
+An object counts by its name, its source and the plain values that it captures in defaults, closures, globals and
+attributes. The user's helper functions and classes count the same way. Installed code counts only by name, and changes
+inside a library's objects, such as tensors, go unnoticed. A pickle wouldn't work, because it contains file names, line
+numbers, random class ids and sets whose order varies by process.
 """
 
-import copyreg
+import ast
 import dis
 import hashlib
-import inspect
+import linecache
+import re
 import sys
-from bisect import bisect_left
+from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import suppress
-from types import CodeType, FunctionType, MappingProxyType, ModuleType, NoneType
+from dataclasses import is_dataclass
+from datetime import date, timedelta
+from enum import Enum
+from functools import partial
+from numbers import Number
+from pathlib import PurePath
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, NoneType, SimpleNamespace
 from typing import Any
 
 from raylm.user_code.code_files import find_code_files, is_user_file
 
-_IGNORED_INSTRUCTIONS = ("NOP", "EXTENDED_ARG", "PUSH_NULL")
-"""They depend on line breaks, and on whether a module is imported in the cell that calls it. So does LOAD_METHOD."""
-_CALL_FLAGS = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+_SCALARS = (NoneType, Number, str, bytes, range, Enum, PurePath, date, timedelta)
 
 
 def fingerprint_object(value: object) -> str:
     """Returns a 12-digit hex hash of the code and values, independent of process, file and line."""
-    return _hash(_Describer().describe(value).encode())[:12]
+    return _describe(value, {})[:12]
 
 
 def is_installed(value: object) -> bool:
@@ -52,73 +57,52 @@ def _is_installed_module(module: ModuleType) -> bool:
     return not is_user_file(file) if file else module.__name__ in sys.builtin_module_names
 
 
-def _hash(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()
+def _describe(value: object, seen: dict[int, tuple[object, str]]) -> str:
+    """Returns a value's digest. `seen` ends cycles, and keeps temporary values alive so that no id is reused."""
+    if isinstance(value, _SCALARS):
+        return hashlib.sha256(ascii(value).encode()).hexdigest()
+    if id(value) not in seen:
+        seen[id(value)] = (value, "cycle")
+        parts = [_describe(part, seen) for part in _list_parts(value)]
+        if isinstance(value, set | frozenset):
+            parts.sort()
+        seen[id(value)] = (value, _describe(" ".join(parts), seen))
+    return seen[id(value)][1]
 
 
-class _Describer:
-    """Turns values into short texts that are equal if the values are."""
-
-    def __init__(self) -> None:
-        self._texts: dict[int, str] = {}
-        self._values: list[object] = []
-        """Keeps temporary values alive, so that no other one gets their id."""
-
-    def describe(self, value: object) -> str:
-        if type(value) in (NoneType, bool, int, float, complex, str):
-            return ascii(value)
-        if isinstance(value, bytes | bytearray):
-            return _hash(bytes(value))
-        if id(value) not in self._texts:
-            self._values.append(value)
-            self._texts[id(value)] = f"cycle through {getattr(value, '__name__', '') if callable(value) else ''}"
-            parts = [type(value).__name__, *map(self.describe, self._list_parts(value))]
-            self._texts[id(value)] = _hash(" ".join(parts).encode())
-        return self._texts[id(value)]
-
-    def _list_parts(self, value: Any) -> list[object]:
-        """Returns the values that determine a value."""
-        if type(value) in (list, tuple):
-            return list(value)
-        if type(value) in (dict, MappingProxyType):
-            return [part for item in value.items() for part in item]
-        if type(value) in (set, frozenset):
-            return [*sorted(map(self.describe, value))]
-        if isinstance(value, ModuleType):
+def _list_parts(value: Any) -> list[object]:
+    """Returns the values that identify a value."""
+    if callable(value) and is_installed(value):
+        return [getattr(value, "__module__", None), getattr(value, "__qualname__", None) or value.__name__]
+    match value:
+        case list() | tuple() | set() | frozenset():
+            return [type(value), *value]
+        case dict():
+            return [type(value), *value.keys(), *value.values()]
+        case re.Pattern():
+            return [value.pattern, value.flags]
+        case ModuleType():
             return [value.__name__, *([] if _is_installed_module(value) else _read_module(value.__name__))]
-        if isinstance(value, CodeType):
-            return _list_code_parts(value)
-        if callable(value) and is_installed(value):
-            return [getattr(value, "__module__", None), getattr(value, "__qualname__", None) or value.__name__]
-        if isinstance(value, FunctionType):
+        case FunctionType():
             return _list_function_parts(value)
-        if isinstance(value, type):
+        case CodeType():  # all there is to go by if the source is missing, or was edited after the import
+            return [value.co_names, value.co_consts]
+        case partial():
+            return [value.func, value.args, value.keywords]
+        case MethodType() | BuiltinMethodType():
+            return [getattr(value, "__func__", value.__name__), value.__self__]
+        case staticmethod() | classmethod():
+            return [value.__func__]
+        case property():
+            return [value.fget, value.fset]
+        case type():
             return _list_class_parts(value)
-        return _list_instance_parts(value)
+    return [type(value), _select_attributes(value)]
 
 
 def _read_module(name: str) -> list[bytes]:
     """Returns the content of a module of the user, and of the user's modules that it imports."""
     return [file.read_bytes() for file in find_code_files(name)]
-
-
-def _list_code_parts(code: CodeType) -> list[object]:
-    """Returns the signature and the instructions, in which positions are counted in instructions and not in bytes."""
-    bytecode = dis.Bytecode(code)
-    instructions = [instruction for instruction in bytecode if instruction.opname not in _IGNORED_INSTRUCTIONS]
-    offsets = [instruction.offset for instruction in instructions]
-    parts: list[object] = [code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_varnames]
-    parts.append(code.co_flags & _CALL_FLAGS)
-    for instruction in instructions:
-        argument = instruction.argval
-        if instruction.opcode in dis.hasconst:
-            argument = code.co_consts[instruction.arg or 0]
-        elif instruction.opcode in dis.hasjrel:
-            argument = bisect_left(offsets, argument)
-        parts += [instruction.opname.replace("LOAD_METHOD", "LOAD_ATTR"), argument]
-    for handler in bytecode.exception_entries:  # type: ignore[attr-defined]
-        parts += [bisect_left(offsets, offset) for offset in (handler.start, handler.end, handler.target)]
-    return parts
 
 
 def _list_function_parts(function: FunctionType) -> list[object]:
@@ -129,8 +113,21 @@ def _list_function_parts(function: FunctionType) -> list[object]:
             parts.append(cell.cell_contents)
     if code.co_filename.startswith("<frozen") or not is_user_file(code.co_filename):
         return [*parts, code.co_qualname]  # made by a decorator or a factory of an installed package
-    # The model reads the docstring and the types of a tool.
-    return [*parts, code, function.__doc__, repr(function.__annotations__), *_find_used_values(code, function)]
+    return [*parts, code, *_read_source(code), *_find_used_values(code, function)]
+
+
+def _read_source(code: CodeType) -> Iterator[str]:
+    """Yields the functions that start on the code's first line, in a file or notebook cell, without their comments.
+
+    For a lambda, `inspect.getsource` would include the rest of the line, such as a call's other settings.
+    """
+    linecache.checkcache(code.co_filename)
+    with suppress(SyntaxError):  # the file is being edited
+        for node in ast.walk(ast.parse("".join(linecache.getlines(code.co_filename)))):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+                first_line = min(part.lineno for part in (node, *getattr(node, "decorator_list", ())))
+                if first_line == code.co_firstlineno:
+                    yield ast.unparse(node)
 
 
 def _find_used_values(code: CodeType, function: FunctionType) -> Iterator[object]:
@@ -148,29 +145,23 @@ def _find_used_values(code: CodeType, function: FunctionType) -> Iterator[object
 
 def _list_class_parts(cls: type) -> list[object]:
     """Omits the special attributes that are not methods: Python and libraries keep caches and addresses in them."""
-    parts: list[object] = [cls.__name__, cls.__bases__, cls.__doc__]
+    parts: list[object] = [cls.__name__, cls.__bases__]
     for name, attribute in sorted(vars(cls).items()):
         is_special = name.endswith("__") or name == "_abc_impl"
         if not is_special or isinstance(attribute, FunctionType | staticmethod | classmethod):
             parts += [name, attribute]
-    return [*parts, vars(cls).get("__pydantic_fields__")]
+    fields = vars(cls).get("__pydantic_fields__", {})
+    return [*parts, {name: (field.annotation, field.default, field.metadata) for name, field in fields.items()}]
 
 
-def _list_instance_parts(value: Any) -> list[object]:
-    """Returns what pickle would store of an object, or only its class if pickle cannot store it."""
-    if isinstance(value, property):
-        return [value.fget, value.fset, value.fdel]
-    if isinstance(value, staticmethod | classmethod):
-        return [value.__func__]
-    torch = sys.modules.get("torch")
-    try:
-        if torch and isinstance(value, torch.Tensor):  # its pickle contains its address
-            content = value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().tobytes()
-            return [str(value.dtype), tuple(value.shape), content]
-        reducer = copyreg.dispatch_table.get(type(value))
-        reduced = reducer(value) if reducer else value.__reduce_ex__(4)
-    except Exception:  # the user's __reduce__ may raise anything; name_object has refused what cannot be pickled
-        return [type(value)]
-    if isinstance(reduced, str):  # a global name, as for a function with `functools.cache`
-        return [reduced, getattr(value, "__wrapped__", None)]
-    return [list(part) if isinstance(part, Iterator) else part for part in reduced]
+def _select_attributes(value: object) -> object:
+    """Returns an instance's attributes. A library's object has only its public scalars and the functions that it wraps,
+    because its other state can differ between processes."""
+    if not is_installed(type(value)) or is_dataclass(value) or isinstance(value, SimpleNamespace | Namespace):
+        with suppress(Exception):  # the user's __getstate__ may raise anything
+            return value.__getstate__()  # includes slots, and omits what workers won't get
+    return {
+        name: attribute
+        for name, attribute in getattr(value, "__dict__", {}).items()
+        if isinstance(attribute, FunctionType) or (isinstance(attribute, _SCALARS) and not name.startswith("_"))
+    }

@@ -1,6 +1,7 @@
 """Defines functions as a notebook does: in `__main__`, without a file that other processes could import."""
 
 import itertools
+import linecache
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,9 @@ def run_cells(*cells: str) -> dict[str, Any]:
     """Runs the cells in a new namespace, and returns it."""
     namespace: dict[str, Any] = {"__name__": "__main__"}
     for cell in cells:
-        exec(compile(cell, f"<cell {next(_CELL_NUMBERS)}>", "exec"), namespace)
+        name = f"<cell {next(_CELL_NUMBERS)}>"
+        linecache.cache[name] = (len(cell), None, cell.splitlines(keepends=True), name)  # where IPython keeps its cells
+        exec(compile(cell, name, "exec"), namespace)
     return namespace
 
 

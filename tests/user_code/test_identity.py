@@ -1,6 +1,7 @@
-"""The fingerprint of a function changes with what it does, and with nothing else."""
+"""The fingerprint of a function changes with its source and the plain values that it captures."""
 
 import os
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -71,9 +72,9 @@ def fingerprint(*cells: str) -> str:
         ('"z"', '"w"'),
         ('"a+"', '"b+"'),
         ("LOW = 10", "LOW = 11"),
-        ("factor / 2", "factor / 3"),
+        ("factor / 2", "factor * 2"),
         ("value, 99", "value, 98"),
-        ("+ 7", "+ 8"),
+        ("+ 7", "- 7"),
         ("math.floor", "math.ceil"),
         ("Counts words", "Counts"),
         (
@@ -113,17 +114,56 @@ def test_a_script_in_another_process_has_the_same_fingerprint(tmp_path: Path) ->
 @pytest.mark.parametrize(
     "source",
     [
-        "import torch; WEIGHTS = torch.tensor([NUMBER]).bfloat16(); reward = lambda: WEIGHTS",
-        "import numpy; WEIGHTS = numpy.array([NUMBER]); reward = lambda: WEIGHTS",
+        "import argparse; ARGS = argparse.Namespace(sizes=[NUMBER]); reward = lambda: ARGS.sizes",
+        "import pathlib; FILE = pathlib.Path('NUMBER.txt'); reward = lambda: FILE",
+        "import collections; COUNTS = collections.Counter(a=NUMBER); reward = lambda: COUNTS",
+        "import re; find = re.compile('a' * 300 + 'NUMBER').search; reward = lambda: find('a')",
+        "import torch; reward = torch.nn.Softmax(dim=NUMBER)",
+        "class Judge:\n    def __call__(self): ...\nreward = Judge(); reward.limits = {'a': [NUMBER, reward]}",
+        "class Judge:\n    __slots__ = ['limit']\n    def __call__(self): ...\nreward = Judge(); reward.limit = NUMBER",
         "import torch; reward = torch.no_grad()(lambda: NUMBER)",
         "import threading; LOCK = threading.Lock(); reward = lambda: LOCK and NUMBER",
         "import pydantic\nclass Answer(pydantic.BaseModel):\n    value: int = NUMBER\nreward = lambda: Answer()",
         "class Judge:\n    def score(self): return NUMBER\nreward = Judge().score",
     ],
 )
-def test_values_of_libraries_count_by_their_content(source: str) -> None:
+def test_values_count_inside_wrappers_and_instances(source: str) -> None:
     first, again, other = (run_cells(source.replace("NUMBER", number))["reward"] for number in "112")
     assert fingerprint_object(first) == fingerprint_object(again) != fingerprint_object(other)
+
+
+def test_a_lambda_counts_without_the_rest_of_its_line() -> None:
+    cell = "reward = dict(rewards=lambda a, b: a + b, resume=None)['rewards']"
+    assert fingerprint(cell.replace("None", "'auto'")) == fingerprint(cell) != fingerprint(cell.replace("+", "-"))
+
+
+def test_an_attribute_is_not_mistaken_for_a_global() -> None:
+    assert fingerprint("reward = lambda run: run.step", "step = 5") == fingerprint("reward = lambda run: run.step")
+
+
+def test_a_librarys_inner_state_does_not_count() -> None:
+    cell = "import logging; LOG = logging.getLogger('judge'); reward = lambda: LOG.debug('called')"
+    assert fingerprint(cell) == fingerprint(cell, "reward(); logging.getLogger('another judge')")
+
+
+def test_a_function_without_source_counts_by_its_names_and_values() -> None:
+    def define(body: str, limit: int = 1) -> str:
+        namespace = {"LIMIT": limit}
+        exec(f"def reward(): return {body}", namespace)
+        return fingerprint_object(namespace["reward"])
+
+    original = define("min(LIMIT, 5)")
+    assert original == define("min(LIMIT, 5)")
+    assert original not in (define("max(LIMIT, 5)"), define("min(LIMIT, 6)"), define("min(LIMIT, 5)", limit=2))
+
+
+def test_an_edited_file_is_read_again(tmp_path: Path) -> None:
+    file = tmp_path / "rewards.py"
+    fingerprints = set()
+    for operator in ("*", "**"):
+        file.write_text(f"async def reward(a, b): return a {operator} b")
+        fingerprints.add(fingerprint_object(runpy.run_path(str(file))["reward"]))
+    assert len(fingerprints) == 2
 
 
 @pytest.mark.parametrize(
