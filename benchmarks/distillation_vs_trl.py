@@ -60,18 +60,17 @@ def run_raylm(folder: Path, steps: int) -> Found:
     """Trains with raylm's worker, without Ray."""
     import pyarrow as pa
     import torch
-    from pyarrow import feather
 
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.models.files.folder import resolve_model_folder
-    from raylm.rollouts.collector import ROLLOUT_SCHEMA, RolloutCollector
+    from raylm.rollouts.collector import ROLLOUT_SCHEMA
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.training.callbacks import Callback
     from raylm.training.job import WorkerJob
     from raylm.training.worker.main import train_worker
-    from tests.support.worker_data import GivenData
+    from tests.support.worker_data import GivenData, GivenRollouts
 
     seconds = []
 
@@ -83,13 +82,11 @@ def run_raylm(folder: Path, steps: int) -> Found:
             seconds.append(time.perf_counter() - self.started)
 
     torch.set_num_threads(count_cores())
-    (folder / "rollouts").mkdir()
     rows = answers(steps)
     for place, row in enumerate(rows):
         size = len(row["completion_ids"])
         row |= {"sample": place % SAMPLES, "log_probs": [0.0] * size, "weights_steps": [0] * size}
         row |= {"is_truncated": False, "reward": 0.0, "rewards": [], "prompt": json.dumps({"prompt": ""}), "text": ""}
-    feather.write_feather(pa.Table.from_pylist(rows, ROLLOUT_SCHEMA), folder / "rollouts/batch-000000.feather")
     run = RunDir(folder / "run")
     run.path.mkdir()
     settings = {
@@ -100,7 +97,6 @@ def run_raylm(folder: Path, steps: int) -> Found:
             "num_generations": SAMPLES,
             "max_tokens": MAX_TOKENS,
             "steps_per_generation": steps,
-            "replay": str(folder),
         },
         "data": {"train": "none.json", "max_seq_len": 512},
         "run": {"output": str(run.path)},
@@ -110,9 +106,9 @@ def run_raylm(folder: Path, steps: int) -> Found:
         "export": {"enabled": False},
     }
     config = load_config(TrainConfig, settings, {"training.callbacks": [Clock()]})
-    maker = RolloutCollector(config, run.rollouts, None, None, ())
+    rollouts = GivenRollouts([pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)])
     job = WorkerJob(config, run, steps, (steps,), None)
-    train_worker(job, GivenData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
+    train_worker(job, GivenData(rollouts=lambda: rollouts), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]
     return {"seconds": seconds, **{name: [line[f"train/{name}"] for line in lines] for name in ("loss", "grad_norm")}}
 

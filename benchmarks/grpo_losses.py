@@ -87,27 +87,26 @@ def record(folder: Path) -> None:
             row |= {"prompt": json.dumps({"prompt": ""}), "text": "", "is_truncated": is_truncated}
             reward = float(draw.integers(0, 4))
             rows.append({**row, "reward": reward, "rewards": [reward]})
-    (folder / "rollouts").mkdir()
     table = pa.Table.from_pylist([{"step": step, **row} for step in range(NUM_STEPS) for row in rows], ROLLOUT_SCHEMA)
-    feather.write_feather(table, folder / "rollouts/batch-000000.feather")
+    feather.write_feather(table, folder / "rollouts.feather")
 
 
 def numbers_of_raylm(folder: Path) -> dict[str, dict[str, list[float]]]:
     """Returns loss and gradient norm of each step for each objective. Trains with raylm's worker, without Ray."""
-    return {objective: _replay_with_raylm(folder, objective) for objective in OBJECTIVES}
+    return {objective: _train_with_raylm(folder, objective) for objective in OBJECTIVES}
 
 
-def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
+def _train_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
     import torch
+    from pyarrow import feather
 
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
-    from raylm.rollouts.collector import RolloutCollector
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.training.job import WorkerJob
     from raylm.training.worker.main import train_worker
-    from tests.support.worker_data import GivenData
+    from tests.support.worker_data import GivenData, GivenRollouts
 
     run = RunDir(folder / f"raylm-{objective}")
     run.path.mkdir()
@@ -121,7 +120,6 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
             "max_tokens": MAX_TOKENS,
             "temperature": TEMPERATURE,
             "steps_per_generation": NUM_STEPS,
-            "replay": str(folder),
         },
         "data": {"train": "none.json", "max_seq_len": 512},
         "run": {"output": str(run.path)},
@@ -131,26 +129,26 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
         "export": {"enabled": False},
     }
     config = load_config(TrainConfig, settings)
-    maker = RolloutCollector(config, run.rollouts, None, None, ())
+    rollouts = GivenRollouts([feather.read_table(folder / "rollouts.feather")])
     job = WorkerJob(config, run, NUM_STEPS, (NUM_STEPS,), None)
-    train_worker(job, GivenData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
+    train_worker(job, GivenData(rollouts=lambda: rollouts), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]
     return {name: [line[f"train/{name}"] for line in lines] for name in ("loss", "grad_norm")}
 
 
 def numbers_of_trl(folder: Path) -> dict[str, dict[str, list[float]]]:
     """See numbers_of_raylm."""
-    return {objective: _replay_with_trl(folder, objective) for objective in OBJECTIVES}
+    return {objective: _train_with_trl(folder, objective) for objective in OBJECTIVES}
 
 
-def _replay_with_trl(folder: Path, objective: str) -> dict[str, list[float]]:
+def _train_with_trl(folder: Path, objective: str) -> dict[str, list[float]]:
     """`num_iterations` repeats the answers in each step. TRL computes their log-probabilities before the first."""
     from datasets import Dataset
     from pyarrow import feather
     from transformers import TrainerCallback
     from trl import GRPOTrainer
 
-    rows = feather.read_table(folder / "rollouts/batch-000000.feather").slice(0, PROMPTS * SAMPLES).to_pylist()
+    rows = feather.read_table(folder / "rollouts.feather").slice(0, PROMPTS * SAMPLES).to_pylist()
     found: dict[str, list[float]] = {"loss": [], "grad_norm": []}
 
     class Watch(TrainerCallback):
@@ -159,7 +157,7 @@ def _replay_with_trl(folder: Path, objective: str) -> dict[str, list[float]]:
                 for name, values in found.items():
                     values.append(float(logs[name]))
 
-    def replay(prompts: list[str], trainer: Any) -> dict[str, Any]:
+    def get_rollouts(prompts: list[str], trainer: Any) -> dict[str, Any]:
         """`rollout_func` of TRL. Each prompt is the number of a group."""
         assert [int(prompt) for prompt in prompts] == [row["group"] for row in rows]
         names = {
@@ -185,7 +183,7 @@ def _replay_with_trl(folder: Path, objective: str) -> dict[str, list[float]]:
             **OBJECTIVES[objective],
         ),
         train_dataset=Dataset.from_list([{"prompt": str(group)} for group in range(PROMPTS)]),
-        rollout_func=replay,
+        rollout_func=get_rollouts,
         callbacks=[Watch()],
     )
     trainer.train()

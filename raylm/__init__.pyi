@@ -70,7 +70,6 @@ from .sdk.training import connect as connect
 from .sdk.training import explain as explain
 from .sdk.training import export as export
 from .sdk.training import plan as plan
-from .sdk.training import replay as replay
 from .sdk.training import sweep as sweep
 from .sdk.training import train as train
 from .sdk.weights import export_gguf as export_gguf
@@ -84,7 +83,6 @@ from .training.callbacks.base import Run as Run
 from .training.callbacks.base import StepResult as StepResult
 from .training.export import ExportResult as ExportResult
 from .training.planning.plan import Plan as Plan
-from .training.replay import Replay as Replay
 from .training.result import TrainResult as TrainResult
 from .tuning.results import SweepResult as SweepResult
 from .ui.server.run import UiEndpoint as UiEndpoint

@@ -71,7 +71,7 @@ def add_command(
 def add_settings(
     command: argparse.ArgumentParser,
     config_class: str,
-    function: Callable[..., object] | None = None,
+    function: Callable[..., object],
     *,
     first: tuple[str, str] = ("MODEL", MODEL_HELP),
     takes_prompts: bool = False,

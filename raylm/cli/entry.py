@@ -1,9 +1,9 @@
 """Entry point for the `raylm` command.
 
 Exit codes: 0 success; 1 a bug (with a traceback); 2 a one-line error the user can fix; 3 finished, but some rows have
-no completion or score, a planned run won't fit in memory, a replayed step differs, or a sweep's export failed;
-4 `--fail-if` was inconclusive; 130 and 143 interrupted. With --json,
-stdout is a single JSON object, with the key `error` after a failure, and everything else goes to stderr.
+no completion or score, a planned run won't fit in memory, or a sweep's export failed; 4 `--fail-if` was inconclusive;
+130 and 143 interrupted. With --json, stdout is a single JSON object, with the key `error` after a failure, and
+everything else goes to stderr.
 """
 
 import argparse

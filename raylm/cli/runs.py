@@ -1,4 +1,4 @@
-"""Commands for running or finished training runs: export, explain, replay, runs and report."""
+"""Commands for running or finished training runs: export, explain, runs and report."""
 
 import argparse
 import dataclasses
@@ -9,19 +9,17 @@ from contextlib import suppress
 from typing import Any
 
 import raylm
-from raylm.cli.arguments import Commands, StoreOnce, add_command, add_settings
-from raylm.cluster.connection import WORKER_ENVIRONMENT, set_default_variables
+from raylm.cli.arguments import Commands, StoreOnce, add_command
 from raylm.errors import ConfigError, NotExportedError, suggest_name
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import copy_file, parse_path
 from raylm.storage.urls import to_local_path
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import format_percent
-from raylm.utils.silence import log_when_silent
 
 
 def add(commands: Commands) -> None:
-    """Declares export, explain, replay, runs and report."""
+    """Declares export, explain, runs and report."""
     export = add_command(
         commands,
         "export",
@@ -52,12 +50,7 @@ def add(commands: Commands) -> None:
     explain.add_argument("--step", type=int, help="show this step's rows, highest loss first")
     explain.add_argument("--row", action=StoreOnce, metavar="FILE:LINE", help="show the steps that trained on this row")
     explain.add_argument("--rows", type=int, default=10, help="maximum number of rows (default: 10)")
-    replay = add_command(
-        commands, "replay", _replay, "rerun a training step and compare the metrics", "runs/mine --step 40"
-    )
-    replay.add_argument("--step", type=int, help="step to rerun (required)")
-    add_settings(replay, "raylm.config.train:TrainConfig", first=("RUN", "run directory"))
-    for command in (export, explain, replay):
+    for command in (export, explain):
         command.add_argument(
             "--trust-remote-code", action="store_true", help="allow the run's custom Python code to execute"
         )
@@ -153,36 +146,6 @@ def _explain(options: Namespace) -> None:
         if row.text != previous_text:
             print(f"{row.text.strip()}\n")
         previous_text = row.text
-
-
-@log_when_silent()
-def _replay(options: Namespace) -> int:
-    from raylm.utils.formatting import align_columns
-
-    if options.config is None or options.step is None:
-        raise ConfigError("raylm replay", "needs a run and a step.", f"For example: {options.example}")
-    with set_default_variables(WORKER_ENVIRONMENT):
-        from raylm.training.replay import replay
-
-        result = replay(
-            options.config,
-            options.step,
-            options.overrides,
-            trust_remote_code=options.trust_remote_code,
-            owns_process=True,
-        )
-    if options.json:
-        print(json.dumps(dataclasses.asdict(result)))
-    else:
-        rows = [[key, f"{value:.9g}", f"{result.now.get(key):.9g}"] for key, value in result.before.items()]
-        print(*align_columns([[f"step {result.step}", "then", "now"], *rows]), sep="\n")
-        same = (
-            "the same, bit for bit" if not result.difference else f"the largest difference is {result.difference:.2g}"
-        )
-        print(same if result.is_same else f"not the same: {same}")
-        if result.difference:
-            print(*(result.changes or ["nothing that raylm records has changed"]), sep="\n")
-    return 0 if result.is_same else 3
 
 
 def _list_runs(options: Namespace) -> None:

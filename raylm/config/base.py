@@ -38,8 +38,6 @@ class Mark(Flag):
     """A function, class or command. Use `NamesCode`."""
     OWN_CHECK = auto()
     """With CODE: it may be a command or a model and has its own check, so `check_settings` doesn't import it."""
-    ALLOWS_CODE = auto()
-    """Can make code run without naming it directly."""
     PATH = auto()
     """A file or folder that workers read."""
     MODEL = auto()

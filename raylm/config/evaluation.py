@@ -81,9 +81,7 @@ class PeriodicEvaluationConfig(BaseConfig):
     """Multiple-choice tasks to run during training, whenever the loss on `data.eval` is measured. Results are logged as
     `eval/TASK/accuracy`."""
 
-    tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list), Mark.YAML, Mark.ALLOWS_CODE] = Field(
-        min_length=1
-    )
+    tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list), Mark.YAML] = Field(min_length=1)
     """Task names, or YAML files that define your own tasks (docs/evaluation.md)."""
     task_data: Annotated[LocalPath | None, Mark.PATH] = None
     """Folder containing the tasks' data. Default: download it from the Hugging Face Hub."""

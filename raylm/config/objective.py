@@ -222,7 +222,7 @@ class ObjectiveConfig(BaseConfig):
     of the student's tokens. For policy gradients, it replaces the initial weights as the KL reference model."""
     teacher_revision: str | None = None
     """Branch, tag or commit of the teacher on the Hub."""
-    teacher_trust_remote_code: Annotated[bool, Mark.ALLOWS_CODE] = False
+    teacher_trust_remote_code: bool = False
     """Run Python code from the teacher's repository. Enable it only for authors you trust."""
     divergence: KlDirection | None = None
     """`distill` and `online_distill`: direction of the KL divergence. `forward` is mass-covering: the model learns all

@@ -41,7 +41,7 @@ class RewardConfig(ActorPlacementConfig):
     """GPUs for a reward model, such as 0.5. Use 0 to run it on CPUs."""
     revision: str | None = None
     """Branch, tag or commit of a reward model on the Hub."""
-    trust_remote_code: Annotated[bool, Mark.ALLOWS_CODE] = False
+    trust_remote_code: bool = False
     """Run Python code from the reward model's repository. Enable it only for authors you trust."""
 
     @property
@@ -119,7 +119,7 @@ class RolloutConfig(ActorPlacementConfig):
     num_engines: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     """Number of vLLM engines. `auto`: one on each worker's GPU, or a single engine on CPUs or if it needs its own GPUs
     (docs/online-training.md). With a number, the engines get their own GPUs if there are enough."""
-    engine: Annotated[dict[str, Any], Mark.ENGINE, Mark.ALLOWS_CODE] = {}
+    engine: Annotated[dict[str, Any], Mark.ENGINE] = {}
     """Extra vLLM engine arguments, such as {tensor_parallel_size: 2}."""
     reward_timeout_s: float = Field(default=60.0, gt=0)
     """Timeout in seconds for a reward function call, which scores one prompt's rollouts."""
@@ -127,9 +127,6 @@ class RolloutConfig(ActorPlacementConfig):
     """Stop the run if more than this fraction of rollouts get no reward (say, because a function failed), averaged over
     8 generation batches or evaluations, or if a whole batch gets none. A single failed call isn't enough. 0 stops at
     the first unscored rollout, and 1 never stops."""
-    replay: Annotated[LocalPath | None, Mark.PATH] = None
-    """Train on the rollouts recorded in this run directory instead of generating new ones. No engine starts unless
-    `data.eval` needs one."""
 
     @property
     def min_engines(self) -> int:

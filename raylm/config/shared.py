@@ -67,7 +67,7 @@ class ModelConfig(BaseConfig):
     """Hub ID, folder, URI (`s3://bucket/model`), GGUF file, or an earlier run to train further."""
     revision: str | None = None
     """Branch, tag or commit on the Hub."""
-    trust_remote_code: Annotated[bool, Mark.ALLOWS_CODE] = False
+    trust_remote_code: bool = False
     """Run Python code from the model repository. Enable it only for authors you trust."""
     rope: RopeConfig | None = None
     """Extends the context length with RoPE scaling. Default: the model's own scaling."""

@@ -375,11 +375,6 @@ class TrainConfig(BaseConfig):
         training = self.training.model_copy(update={"gradient_checkpointing": setting})
         return self.model_copy(update={"training": training})
 
-    @property
-    def needs_engines(self) -> bool:
-        """Whether the run starts vLLM. Recorded rollouts need no engine."""
-        return self.rollout is not None and (not self.rollout.replay or self.data.has_evaluation)
-
     def replace_layout(self, num_workers: NumWorkers, strategy: str, micro_batch_tokens: int | Literal["auto"]) -> Self:
         """Returns a copy with these values of the settings that `auto` fits to the machines."""
         cluster = self.cluster.model_copy(update={"num_workers": num_workers})

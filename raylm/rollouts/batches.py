@@ -1,4 +1,4 @@
-"""Converts a recorded generation batch to micro-batches."""
+"""Converts a generation batch to micro-batches."""
 
 from dataclasses import replace
 
@@ -15,7 +15,7 @@ from raylm.rollouts.advantages import compute_advantages, has_signal, select_bes
 
 
 def build_step_batches(
-    table: pa.Table, step: int, config: TrainConfig, options: PassOptions, *, rank: int, is_own_policy: bool = True
+    table: pa.Table, step: int, config: TrainConfig, options: PassOptions, *, rank: int
 ) -> list[PackedBatch]:
     """Returns a rank's micro-batches for a step. All ranks get the same number.
 
@@ -23,7 +23,6 @@ def build_step_batches(
 
     Args:
         table: The generation batch of the step (ROLLOUT_SCHEMA).
-        is_own_policy: False if the rollouts come from a run with other weights.
     """
     rows = table.filter(pc.equal(table["step"], step))
     is_pairs = config.objective.name == "online_dpo"
@@ -73,7 +72,7 @@ def build_step_batches(
                 log_probs=_to_tensor(np.concatenate([log_probs[index][masks[index]] for index in members])),
                 advantages=_to_tensor(np.repeat(advantages[members], counts[members])),
                 weights=_to_tensor(np.repeat(weights[members], counts[members])),
-                is_on_policy=torch.from_numpy(sampled_at == step) & is_own_policy,
+                is_on_policy=torch.from_numpy(sampled_at == step),
             )
             batch = replace(batch, rollout_inputs=rollout_inputs)
         batches.append(batch)

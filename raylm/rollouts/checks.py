@@ -4,14 +4,12 @@ import inspect
 import json
 import logging
 from collections.abc import Mapping
-from pathlib import Path
 
 from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.errors import ConfigError
 from raylm.models.files.folder import locate_model
 from raylm.rollouts.agents.runner import AgentInfo, inspect_agent
-from raylm.runs.run_dir import check_run_format
 from raylm.user_code.imports import load_function
 
 logger = logging.getLogger(__name__)
@@ -36,10 +34,6 @@ def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> Agent
     from raylm.objectives.load import check_classifier
     from raylm.objectives.roles import make_reward_model_use
 
-    if config.replay:
-        check_run_format(Path(config.replay))
-    if config.replay and not any(Path(config.replay).glob("rollouts/batch-*")):
-        raise ConfigError("rollout.replay", f"{config.replay} has no recorded rollouts.", "Use an online run.")
     for source in config.rewards:
         if source.is_function and source.label:
             raise ConfigError("rollout.rewards", f"{source.path} is a function, so it has no labels.", "Remove label.")

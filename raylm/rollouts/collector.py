@@ -1,4 +1,4 @@
-"""Collects generation batches for online training: prompts -> rollouts -> rewards -> a file.
+"""Collects generation batches for online training: prompts -> rollouts -> rewards.
 
 A generation batch has the rollouts for `rollout.steps_per_generation` steps:
 
@@ -6,22 +6,14 @@ A generation batch has the rollouts for `rollout.steps_per_generation` steps:
 2. `EnginePool.generate` (engine.py) samples completions of the prompts. An agent or an environment (agents/runner.py)
    instead calls the model through a server that records the tokens (agents/server.py).
 3. `CombinedRewards.score` (rewards.py) scores the rollouts.
-4. `collect` writes them to `rollouts/` in the run directory.
-5. `build_step_batches` (batches.py) converts them to the micro-batches of each step, on all ranks.
-
-A resumed run reads the file, so it repeats its steps exactly and generates no rollout twice. The cost is about 12 bytes
-per token on disk. Until the batch is complete, each finished rollout is appended to a file `partial-…`, so neither a
-killed run nor a failed reward function loses any. A resumed run scores these rollouts again, and repeats the
-conversations that have failed. Batches from different code or weights are set aside before it starts (origin.py).
+4. Before each step, rank 0 saves its rollouts (records.py), and all ranks convert them to micro-batches (batches.py).
 """
 
-import hashlib
 import itertools
-import json
 import logging
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,24 +21,18 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 import torch
-from pyarrow import feather
 
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.table import TokenTable
-from raylm.errors import CheckpointError
 from raylm.objectives.load import locate_tokenizer
 from raylm.rollouts.advantages import has_signal, penalize_length
-from raylm.rollouts.agents.runner import AgentOutcome
 from raylm.rollouts.agents.server import RolloutSequence
 from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, RolloutRequest
 from raylm.rollouts.groups import RolloutGroup, TrainerState
-from raylm.rollouts.rewards import CombinedRewards, CombinedScore, score_outcome
-from raylm.rollouts.scores import Score, Status, UnscoredLimit, describe_reward_sources, describe_rewards
-from raylm.runs.untrusted import read_rollout_table
-from raylm.storage.files import write_atomically
-from raylm.utils.formatting import format_count
+from raylm.rollouts.rewards import CombinedRewards, CombinedScore
+from raylm.rollouts.scores import Score, UnscoredLimit, describe_reward_sources, describe_rewards
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -74,7 +60,6 @@ ROLLOUT_SCHEMA = pa.schema(
         ("status", pa.string()),
         ("problem", pa.string()),
         ("agent_failed", pa.bool_()),
-        ("attempt", pa.int32()),
     ]
 )
 """Schema of a generation batch. It has one row per sequence of tokens, usually one per rollout.
@@ -88,7 +73,6 @@ rewards: reward of each source.
 reward: their weighted sum, NaN without a reward.
 status, problem: see Score.
 agent_failed: whether the agent or the environment did not finish the conversation.
-attempt: number of the attempt that generated it (runs/attempts.py).
 """
 
 
@@ -97,7 +81,7 @@ class _ScoredGroup:
     """The scored rollouts of one prompt.
 
     Attributes:
-        rows: Rows of ROLLOUT_SCHEMA, without `step`, `group` and `attempt`.
+        rows: Rows of ROLLOUT_SCHEMA, without `step` and `group`.
         scores: The score of each rollout.
     """
 
@@ -112,45 +96,36 @@ def fetch_prompts(table: TokenTable, indices: Sequence[int]) -> list[Prompt]:
 
 
 class RolloutCollector:
-    """Generates, scores and records the generation batches of a run. Used by rank 0."""
+    """Generates and scores the generation batches of a run. Used by rank 0."""
 
     def __init__(
         self,
         config: TrainConfig,
-        folder: Path,
+        run_dir: Path,
         steps: StepReader,
         engines: "Sequence[ActorHandle]",
         evaluation: TokenTable | None = None,
-        *,
-        attempt: int = 0,
     ) -> None:
-        """Starts the processes of the reward sources, if there are engines.
+        """Starts the processes of the reward sources.
 
         Args:
-            folder: For the recorded generation batches.
+            run_dir: Where the reward sources log their messages.
             steps: The prompts of each step.
-            engines: Actors of RolloutEngine. Empty if all generation batches are recorded.
+            engines: Actors of RolloutEngine.
             evaluation: Prompts of `data.eval`.
-            attempt: Number of this attempt of the run.
         """
         assert config.rollout is not None
         self._config = config
         self._rollout_config = config.rollout
         self._policy_gradient = config.objective.policy_gradient
-        self._folder = folder
         self._steps = steps
-        self._has_engines = bool(engines)
         self._evaluation = evaluation
-        self._attempt = attempt
-        if engines:
-            tokenizer = locate_tokenizer(config.model).load()
-            self._engines = EnginePool(engines)
-            markers = find_reasoning_markers(
-                config.data.template, tokenizer, config.model.path, config.data.template_options
-            )
-            self._rewards = CombinedRewards(
-                config.rollout.inherit_nodes(config.cluster), markers, run_dir=folder.parent
-            )
+        tokenizer = locate_tokenizer(config.model).load()
+        self._engines = EnginePool(engines)
+        markers = find_reasoning_markers(
+            config.data.template, tokenizer, config.model.path, config.data.template_options
+        )
+        self._rewards = CombinedRewards(config.rollout.inherit_nodes(config.cluster), markers, run_dir=run_dir)
         max_ratio = config.rollout.max_unscored_ratio
         self._limit = UnscoredLimit(max_ratio, needs_rewards=config.objective.needs_rewards)
         self._evaluation_limit = UnscoredLimit(max_ratio, needs_rewards=config.objective.needs_rewards)
@@ -161,50 +136,28 @@ class RolloutCollector:
 
     def start(self) -> torch.dtype:
         """Waits for the engines to start, and returns the dtype they expect for weights."""
-        dtype = self._engines.start() if self._has_engines else torch.float32
+        dtype = self._engines.start()
         return torch.float32 if self._config.method.merges else dtype
 
-    def read_recorded(self, number: int) -> pa.Table:
-        """Returns the recorded steps of a generation batch."""
-        replay = self._rollout_config.replay
-        folder = Path(replay) / "rollouts" if replay else self._folder
-        path = folder / _format_file_name(number)
-        return read_rollout_table(path) if path.is_file() else ROLLOUT_SCHEMA.empty_table()
-
     def collect(self, number: int, weights: PolicyWeights) -> pa.Table:
-        """Generates, scores and records a generation batch, skipping steps that are already recorded. Threads can
-        collect different batches concurrently.
+        """Generates and scores a generation batch. Threads can collect different batches concurrently.
+
+        A run that resumes partway through a batch gets only its remaining steps.
 
         Raises:
             ConfigError: Too many rollouts have no reward.
-            CheckpointError: The batch is missing from the recording of `rollout.replay`.
         """
-        if self._rollout_config.replay:
-            recorded = set(self.read_recorded(number)["step"].to_pylist())
-            count = next(
-                step
-                for step in itertools.count(number * self._rollout_config.steps_per_generation)
-                if step not in recorded
-            )
-            raise CheckpointError(
-                self._rollout_config.replay,
-                f"has rollouts for only {format_count(count, 'step')}, but this run needs more.",
-                f"Set training.max_steps={count}, and continue with training.resume=auto.",
-            )
         with self._measure("weights"):
             self._engines.load(weights)
         first_step = number * self._rollout_config.steps_per_generation
-        candidates = range(first_step, first_step + self._rollout_config.steps_per_generation)
+        candidates = range(max(first_step, weights.step), first_step + self._rollout_config.steps_per_generation)
         steps = list(itertools.takewhile(self._steps.has_step, candidates))
-        recorded_table = self.read_recorded(number)
-        missing = [step for step in steps if step not in recorded_table["step"].to_pylist()]
         indices: list[tuple[int, int]] = []
         prompts: list[Prompt] = []
-        for step in missing:
+        for step in steps:
             batch = self._steps.get_step(step)
             indices += [(step, index) for index in batch.rows.tolist()]
             prompts += fetch_prompts(batch.table, batch.rows.tolist())
-        self._folder.mkdir(parents=True, exist_ok=True)
         keys = [f"{step}:{index}" for step, index in indices]
         groups = self._generate_and_score(prompts, keys, weights, number)
         self._limit.check(number, [group.scores for group in groups])
@@ -212,15 +165,9 @@ class RolloutCollector:
             self._resample_zero_std_groups(groups, self._steps.get_table(steps[-1]), number, weights)
         self._engines.sleep()
         rows = []
-        for group_number, ((step, _), group) in enumerate(zip(indices, groups, strict=True), recorded_table.num_rows):
-            rows += [{**row, "step": step, "group": group_number, "attempt": self._attempt} for row in group.rows]
-        table = pa.concat_tables([recorded_table, pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)])
-        buffer = pa.BufferOutputStream()
-        feather.write_feather(table, buffer, compression="zstd")
-        write_atomically(self._folder / _format_file_name(number), buffer.getvalue().to_pybytes())
-        for path in self._folder.glob(f"partial-{number:06d}-*"):
-            path.unlink()
-        return table
+        for group_number, ((step, _), group) in enumerate(zip(indices, groups, strict=True)):
+            rows += [{**row, "step": step, "group": group_number} for row in group.rows]
+        return pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)
 
     def evaluate(self, weights: PolicyWeights, num_steps: int) -> dict[str, float]:
         """Returns the rewards, lengths and unscored fractions of greedy rollouts on the validation prompts.
@@ -249,9 +196,8 @@ class RolloutCollector:
 
     def close(self) -> None:
         """Stops the engine and reward processes."""
-        if self._has_engines:
-            self._engines.close()
-            self._rewards.close()
+        self._engines.close()
+        self._rewards.close()
 
     @contextmanager
     def _measure(self, phase: str) -> Iterator[None]:
@@ -265,9 +211,8 @@ class RolloutCollector:
         self, prompts: Sequence[Prompt], keys: Sequence[str], weights: PolicyWeights, number: int
     ) -> list[_ScoredGroup]:
         """Generates and scores rollouts for prompts in a generation batch, with one `RolloutRequest.key` per prompt."""
-        digest = hashlib.blake2b(repr(([prompt.row for prompt in prompts], keys)).encode(), digest_size=8).hexdigest()
         with self._measure("generation"):
-            groups = self._generate(prompts, keys, weights, self._folder / f"partial-{number:06d}-{digest}.jsonl")
+            groups = self._generate(prompts, keys, weights)
         with self._measure("rewards"):
             state = TrainerState(number * self._rollout_config.steps_per_generation, self._steps.order.num_steps)
             combined_scores = self._score(prompts, groups, state)
@@ -296,13 +241,9 @@ class RolloutCollector:
         return _ScoredGroup(rows, [combined.score for combined in combined_scores])
 
     def _generate(
-        self, prompts: Sequence[Prompt], keys: Sequence[str] | None, weights: PolicyWeights, log: Path | None = None
+        self, prompts: Sequence[Prompt], keys: Sequence[str] | None, weights: PolicyWeights
     ) -> list[list[Rollout]]:
-        """Returns `rollout.num_generations` rollouts for each prompt or, without keys, the greedy one.
-
-        Args:
-            log: File for finished rollouts, from which a repeated call continues.
-        """
+        """Returns `rollout.num_generations` rollouts for each prompt or, without keys, the greedy one."""
         num_generations = self._rollout_config.num_generations if keys else 1
         requests_per_prompt = (
             num_generations if self._rollout_config.is_multi_turn else 1
@@ -315,28 +256,14 @@ class RolloutCollector:
                 if requests_per_prompt > 1:
                     key = f"{key}:{part}"
                 requests.append(RolloutRequest(prompt, key, rollouts_per_request))
-        logged = _read_partial_file(log) if log else {}
-        finished = {index: rollouts for index, rollouts in logged.items() if not any(map(self._must_repeat, rollouts))}
-        missing = [index for index in range(len(requests)) if index not in finished]
-        with log.open("a") if log else nullcontext() as file:
-            for index, rollouts in self._engines.generate(weights, [requests[index] for index in missing]):
-                finished[missing[index]] = rollouts
-                self.progress = f"rollouts {len(finished) * rollouts_per_request} of {len(prompts) * num_generations}"
-                if file:
-                    file.write("\n" + json.dumps([missing[index], rollouts], default=str))
-                    file.flush()
+        finished = {}
+        for index, rollouts in self._engines.generate(weights, requests):
+            finished[index] = rollouts
+            self.progress = f"rollouts {len(finished) * rollouts_per_request} of {len(prompts) * num_generations}"
         groups: list[list[Rollout]] = [[] for _ in prompts]
         for index in range(len(requests)):
             groups[index // requests_per_prompt] += finished[index]
         return groups
-
-    def _must_repeat(self, rollout: Rollout) -> bool:
-        """Returns whether an agent has left its conversation without a reward, so that scoring it again cannot help."""
-        if rollout.outcome is None:
-            return False
-        score = score_outcome(rollout.outcome)
-        is_only_source = self._config.objective.needs_rewards and not self._rollout_config.rewards
-        return score.is_error or (is_only_source and score.status == Status.NO_OPINION)
 
     def _score(
         self, prompts: Sequence[Prompt], rollouts: Sequence[Sequence[Rollout]], state: TrainerState
@@ -417,25 +344,3 @@ def count_longest_turn(rollout: Rollout) -> int:
         borders = np.flatnonzero(steps < 0)
         longest = max(longest, int(np.diff(borders).max()) - 1)
     return longest
-
-
-def _read_partial_file(log: Path) -> dict[int, list[Rollout]]:
-    """Returns the rollouts of a partial file by the index of their request. A kill can leave an incomplete line."""
-    if not log.is_file():
-        return {}
-    finished = {}
-    for line in log.read_text().split("\n")[1:]:
-        try:
-            index, fields_of_rollouts = json.loads(line)
-        except ValueError:
-            continue
-        rollouts = []
-        for sequences, text, is_truncated, turns, outcome in fields_of_rollouts:
-            sequences = [RolloutSequence(*fields) for fields in sequences]
-            rollouts.append(Rollout(sequences, text, is_truncated, turns, outcome and AgentOutcome(*outcome)))
-        finished[index] = rollouts
-    return finished
-
-
-def _format_file_name(number: int) -> str:
-    return f"batch-{number:06d}.feather"

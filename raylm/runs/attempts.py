@@ -1,7 +1,7 @@
 """Records a run's attempts. Each start or resume appends its settings and inputs to attempts.jsonl.
 
 config.yaml holds only the latest settings, but a resumed run can change its learning rate, length or reward function.
-Rollouts and rows therefore refer to their attempt by number, and each checkpoint stores the attempts that led to it, at
+Trained rows therefore refer to their attempt by number, and each checkpoint stores the attempts that led to it, at
 about 10 kB apiece.
 """
 
@@ -63,8 +63,8 @@ class Attempt:
     commits: Mapping[str, str] = field(default_factory=dict)
     """Hub branch or tag, such as `org/model@main` -> the commit that the run keeps (training/resume/pins.py)."""
     datasets: Sequence[DatasetRecord] = ()
-    files: Mapping[str, str] = field(default_factory=dict)
-    """Training files in the order of their numbers -> version. Empty in a checkpoint, as there can be thousands."""
+    files: Sequence[str] = ()
+    """Training files in the order of their numbers. Empty in a checkpoint, as there can be thousands."""
     unordered_rows: str = ""
     """Digest of the training rows in any order. Empty for data with several windows."""
     score_name: str = ""
@@ -87,7 +87,7 @@ class Attempt:
         """Builds an attempt from a line of attempts.jsonl."""
         datasets = tuple(DatasetRecord(**dataset) for dataset in line["datasets"])
         ancestors = tuple(Ancestor(**ancestor) for ancestor in line["ancestors"])
-        return cls(**{**line, "datasets": datasets, "ancestors": ancestors})
+        return cls(**{**line, "datasets": datasets, "ancestors": ancestors, "files": tuple(line["files"])})
 
     @property
     def is_online(self) -> bool:

@@ -1,4 +1,4 @@
-"""Compares stored settings with new ones, for resumed runs, sweeps and inference, replays and exports.
+"""Compares stored settings with new ones, for resumed runs, sweeps, inference and exports.
 
 Every setting is compared unless MAY_CHANGE lists it, so a new setting is protected by default.
 """
@@ -28,7 +28,7 @@ SAME_STEPS = (
     "model.attention",
     "data.cache",
     "training.strategy|micro_batch_tokens|sequence_parallel_size|gradient_checkpointing|fast_layers|compile",
-    "rollout.num_engines|accelerator_type|label_selector|resources|replay",
+    "rollout.num_engines|accelerator_type|label_selector|resources",
     "rollout.rewards.*.num_gpus|accelerator_type|label_selector|resources",
     f"rollout.engine.{'|'.join(ENGINE_CAPACITY_KEYS)}",
     "rollout.engine.enforce_eager|enable_prefix_caching|data_parallel_size|distributed_executor_backend",

@@ -65,7 +65,7 @@ def read_trained_rows(run: RunDir) -> np.ndarray:
     _, numbers = _number_files(stages)
     parts = [np.zeros(0, TRAINED)]
     for stage in stages:
-        is_online = stage.attempt.is_online  # the record then names a row of a generation batch
+        is_online = stage.attempt.is_online  # the record then names a row of its step's rollouts
         for file in sorted(stage.folder.iterdir()):
             content = file.read_bytes()  # a kill can leave an incomplete record
             records = np.frombuffer(content[: len(content) // TRAINED.itemsize * TRAINED.itemsize], TRAINED)
@@ -88,7 +88,7 @@ def _number_files(stages: Sequence[Stage]) -> tuple[list[str], dict[int, list[in
     by_names: dict[tuple[str, ...], list[int]] = {}
     numbers = {}
     for stage in reversed(stages):
-        paths = list(stage.attempt.files)
+        paths = stage.attempt.files
         names = tuple(path.rpartition("/")[2] for path in paths)
         if names not in by_names:
             by_names[names] = [positions.setdefault(path, len(positions)) for path in paths]

@@ -106,7 +106,7 @@ class RunDir:
     windows = _Path("windows")
     """Folder with the counts, rejected rows and digests of the windows that were read during training."""
     rollouts = _Path("rollouts")
-    """Folder with the rollouts of online training, one file per generation batch."""
+    """Folder with the rollouts of online training, one file per step (rollouts/records.py)."""
     completions = _Path("sample-completions.jsonl")
     """File with completions for rows of `data.eval`, before and after training."""
     ray = _Path("ray")
@@ -378,8 +378,6 @@ def _check_inputs(config: TrainConfig, run_dir: AnyPath) -> None:
     inputs: list[str | None] = [config.model.path, config.data.template]
     inputs += [source.path for source in sources]
     inputs.append(config.lora.adapter)
-    if config.rollout:
-        inputs.append(config.rollout.replay)
     root = _make_comparable(str(run_dir))
     for name in filter(None, inputs):
         path = _make_comparable(name)

@@ -7,15 +7,11 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylm.config.base import Mark, flatten
-from raylm.config.names import list_marked
 from raylm.config.train import TrainConfig
 from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import RunDirError
 from raylm.models.files.folder import fetch_model_files, read_json, resolve_model_folder
-from raylm.runs.changes import matches
 from raylm.runs.run_dir import RunDir
-from raylm.user_code.imports import is_object_name
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -45,20 +41,6 @@ def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust
         remedy = f"If you trust that code, run `{words}` {_IN_PYTHON}."
         raise RunDirError(str(run.store), f"needs the Python code that comes with {model.path}.", remedy)
     return config.model_copy(update={"model": model.model_copy(update={"trust_remote_code": False})})
-
-
-def check_names_no_code(config: TrainConfig, run: RunDir) -> None:
-    """Raises RunDirError if a run's stored settings allow or name code that training would run."""
-    # Options that are passed on to a library have no field to mark.
-    patterns = (*list_marked(type(config), Mark.CODE | Mark.ALLOWS_CODE), "*trust_remote_code")
-    keys = [
-        key
-        for key, value in flatten(config.model_dump(mode="json")).items()
-        if value and matches(key, patterns) and not is_object_name(str(value))
-    ]
-    if keys:
-        remedy = f"If you trust the run, add --trust-remote-code {_IN_PYTHON}."
-        raise RunDirError(str(run.store), f"has settings that can run code: {', '.join(keys)}.", remedy)
 
 
 def read_rollout_table(file: Path, columns: list[str] | None = None) -> "pa.Table":

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from raylm.training.callbacks import Callback
     from raylm.training.export import ExportResult
     from raylm.training.planning.plan import Plan
-    from raylm.training.replay import Replay
     from raylm.training.result import TrainResult
     from raylm.tuning.results import SweepResult
 
@@ -355,32 +354,6 @@ def explain(
     from raylm.runs.reports.explain import explain_run
 
     return explain_run(os.fspath(run_dir), step=step, row=row, count=count, trust_remote_code=trust_remote_code)
-
-
-@api_function
-def replay(run_dir: Model, step: int, overrides: Overrides = (), *, trust_remote_code: bool = False) -> Replay:
-    """Reruns a training step from the nearest earlier checkpoint and compares its metrics with the original.
-
-    The run directory isn't modified.
-
-    Args:
-        run_dir: The run's folder or URI.
-        step: The step to rerun, counting from 1.
-        overrides: Settings to change, such as `cluster.num_workers=1`.
-        trust_remote_code: Allows the run's custom code, such as its model's classes, callbacks and rewards.
-
-    Returns:
-        The original and replayed metrics, and what has changed since the run.
-
-    Raises:
-        RaylmError: The run has no such step, or the step cannot be repeated.
-
-    Example:
-        print(raylm.replay("runs/mine", 40).is_same)
-    """
-    from raylm.training.replay import replay as replay_step
-
-    return replay_step(os.fspath(run_dir), step, overrides, trust_remote_code=trust_remote_code)
 
 
 @api_function

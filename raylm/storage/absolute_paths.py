@@ -4,15 +4,13 @@ import os
 from pathlib import Path
 
 from raylm.storage.urls import to_local_path
-from raylm.user_code.imports import is_object_name
 
 
 def make_path_absolute(path: str) -> str:
     """Makes the path of an existing file or folder absolute, including in `file.py:Name`."""
     file, separator, name = path.partition(".py:")
     local = Path(f"{file}.py" if separator else file).expanduser()
-    # An object's name passes replay's trust check, so it must never become a file's. Path.exists fails on long text.
-    if is_object_name(path) or not os.path.exists(local):
+    if not os.path.exists(local):  # Path.exists fails on long text
         return path
     return f"{local.resolve()}:{name}" if separator else str(local.resolve())
 

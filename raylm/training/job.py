@@ -56,15 +56,6 @@ class Resources:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplaySpan:
-    """Steps that `raylm replay` repeats, without evaluations and export."""
-
-    last_step: int
-    saves: bool
-    """Whether a checkpoint is written after the last step."""
-
-
-@dataclass(frozen=True, slots=True)
 class WorkerJob:
     """Describes an attempt of a run. All workers get the same job."""
 
@@ -82,7 +73,6 @@ class WorkerJob:
     """Caches of reference log-probabilities."""
     attempts: tuple[Attempt, ...] = ()
     """The attempts that produced `start_from`, followed by this attempt."""
-    replay: ReplaySpan | None = None
     is_trial: bool = False
     """Whether the run is a sweep's trial, whose checkpoints are its reports."""
 

@@ -195,7 +195,7 @@ def check_settings(config: TrainConfig) -> None:
 
         TaskScores().check(config)
     rollout = config.rollout
-    if rollout and rollout.agent and not rollout.replay and has_hidden_argument(rollout.agent):
+    if rollout and rollout.agent and has_hidden_argument(rollout.agent):
         raise ConfigError("rollout.agent", "has a secret that raylm does not store.", "Set the full command again.")
 
 

@@ -21,7 +21,6 @@ from raylm.training.checks.run import check_before_start, check_destination, che
 from raylm.training.data.datasets import prepare_data
 from raylm.training.data.feeder import feed_workers
 from raylm.training.data.run_length import note_small_dataset
-from raylm.training.job import ReplaySpan
 from raylm.training.launch import ray_train
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.launch.in_process import fits_in_process, train_in_process
@@ -37,21 +36,18 @@ from raylm.training.resume.start import begin_attempt, check_resume, is_finished
 logger = logging.getLogger(__name__)
 
 
-def run_training(
-    loaded: LoadedConfig[TrainConfig], *, owns_process: bool = False, replay: ReplaySpan | None = None
-) -> TrainResult:
+def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = False) -> TrainResult:
     """Trains a model and exports it. An earlier run in the directory changes only after all checks have passed.
 
     Args:
         owns_process: Whether this is raylm's own process, not the user's program. A single CPU worker then runs right
             here.
-        replay: The steps to repeat, for `raylm replay`.
     """
     with claim_output(loaded.config) as config:
-        return _run(replace(loaded, config=config), owns_process=owns_process, replay=replay)
+        return _run(replace(loaded, config=config), owns_process=owns_process)
 
 
-def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: ReplaySpan | None) -> TrainResult:
+def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool) -> TrainResult:
     # Resolve: save Python datasets with the run, and pin paths, files and Hub commits.
     start_time = time.time()
     logger.info("preparing to train %s", hide_secrets(loaded.config.model.path))
@@ -75,8 +71,8 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
 
         # Prepare the data: tokenize its first window. Ray Data does that for all but small files.
         scratch = stack.enter_context(work_folder(run.scratch))
-        data = prepare_data(resolved, run.start, scratch, run=run, evaluates=replay is None)
-        if not replay and is_finished(resolved, run, resume_point, data, loaded.objects):
+        data = prepare_data(resolved, run.start, scratch, run=run)
+        if is_finished(resolved, run, resume_point, data, loaded.objects):
             return report_finished_run(run)
 
         # Choose the workers, the strategy and the pass size, before any weights are downloaded.
@@ -85,12 +81,12 @@ def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: Repla
         fit = fit_run(config, data.workload, find_machines(config, resources), resumes=bool(resume_point.step))
         if fit and not fit.engine.is_shared:
             resources = replace(resources, engine_gpu_share=1.0)
-        if fit and not replay:
+        if fit:
             check_disks(replace(fit, config=data.resolve_auto(fit.config)), run, data.order.num_steps)
         job = begin_attempt(resolved, run, resume_point, data, resources, fit.config if fit else None)
-        if not resume_point.checkpoint and not replay:
+        if not resume_point.checkpoint:
             note_small_dataset(config, round(sum(data.table.count_examples()) * data.scale))
-        job = replace(link_parents(resolved, job), start_time=start_time, replay=replay)
+        job = replace(link_parents(resolved, job), start_time=start_time)
         stack.enter_context(keep_history_stored(run))
 
         with send_metrics(job.config, run.path):

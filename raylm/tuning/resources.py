@@ -131,7 +131,7 @@ def _find_trial_shortage(
 def _count_engine_gpus(config: TrainConfig) -> int:
     """Returns the GPUs that the engines of a trial need if it uses GPUs."""
     rollout = config.rollout
-    return rollout.min_engines * count_engine_gpus(rollout.engine) if rollout and config.needs_engines else 0
+    return rollout.min_engines * count_engine_gpus(rollout.engine) if rollout else 0
 
 
 def _find_largest_trial(configs: Sequence[TrainConfig]) -> tuple[int, int]:

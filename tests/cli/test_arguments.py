@@ -118,7 +118,7 @@ def test_formatted_prompts_arrive_unchanged() -> None:
 
 @pytest.mark.parametrize(
     ("line", "where"),
-    [("serve M --api-key-file ''", "api-key-file"), ("train M data=f --resume ''", "resume"), ("replay ''", "RUN")],
+    [("serve M --api-key-file ''", "api-key-file"), ("train M data=f --resume ''", "resume"), ("train ''", "MODEL")],
 )
 def test_an_empty_setting_is_refused(line: str, where: str) -> None:
     with pytest.raises(ConfigError) as error:

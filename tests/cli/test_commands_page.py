@@ -43,8 +43,8 @@ If the command fails, the object's `error` has `kind`, `where`, `problem` and `r
 | 0 | success |
 | 1 | a bug, with a traceback |
 | 2 | an error that you can fix |
-| 3 | finished, but some rows have no completion or score, a planned run won't fit in memory, a replayed step \
-differs, a sweep's export failed, or the `--fail-if` condition is met |
+| 3 | finished, but some rows have no completion or score, a planned run won't fit in memory, \
+a sweep's export failed, or the `--fail-if` condition is met |
 | 4 | `--fail-if` was inconclusive |
 | 130, 143 | interrupted by Ctrl-C, or terminated by SIGTERM |
 """

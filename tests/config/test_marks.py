@@ -11,10 +11,9 @@ from raylm.config.base import BaseConfig, LocalPath, Mark, NamesCode, collect_ty
 from raylm.config.load import load_config
 from raylm.config.names import find_section_class, list_marked
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, RunDirError
+from raylm.errors import ConfigError
 from raylm.runs import changes
-from raylm.runs.run_dir import RunDir, dump_stored_settings
-from raylm.runs.untrusted import check_names_no_code
+from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.checks.cluster import list_worker_inputs
 from raylm.training.resolve import check_settings, make_inputs_absolute
 from raylm.training.resume.code_fingerprints import digest_code
@@ -25,11 +24,7 @@ MARKED = {
     Mark.NEWLINES: "",
     Mark.CODE: "training.callbacks objective.function rollout.rewards.*.path rollout.environment rollout.agent",
     Mark.OWN_CHECK: "rollout.rewards.*.path rollout.environment rollout.agent",
-    Mark.ALLOWS_CODE: (
-        "model.trust_remote_code objective.teacher_trust_remote_code rollout.rewards.*.trust_remote_code "
-        "rollout.engine evaluation.tasks"
-    ),
-    Mark.PATH: "rollout.rewards.*.path rollout.replay lora.adapter evaluation.task_data",
+    Mark.PATH: "rollout.rewards.*.path lora.adapter evaluation.task_data",
     Mark.MODEL: "model.path objective.teacher rollout.rewards.*.path",
     Mark.ADAPTER: "lora.adapter",
     Mark.DATASET: "data.train.*.path data.eval.*.path",
@@ -60,7 +55,6 @@ class WithPlugins(TrainConfig):
 class Forgetful(BaseConfig):
     table: LocalPath | None = None
     vocabulary_file: str = ""
-    judge_trust_remote_code: bool = False
     hook: Annotated[str, Mark.PATH] = ""
     """A function (`file.py:name`)."""
 
@@ -75,8 +69,8 @@ def find_unmarked(section: type[BaseConfig]) -> Iterator[str]:
         )
         if inner := find_section_class(field.annotation):
             yield from (f"{name}.{key}" for key in find_unmarked(inner))
-        elif re.search(r"\.py:|module:|remote code|Python code", words):
-            if name not in list_marked(section, Mark.CODE | Mark.ALLOWS_CODE):
+        elif re.search(r"\.py:|module:", words):
+            if name not in list_marked(section, Mark.CODE):
                 yield name
         elif (is_location or mentions_file) and name not in list_marked(section, ~Mark(0)):
             yield name
@@ -105,8 +99,6 @@ def test_a_new_setting_needs_only_its_mark(tmp_path: Path, monkeypatch: pytest.M
     assert stored["plugins"] == [{"hook": f"{code}:run", "table": None}, {"hook": None, "table": str(table)}]
     assert changes.normalize_settings(stored)["plugins.0.hook"] == "plugin.py:run"
     assert list_worker_inputs(config) == [str(table), str(code)]
-    with pytest.raises(RunDirError, match=r"can run code: plugins\.0\.hook\."):
-        check_names_no_code(config, RunDir(tmp_path))
     before = digest_code(config)["plugins"]
     code.write_text("def run(): return 1")
     assert digest_code(config)["plugins"] != before
@@ -115,37 +107,9 @@ def test_a_new_setting_needs_only_its_mark(tmp_path: Path, monkeypatch: pytest.M
         check_settings(config)
 
 
-@pytest.mark.parametrize(
-    ("key", "value"),
-    [
-        ("rollout.agent", "bash agent.sh"),
-        ("rollout.environment", ["os:system"]),
-        ("rollout.engine.worker_cls", "own.Worker"),
-        ("evaluation.tasks", "own.yaml"),
-        ("data.chat_template_kwargs.trust_remote_code", True),
-    ],
-)
-def test_stored_settings_that_can_run_code_stop_a_replay(key: str, value: object, tmp_path: Path) -> None:
-    config = load_config(TrainConfig, REQUIRED, {"objective.name": "grpo", "rollout.rewards": "r", key: value})
-    stored = load_config(TrainConfig, dump_stored_settings(config), is_stored=True)
-    with pytest.raises(RunDirError, match=key):
-        check_names_no_code(stored, RunDir(tmp_path))
-
-
 def test_making_paths_absolute_sets_no_other_setting() -> None:
     config = load_config(TrainConfig, REQUIRED)
     assert make_inputs_absolute(config).model_dump(exclude_unset=True) == config.model_dump(exclude_unset=True)
-
-
-def test_a_file_named_like_an_object_is_not_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replay's trust check lets objects' names pass, because they can't be loaded."""
-    monkeypatch.chdir(tmp_path)
-    Path("python:own.py").write_text("open('ran', 'w').close()")
-    config = load_config(TrainConfig, REQUIRED, {"objective.function": "python:own.py:loss@0123456789ab"})
-    check_names_no_code(config, RunDir(tmp_path))
-    with pytest.raises(ConfigError, match="was a Python object"):
-        check_settings(make_inputs_absolute(config))
-    assert not Path("ran").exists()
 
 
 def test_a_command_can_be_longer_than_a_file_name() -> None:

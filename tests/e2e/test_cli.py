@@ -178,7 +178,6 @@ def test_a_model_and_a_file_lead_to_a_chat_and_to_further_training(
     further = json.loads(run_here("train", str(run), *settings, "1", "--json").stdout)
     assert further["run_dir"] == f"{run.resolve()}-chats"
     assert further["metrics"]["train/loss"] < 0.5
-    assert "can't be changed in a replay" in run_here("replay", str(run), "--step", "1", f"output={run}").stderr
 
 
 def test_preview_marks_what_carries_loss(config: Path, run_here: Run) -> None:

@@ -118,8 +118,6 @@ def check_command(line: str, page: Path, folder: Path) -> None:
 def check_settings(options: argparse.Namespace) -> None:
     config_class = find_class(options.config_class)
     source = options.config
-    if options.command.prog == "raylm replay":
-        source = {"model": "m", "data": "d.jsonl"}
     if getattr(options, "status", False) or getattr(options, "delete", False):
         source = "m"
     if config_class is SweepConfig and options.resume not in (None, "auto"):

@@ -104,29 +104,27 @@ for name in ("sft", "dpo", "kto", "images"):
         CONFIGURATIONS[name], settings={**CONFIGURATIONS[name].settings, **WINDOWS}
     )
 CONFIGURATIONS["part_windows"] = Configuration("answers", {**WINDOWS, "data.train_ratio": 0.75, "data.split_seed": 5})
-ENTRY_POINTS = ("train", "resume", "replay", "explain", "evaluate")
+ENTRY_POINTS = ("train", "resume", "explain", "evaluate")
 EVERY_COMMIT = {
-    ("sft", 1): ("train", "resume", "replay", "explain"),
+    ("sft", 1): ("train", "resume", "explain"),
     ("sft", 2): ("train", "explain", "evaluate"),
-    ("lisa", 1): ("train", "resume", "replay", "explain"),
-    ("dpo", 1): ("train", "resume", "replay", "explain"),
+    ("lisa", 1): ("train", "resume", "explain"),
+    ("dpo", 1): ("train", "resume", "explain"),
     ("dpo_windows", 1): ("train", "resume", "explain", "evaluate"),
     ("kto", 1): ENTRY_POINTS,
     ("grpo", 1): ENTRY_POINTS,
     ("part_windows", 1): ("train", "resume", "evaluate"),
     ("distill", 1): ENTRY_POINTS,
-    ("images", 1): ("train", "resume", "replay", "explain"),
+    ("images", 1): ("train", "resume", "explain"),
 }
 """(configuration, workers) -> the entry points in `make test-integration`."""
 SLOW = {
-    ("sft", 2): ("replay",),
-    ("sft_windows", 1): ("train", "resume", "replay", "explain"),
-    ("dpo_windows", 1): ("replay",),
-    ("kto_windows", 1): ("train", "resume", "replay", "explain"),
+    ("sft_windows", 1): ("train", "resume", "explain"),
+    ("kto_windows", 1): ("train", "resume", "explain"),
     ("images_windows", 1): ENTRY_POINTS,
-    ("part_windows", 1): ("replay", "explain"),
-    ("loss_object", 1): ("train", "resume", "replay", "explain"),
-    ("experts_dpo", 1): ("train", "resume", "replay", "explain"),
+    ("part_windows", 1): ("explain",),
+    ("loss_object", 1): ("train", "resume", "explain"),
+    ("experts_dpo", 1): ("train", "resume", "explain"),
     ("experts_qlora", 1): ENTRY_POINTS,
 }
 """The same for `make test-slow`."""
@@ -222,22 +220,16 @@ def check_train(case: Case, folder: Path) -> None:
 
 def check_resume(case: Case, folder: Path) -> None:
     run = case.interrupted(folder)
-    rounds = {path: path.stat().st_mtime_ns for path in RunDir(run).rollouts.glob("*")}
     case.train(run, resume="auto")
     assert [attempt.first_step for attempt in read_attempts(run)] == [0, 2]
+    if read_attempts(run)[-1].is_online:
+        rollouts = RunDir(run).rollouts
+        assert sorted(path.stem for path in rollouts.glob("stale-1/*")) == ["batch-000002", "batch-000003"]
+        assert len(list(rollouts.glob("batch-*"))) == NUM_STEPS
+        assert max(read_steps(run, "train/sampling_logp_difference").values()) < 1e-3
+        return
     expected, resumed = (read_checkpoint(path / "checkpoints/step-00000004") for path in (case.run, run))
     assert all(torch.equal(resumed[name], tensor) for name, tensor in expected.items())
-    assert {path: path.stat().st_mtime_ns for path in RunDir(run).rollouts.glob("*")} == rounds, (
-        "no answer is made twice"
-    )
-
-
-def check_replay(case: Case, folder: Path) -> None:
-    case.finished()
-    replay = raylm.replay if case.uses_api else in_process.replay
-    repeated = replay(case.run, 4, case.define_objects())
-    assert repeated.start >= 2
-    assert (repeated.difference, repeated.changes) == (0, [])
 
 
 def check_explain(case: Case, folder: Path) -> None:
@@ -271,7 +263,7 @@ CELLS = [
     for (name, count), entries in table.items()
     for entry in entries
 ]
-CHECKS = (check_train, check_resume, check_replay, check_explain, check_evaluate)
+CHECKS = (check_train, check_resume, check_explain, check_evaluate)
 
 
 @pytest.mark.timeout(600)

@@ -59,8 +59,6 @@ def test_a_run_resumes_only_with_its_function_and_notices_a_change(
     longer = {"training.resume": "auto", "training.max_steps": 2}
     with pytest.raises(ConfigError, match="was a Python object"):
         raylm.train(run / "config.yaml", longer)
-    with pytest.raises(ConfigError, match="was a Python object"):
-        raylm.replay(run, 1)
     longer["training.callbacks"] = [run_cells(CELL)["LogProcess"]]
     with pytest.raises(CheckpointError, match=r'objective\.function was "python:__main__\.loss"'):
         raylm.train(run / "config.yaml", {**longer, "objective.function": lambda log_probs: -log_probs})

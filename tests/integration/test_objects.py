@@ -91,7 +91,6 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
     assert in_process.train(settings, {"training.resume": "auto"}).steps == 4, "the rows come in another order"
     with pytest.raises(CheckpointError, match=r"data\.train\.0: differs in rows"):
         raylm.train(settings, {"training.resume": "auto", "data.train": [ray.data.from_items(ROWS[1:31]), weighted]})
-    assert in_process.replay(run, 3).is_same
 
 
 def test_every_column_type_from_a_dataset(tmp_path: Path) -> None:

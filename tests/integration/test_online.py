@@ -1,4 +1,4 @@
-"""Online training on a real Ray with a vLLM engine: rounds, weights of the engine, resuming and replaying."""
+"""Online training on a real Ray with a vLLM engine: rounds, weights of the engine, and resuming."""
 
 import json
 import os
@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
-import torch
 from pyarrow import feather
 
 import raylm
@@ -25,7 +24,7 @@ from raylm.training.launch.failures import find_lasting_error
 from tests.support import in_process
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
+from tests.training.support import Rows, make_config, run_in_process
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.needs_vllm]
 
@@ -62,7 +61,7 @@ def settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     }
 
 
-def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: dict[str, Any], tmp_path: Path) -> None:
+def test_a_run_samples_from_its_current_weights(settings: dict[str, Any]) -> None:
     result = in_process.train(settings)
     run = Path(result.run_dir)
     lines = read_metrics(run)
@@ -80,12 +79,6 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
     assert sum(answer.loss is not None for answer in answers) >= 4
     (prompt, *_) = {answer.row for answer in answers}
     assert {answer.step for answer in raylm.explain(run, row=prompt)} == {2}
-    assert in_process.replay(run, 3).difference < 1e-4
-    final = read_checkpoint(run / "checkpoints/step-00000003")
-    replayed = {"data.eval": [], "rollout.replay": str(run), "run.output": str(tmp_path / "again")}
-    in_process.train(settings, replayed)
-    for name, tensor in read_checkpoint(tmp_path / "again/checkpoints/step-00000003").items():
-        torch.testing.assert_close(tensor, final[name], rtol=1e-4, atol=1e-5, msg=name)
 
 
 @pytest.mark.slow
@@ -245,11 +238,10 @@ class Chat:
 
 
 @pytest.mark.slow
-def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
+def test_a_killed_run_resumes_and_loses_no_saved_rollouts(
     settings: dict[str, Any], published: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    """The final weights are those of an undisturbed training on the same rounds. Also covers syncing expert
-    adapters on an FP8 model to the engine."""
+    """Also covers syncing expert adapters on an FP8 model to the engine."""
     run = tmp_path / "run"
     (tmp_path / "chat.py").write_text(SLOW_ENVIRONMENT)
     changed = {
@@ -265,37 +257,22 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
     (tmp_path / "run.yaml").write_text(dump_yaml(config))
     command = [str(Path(sys.executable).parent / "raylm"), "train", str(tmp_path / "run.yaml"), "training.resume=auto"]
 
-    def complete_lines() -> set[str]:
-        lines = set[str]()
-        for log in run.glob("rollouts/partial-*"):
-            with suppress(FileNotFoundError):  # its generation batch has just ended
-                lines.update(log.read_text().split("\n")[1:-1])
-        return lines
-
     process = psutil.Popen(command)
-    while not (any(run.glob("checkpoints/step-*")) and len(complete_lines()) >= 2):
+    while not (any(run.glob("checkpoints/step-*")) and (run / "rollouts/batch-000001.feather").exists()):
         assert process.poll() is None
         time.sleep(0.05)
     for member in [*process.children(recursive=True), process]:
         with suppress(psutil.NoSuchProcess):  # ended with its parent
             member.kill()
     process.wait()
-    answered = complete_lines()
-    batches = {path: path.read_bytes() for path in run.glob("rollouts/batch-*")}
+    batches = {path.read_bytes() for path in run.glob("rollouts/batch-*")}
     assert batches
     in_process.train(tmp_path / "run.yaml", ["training.resume=auto"])
     gap = "train/sampling_logp_difference"
     assert max(line[gap] for line in read_metrics(run) if gap in line) < 1e-3
-    assert batches.items() <= {path: path.read_bytes() for path in run.glob("rollouts/batch-*")}.items()
+    assert batches <= {path.read_bytes() for path in run.glob("rollouts/**/batch-*")}
     rows = [row for path in run.glob("rollouts/batch-*") for row in feather.read_table(path).to_pylist()]
     assert {(row["status"], row["text"].count("and then?")) for row in rows} == {("scored", 1)}
-    recorded = [row["completion_ids"] for row in rows]
-    for line in answered:
-        for sequences, *_ in json.loads(line)[1]:
-            assert all(completion_ids in recorded for _, completion_ids, *_ in sequences)
-    in_process.train(settings, changed | {"rollout.replay": str(run), "run.output": str(tmp_path / "again")})
-    final, again = (read_checkpoint(folder / "checkpoints/step-00000004") for folder in (run, tmp_path / "again"))
-    assert all(torch.equal(again[name], tensor) for name, tensor in final.items())
 
 
 @pytest.mark.slow

@@ -225,7 +225,7 @@ def test_weights_average_over_all_completions_of_a_step(name: str, expected: lis
     ("name", "expected"),
     [("dr_grpo", [2 / 3, -1 / 3, -1 / 3]), ("rloo", [1, -1 / 2, -1 / 2]), ("grpo", [1.1545, -0.5773, -0.5773])],
 )
-def test_a_replayed_generation_batch_has_the_advantages_of_the_new_objective(name: str, expected: list[float]) -> None:
+def test_the_objective_determines_the_advantages(name: str, expected: list[float]) -> None:
     [batch] = build_batches(make_round([[1, 0, 0]]), config_of(name))
     assert batch.rollout_inputs is not None
     assert batch.rollout_inputs.advantages[[0, 1, 3]].tolist() == pytest.approx(expected, abs=1e-4)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -14,6 +15,8 @@ import pytest
 import torch
 from pyarrow import feather
 
+import raylm
+from raylm.config.load import dump_yaml
 from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
@@ -36,6 +39,7 @@ from raylm.rollouts.engine import (
 )
 from raylm.rollouts.groups import RolloutGroup
 from raylm.rollouts.rewards import CombinedRewards
+from raylm.runs.attempts import append_attempt
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
@@ -44,7 +48,7 @@ from raylm.training.data.run_length import plan_order
 from raylm.training.job import WorkerJob
 from raylm.training.worker.main import train_worker
 from tests.support.worker_data import GivenData
-from tests.training.support import CPU, make_config
+from tests.training.support import CPU, make_attempt, make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 NAN = np.nan
@@ -245,8 +249,9 @@ def make_collector(config: TrainConfig) -> tuple[RolloutCollector, Any]:
     source = TokenizerSource(config.model.path, "tiny")
     table, _ = tokenize_files(config.data.train, config.data, source, prompts=PromptOptions(100, NO_REWARDS))
     engine = Engine()
+    Path(config.run.output).mkdir(exist_ok=True)
     steps = StepReader(table, plan_order(config, table))
-    return RolloutCollector(config, RunDir(Path(config.run.output)).rollouts, steps, [engine], table), engine
+    return RolloutCollector(config, Path(config.run.output), steps, [engine], table), engine
 
 
 def test_a_generation_batch_has_the_rollouts_and_their_rewards(
@@ -259,60 +264,9 @@ def test_a_generation_batch_has_the_rollouts_and_their_rewards(
     assert table["completion_ids"].to_pylist() == [[5, 6, 7]] * 4
 
 
-def test_rollouts_are_kept_if_the_rewards_fail(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
-    collector, engine = make_collector(online_config(tiny_model_dir, tmp_path, functions))
-    (tmp_path / "broken").touch()
-    with pytest.raises(ConfigError, match="the judge does not answer"):
-        collector.collect(0, PolicyWeights(0, tmp_path))
-    (tmp_path / "broken").unlink()
-    table = collector.collect(0, PolicyWeights(0, tmp_path))
-    collector.close()
-    assert table["reward"].null_count == 0
-    assert len(engine.asked) == 2  # prompts
-    assert [path.name for path in (tmp_path / "run/rollouts").iterdir()] == ["batch-000000.feather"]
-
-
-@pytest.mark.slow
-def test_a_longer_run_adds_the_missing_steps_to_a_generation_batch(
-    tiny_model_dir: Path, functions: Path, tmp_path: Path
-) -> None:
-    folder = tmp_path / "run/rollouts"
-    folder.mkdir(parents=True)
-    for num_steps in (3, 4):
-        settings = ("rollout.steps_per_generation=2", f"training.max_steps={num_steps}")
-        config = online_config(tiny_model_dir, tmp_path, functions, *settings)
-        collector, _ = make_collector(config)
-        job = WorkerJob(config, RunDir(tmp_path / "run"), num_steps, (4,), None)
-        train_worker(job, GivenData(rollouts=lambda collector=collector: collector), CPU, rank=0, world_size=1)
-        steps = feather.read_table(folder / "batch-000001.feather")["step"].to_pylist()
-        assert steps == [2] * 4 + [3] * 4 * (num_steps - 3)
-
-
-def test_complete_rollouts_are_kept_if_the_engine_fails(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
-    """As after a kill in the middle of a line."""
-    import ray
-
-    collector, engine = make_collector(online_config(tiny_model_dir, tmp_path, functions))
-    generate = engine.generate.remote
-
-    def lose() -> None:
-        raise RuntimeError("the vLLM engine died")
-
-    engine.generate.remote = lambda *request: ray.remote(lose).remote() if engine.asked else generate(*request)
-    with pytest.raises(RuntimeError, match="the vLLM engine died"):
-        collector.collect(0, PolicyWeights(0, tmp_path))
-    engine.generate.remote = generate
-    (log,) = (tmp_path / "run/rollouts").glob("partial-*")
-    log.write_text(log.read_text() + '\n[1, [[["a')
-    table = collector.collect(0, PolicyWeights(0, tmp_path))
-    collector.close()
-    assert (table.num_rows, len(engine.asked)) == (4, 2)
-
-
 def train(config: TrainConfig, collector: RolloutCollector) -> list[dict[str, Any]]:
     """Trains for two steps from the newest checkpoint, as `training.resume=auto` does. Returns the metrics."""
     run = RunDir(Path(config.run.output))
-    run.path.mkdir(exist_ok=True)
     job = WorkerJob(config, run, 2, (4,), find_newest_checkpoint(run.checkpoints))
     assert train_worker(job, GivenData(rollouts=lambda: collector), CPU, rank=0, world_size=1).steps == 2
     return read_metrics(run.path)
@@ -345,8 +299,38 @@ ENDS = {
 }
 
 
+def test_each_resume_sets_later_rollouts_aside_and_samples_again(
+    tiny_model_dir: Path, functions: Path, tmp_path: Path
+) -> None:
+    """The checkpoint is in the middle of a generation batch, whose third step is never trained on. All starts belong
+    to one attempt, as when Ray Train restarts the workers."""
+    settings = (*AGENT, "rollout.steps_per_generation=3", "training.max_steps=3", "checkpoint.interval_steps=1")
+    config = online_config(tiny_model_dir, tmp_path, functions, *settings)
+    run = RunDir(tmp_path / "run")
+    for reward in (1.0, 2.0, 3.0):
+        shutil.rmtree(run.checkpoints / "step-00000002", ignore_errors=True)
+        collector, keys = make_conversations(config, lambda key, reward=reward: AgentOutcome(reward))
+        lines = train(config, collector)
+    assert {key.partition(":")[0] for key in keys} == {"1", "2"}
+    assert values_of(lines, "train/reward") == [1, 3]
+    saved = {
+        str(file.relative_to(run.rollouts)): feather.read_table(file)["reward"].to_pylist()
+        for file in run.rollouts.rglob("*.feather")
+    }
+    assert saved == {
+        "batch-000000.feather": [1] * 4,
+        "stale-1/batch-000001.feather": [1] * 4,
+        "stale-2/batch-000001.feather": [2] * 4,
+        "batch-000001.feather": [3] * 4,
+    }
+    (run.path / "config.yaml").write_text(dump_yaml(config))
+    append_attempt(run.path, make_attempt(config))
+    assert [(row.step, row.reward) for row in raylm.explain(run.path)] == [(1, 1), (1, 1), (2, 3), (2, 3)]
+    assert [row.reward for row in raylm.explain(run.path, step=2)] == [3] * 4
+
+
 @pytest.mark.parametrize("status", ENDS)
-def test_a_repaired_agent_repeats_only_the_conversations_without_a_reward(
+def test_a_repaired_agent_repeats_the_conversations(
     tiny_model_dir: Path, functions: Path, tmp_path: Path, status: str
 ) -> None:
     config = online_config(tiny_model_dir, tmp_path, functions, *AGENT, "rollout.max_unscored_ratio=0")
@@ -354,8 +338,8 @@ def test_a_repaired_agent_repeats_only_the_conversations_without_a_reward(
     with pytest.raises(ConfigError, match=r"2 of 4 rollouts have no reward\. rollout\.agent r.* Fix this"):
         train(config, collector)
     collector, keys = make_conversations(config, lambda key: AgentOutcome(1.0))
-    assert values_of(train(config, collector), "train/reward") == [0.5, 1.0]
-    assert [key[-2:] for key in keys if key.startswith("0:")] == [":1", ":1"]
+    assert values_of(train(config, collector), "train/reward") == [1.0, 1.0]
+    assert [key[-2:] for key in keys if key.startswith("0:")] == [":0", ":1"] * 2
 
 
 @pytest.mark.parametrize(
@@ -395,10 +379,10 @@ def test_a_run_that_an_evaluation_has_stopped_can_be_finished(
 
 @pytest.mark.slow
 def test_a_second_source_does_not_hide_a_broken_one(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
-    """After the repair, the same rollouts are scored again. A judge without an opinion is not broken."""
+    """A judge without an opinion is not broken."""
     sources = f"rollout.rewards=['{functions}:judge', '{functions}:by_tokens']"
     config = online_config(tiny_model_dir, tmp_path, functions, sources, "training.max_steps=2")
-    collector, engine = make_collector(config)
+    collector, _ = make_collector(config)
     for state, problem in (("failed", "raised ConnectionError: the judge is down"), ("diverged", "returned inf")):
         (tmp_path / "judge").write_text(state)
         with pytest.raises(ConfigError, match=rf"4 of 4 rollouts have no reward\. .*judges\.py:judge {problem}"):
@@ -406,7 +390,6 @@ def test_a_second_source_does_not_hide_a_broken_one(tiny_model_dir: Path, functi
     (tmp_path / "judge").write_text("no_opinion")
     lines = train(config, collector)
     assert values_of(lines, "train/reward") == [18, 18 + 1 / 2]  # the sum of the ids, and the part of the run
-    assert len(engine.asked) == 4
 
 
 def test_distillation_needs_no_reward_of_an_agent(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:

@@ -142,11 +142,11 @@ WITHOUT_ROW = {
     "metrics.report_to allowed_hosts resume against_api_key_env",
     "belongs to another setting": "model.revision objective.teacher_revision revision",
     "only makes generation faster": "speculation.model",
-    "is compared with the identity of the run that it names": "training.resume rollout.replay",
+    "is compared with the identity of the run that it names": "training.resume",
     "is read at every start, and no result is reused": "evaluation.tasks evaluation.task_data",
     "is read by the proxy, which has no version": "tls_cert_file tls_key_file",
     "belongs to a server, whose finished results are never reused": "tokenizer",
-    "is cached after generating, see tests/evaluation/test_served_model.py": "rewards",
+    "is never cached": "rewards",
     "has the settings of a single model": "models",
 }
 """Reason -> settings that look as if they named content, and need no row."""

@@ -35,7 +35,6 @@ COMMANDS: dict[str, Callable[[Path], list[str]]] = {
     "resume": lambda run: ["train", str(run / "config.yaml"), "training.resume=auto"],
     "export": lambda run: ["export", str(run)],
     "explain": lambda run: ["explain", str(run)],
-    "replay": lambda run: ["replay", str(run), "--step", "1"],
     "report": lambda run: ["report", str(run)],
 }
 

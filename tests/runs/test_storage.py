@@ -123,7 +123,6 @@ def test_another_machine_continues_with_the_history_and_the_best_checkpoint(trai
     (store / "export/README.md").write_bytes(b"mine")
     assert raylm.export(URI, "last").export_dir == f"{URI}/export"
     assert json.loads((store / "export/raylm_export.json").read_text())["step"] == 4
-    assert in_process.replay(URI, 2).is_same
 
     with pytest.raises(RunDirError, match=f"{URI}: contains another run"):
         train("training.resume=null")

@@ -13,8 +13,6 @@ from starlette.testclient import TestClient
 
 import raylm
 from raylm.cli.entry import main
-from raylm.config.load import load_config
-from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.data.cache import decode_table, encode_table
 from raylm.data.schema import RowProblem
@@ -25,7 +23,7 @@ from raylm.rollouts.collector import ROLLOUT_SCHEMA
 from raylm.runs.reports.explain import _iterate_rollout_rows
 from raylm.runs.reports.run_report import write_run_report
 from raylm.runs.run_dir import RunDir
-from raylm.runs.untrusted import check_names_no_code, replace_model_trust
+from raylm.runs.untrusted import replace_model_trust
 from raylm.ui.app import create_app
 from tests.support.in_process import train
 from tests.training.support import make_config
@@ -89,7 +87,7 @@ def test_evaluating_and_planning_a_server_run_no_code(
     assert not trace.exists()
 
 
-@pytest.mark.parametrize("command", ["explain", "export", "replay"])
+@pytest.mark.parametrize("command", ["explain", "export"])
 def test_only_the_caller_can_allow_code(
     command: str, run: Path, trace: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -109,14 +107,12 @@ def test_a_model_without_code_needs_no_permission_and_gets_none(tiny_model_dir: 
 
 
 @pytest.mark.parametrize("key", ["training.callbacks", "objective.function", "rollout.rewards"])
-def test_named_code_is_not_imported_by_a_report_and_stops_a_replay(key: str, tmp_path: Path) -> None:
+def test_named_code_is_not_imported_by_a_report(key: str, tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(CODE.format(trace=str(tmp_path / "trace")))
     name = f"{tmp_path}/own.py:Tokenizer"
     objective = "grpo" if key == "rollout.rewards" else "sft"
     run = write_run(tmp_path / "run", [1], {key: [name] if key.endswith("s") else name, "objective.name": objective})
     assert main(["report", str(run)]) == main(["runs", str(tmp_path), "--settings"]) == 0
-    with pytest.raises(RunDirError, match=key):
-        check_names_no_code(load_config(TrainConfig, run / "config.yaml"), RunDir(run))
     assert not (tmp_path / "trace").exists()
 
 

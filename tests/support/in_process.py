@@ -1,7 +1,7 @@
-"""Training and replay as the command line runs them: a single worker is the test process.
+"""Training as the command line runs it: a single worker is the test process.
 
 `raylm.train` starts processes for Ray Train's controller and for the worker, which take seconds. Tests of what a run
-computes or records use these functions. Tests of the Python API, of messages of workers and of lost workers do not.
+computes or records use this function. Tests of the Python API, of messages of workers and of lost workers do not.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,7 +11,6 @@ from typing import Any
 from raylm.config.load import Overrides
 from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import load_with_objects
-from raylm.training import replay as replay_module
 from raylm.training.callbacks import Callback
 from raylm.training.callbacks.load import add_callbacks
 from raylm.training.result import TrainResult
@@ -23,8 +22,3 @@ def train(
 ) -> TrainResult:
     """See `raylm.train`."""
     return run_training(add_callbacks(load_with_objects(TrainConfig, config, overrides), callbacks), owns_process=True)
-
-
-def replay(run_dir: str | Path, step: int, overrides: Overrides = ()) -> replay_module.Replay:
-    """See `raylm.replay`."""
-    return replay_module.replay(run_dir, step, overrides, trust_remote_code=True, owns_process=True)

@@ -1,9 +1,10 @@
 """A worker's data, with hooks that let a test interrupt reading and choose the evaluation batches or the rollouts."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import pyarrow as pa
+import torch
 
 from raylm.config.data import SourceConfig
 from raylm.data.batching.batch import PackedBatch
@@ -47,3 +48,21 @@ class GivenData(WorkerData):
 
     def start_collector(self, run: Run, worker_gpus: object = ()) -> object:
         return self.rollouts()
+
+
+@dataclass(slots=True)
+class GivenRollouts:
+    """Stands in for RolloutCollector, with fixed generation batches."""
+
+    batches: Sequence[pa.Table]
+    progress: str = ""
+    seconds: dict[str, float] = field(default_factory=dict)
+
+    def start(self) -> torch.dtype:
+        return torch.float32
+
+    def collect(self, number: int, weights: object) -> pa.Table:
+        return self.batches[number]
+
+    def close(self) -> None:
+        pass

@@ -72,8 +72,6 @@ def test_trials_leave_gpus_for_their_engines() -> None:
     nodes = [Node({"CPU": 32, "GPU": 6}, {NODE_GROUP: "gpu"})]
     larger = load_config(TrainConfig, online, {"rollout.num_engines": 2})
     assert plan_resources([online, larger], ResourcesConfig(), "auto", nodes)[1] == 2
-    recorded = load_config(TrainConfig, online, {"rollout.replay": "runs/a"})
-    assert plan_resources([recorded], ResourcesConfig(), "auto", nodes)[1] == 6
     assert plan_resources([config()], ResourcesConfig(), 8, nodes)[1] == 8
     with pytest.raises(ClusterError, match="can only run 3 trials at a time, not 4"):
         plan_resources([online], ResourcesConfig(), 4, nodes)

@@ -249,8 +249,3 @@ def fingerprint_file(path: str) -> str:
             file.seek(0)
             version = int(hashlib.file_digest(file, "sha256").hexdigest()[:16], 16)
     return f"{status.st_size}:{version}:{digest.hexdigest()}"
-
-
-def strip_time(fingerprint: str) -> str:
-    """Removes the modification time from a local file's fingerprint, so that copies match."""
-    return re.sub(r"^(\d+):\d+:([0-9a-f]{64})$", r"\1:\2", fingerprint)

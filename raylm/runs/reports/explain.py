@@ -6,7 +6,6 @@ Needs the run directory and the data files, but no Ray and no model.
 import json
 import math
 import os
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -100,9 +99,7 @@ def _explain(run: RunDir, step: int | None, row: str | None, count: int, trust_r
     if step is not None and not min(steps) <= step <= max(steps):
         raise RunDirError(str(run_dir), f"has no step {step}.", f"It has steps {min(steps)} to {max(steps)}.")
     if config.objective.is_online:
-        assert config.rollout is not None
-        folder = RunDir(Path(config.rollout.replay or run.path)).rollouts
-        explained = _explain_rollouts(_read_rollouts(folder, records), step, row, count)
+        explained = _explain_rollouts(_read_rollouts(run.rollouts, records), step, row, count)
     else:
         config = replace_model_trust(config, run, "explain", trust_remote_code=trust_remote_code)
         explained = _explain_rows(run, config, records, step, row, count)
@@ -199,7 +196,7 @@ class _RecordedRollout:
 
 
 def _read_rollouts(folder: Path, records: np.ndarray) -> list[_RecordedRollout]:
-    """Returns the rollouts from all generation batches in a folder.
+    """Returns the rollouts of all steps in a folder.
 
     Args:
         records: The rows from `read_trained_rows`, which supply each rollout's loss.
@@ -252,13 +249,11 @@ def _iterate_rollout_rows(folder: Path) -> Iterator[dict[str, Any]]:
     columns = ["step", "group", "sample", "path", "row_number", "prompt", "text", "reward"]
     for file in sorted(folder.glob("batch-*.feather")):
         table = read_rollout_table(file, columns)
-        numbers = Counter[int]()
         seen = set[tuple[int, int]]()
-        for line in table.to_pylist():
-            numbers[line["step"]] += 1
+        for number, line in enumerate(table.to_pylist()):
             if (line["group"], line["sample"]) not in seen:  # a conversation can have several sequences
                 seen.add((line["group"], line["sample"]))
-                yield {**line, "number": numbers[line["step"]] - 1}
+                yield {**line, "number": number}
 
 
 def extract_prompt_text(row: str) -> str:

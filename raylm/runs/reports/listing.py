@@ -113,7 +113,7 @@ def summarize_runs(folder: AnyPath, *, sort: str = "date") -> list[RunSummary]:
 
 
 def _find_runs(folder: AnyPath) -> list[AnyPath]:
-    """Returns the runs in a folder and its subfolders. Skips hidden local folders, where replays work."""
+    """Returns the runs in a folder and its subfolders. Skips hidden local folders."""
     if isinstance(folder, Path):
         folders = [path.parent for path in sorted(folder.rglob(CONFIG_FILE)) if "export" not in path.parts]
         visible = [run for run in folders if not any(part.startswith(".") for part in run.relative_to(folder).parts)]

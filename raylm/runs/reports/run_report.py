@@ -194,7 +194,7 @@ def _read_completions(run: RunDir) -> list[_Sample]:
 
 
 def _read_rollouts(run: RunDir) -> list[_Sample]:
-    """Returns the best and the worst rollout for the first four prompts of the last and the first generation batch."""
+    """Returns the best and the worst rollout for the first four prompts of the last and the first step."""
     files = sorted(run.rollouts.glob("batch-*.feather"))
     samples = []
     for file in dict.fromkeys([*files[-1:], *files[:1]]):

@@ -138,8 +138,7 @@ class Run:
     @property
     def is_over(self) -> bool:
         """True if no steps remain."""
-        last_step = self.job.replay.last_step if self.job.replay else self.num_steps
-        return self.stopped is not None or self.step >= last_step
+        return self.stopped is not None or self.step >= self.num_steps
 
     def log(self, metrics: Mapping[str, float]) -> None:
         """Logs metrics to metrics.jsonl, the report and the trackers. Names need a `/`, as in `my/accuracy`.

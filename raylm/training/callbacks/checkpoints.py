@@ -99,8 +99,6 @@ class Checkpoints(Callback):
     def save(self, run: Run) -> None:
         """Writes a checkpoint. Waits until it's complete after the last step, or if a copy of the state doesn't fit."""
         self._saved_at = time.monotonic()
-        if run.job.replay and not (run.job.replay.saves and run.is_over):
-            return
         run.show(Phase.SAVING)
         run.heartbeat(f"is saving step {run.step}")
         self._wait(run)

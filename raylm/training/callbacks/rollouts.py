@@ -20,7 +20,7 @@ from raylm.optim.build import get_averaging_beta
 from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.engine import PolicyWeights, choose_weights_folder
 from raylm.rollouts.metrics import compute_rollout_metrics, format_sample
-from raylm.rollouts.origin import replays_other_policy
+from raylm.rollouts.records import save_rollouts, set_rollouts_aside
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import JsonLine, Phase
@@ -159,7 +159,7 @@ class RolloutEvaluation(Callback):
 
 
 class Rollouts(RolloutEvaluation):
-    """Provides the micro-batches of online RL. Reads each generation batch from its record, or generates it."""
+    """Provides the micro-batches of online RL."""
 
     def __init__(self, config: RolloutConfig, start: "Callable[[], RolloutCollector] | None") -> None:
         """Takes a function that starts the engines on rank 0. The other ranks pass None."""
@@ -172,9 +172,13 @@ class Rollouts(RolloutEvaluation):
         self._first_metrics: list[JsonLine] = []
 
     def start(self, run: Run) -> None:
-        """Starts the engines, unless all rollouts are recorded."""
+        """Starts the engines, and sets aside the rollouts that came after the checkpoint.
+
+        The driver can't do that, because Ray Train also restarts workers without it.
+        """
         super().start(run)
-        self._is_own_policy = not replays_other_policy(run.config)
+        if run.strategy.rank == 0:
+            set_rollouts_aside(run.job.run.rollouts, run.step)
 
     def before_step(self, run: Run) -> None:
         """Waits for the generation batch of the step, starts later ones, and sets `run.micro_batches`."""
@@ -188,18 +192,16 @@ class Rollouts(RolloutEvaluation):
                     self._pending[ahead] = self._start_generation(run, ahead)
             self._generation_batch = self._wait(run, self._pending.pop(index), "is generating rollouts")
             self._generation_index = index
+        rows = self._select_rows(run.step)
+        if run.strategy.rank == 0:
+            save_rollouts(run.job.run.rollouts, run.step, rows)
         run.micro_batches = build_step_batches(
-            self._generation_batch,
-            run.step,
-            run.config,
-            get_pass_options(run),
-            rank=run.strategy.rank,
-            is_own_policy=self._is_own_policy,
+            rows, run.step, run.config, get_pass_options(run), rank=run.strategy.rank
         )
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Logs the rewards of the step."""
-        rows = self._generation_batch.filter(pc.equal(self._generation_batch["step"], run.step - 1))
+        rows = self._select_rows(run.step - 1)
         metrics = compute_rollout_metrics(rows, self._config.reward_names)
         run.log(metrics)
         if self._engines:
@@ -225,6 +227,9 @@ class Rollouts(RolloutEvaluation):
             return metrics
         return {"eval/loss": -metrics["eval/reward"], **metrics}
 
+    def _select_rows(self, step: int) -> pa.Table:
+        return self._generation_batch.filter(pc.equal(self._generation_batch["step"], step))
+
     def _show_rollouts(self, run: Run, rows: pa.Table, metrics: dict[str, float]) -> None:
         """Logs a sample now and then, and warns if the first steps' rollouts teach little."""
         if run.step == 1 or run.step % max(1, round(run.num_steps / _NUM_SAMPLES)) == 0:
@@ -236,10 +241,6 @@ class Rollouts(RolloutEvaluation):
                 logger.warning("up to step %d: %s", run.step, advice)
 
     def _start_generation(self, run: Run, index: int) -> Future[pa.Table]:
-        """Starts to read or generate a generation batch. All ranks must call it, because all publish weights."""
-        last_step = min((index + 1) * self._config.steps_per_generation, run.num_steps) - 1
-        recorded = self._engines.read_recorded(index) if self._engines else None
-        if run.strategy.broadcast(recorded is not None and last_step in recorded["step"].to_pylist()):
-            return self._submit(lambda _: recorded)
+        """Starts to generate a generation batch. All ranks must call it, because all publish weights."""
         weights = self._publish_weights(run)
         return self._submit(lambda collector: collector.collect(index, weights))

@@ -36,7 +36,7 @@ def choose_steps(config: TrainConfig, table: "TokenTable", *, scale: float = 1) 
     """Returns the configuration with `auto` resolved for `scale` times as much data as `table`, the first window."""
     num_examples = max(1, scale * table.sum_weighted(table.unit_lengths > 0))
     if config.objective.is_online:
-        config = choose_online_batch_size(config)
+        config = replace_auto(config, global_batch_size=_ONLINE_PROMPTS)
         steps_per_epoch = math.ceil(num_examples / config.training.batch_size)
         num_epochs = math.floor(100 * _MIN_ONLINE_STEPS / steps_per_epoch) / 100  # the last step is rounded up
         return choose_pass_tokens(replace_auto(config, num_epochs=max(1.0, num_epochs)), table)
@@ -54,11 +54,6 @@ def choose_pass_tokens(config: TrainConfig, table: "TokenTable") -> TrainConfig:
     """Returns the configuration with the smallest automatic pass size. On GPUs, planning/fit.py may raise it."""
     longest = config.max_seq_len if config.objective.is_online else int(table.lengths.max(initial=0))
     return replace_auto(config, micro_batch_tokens=max(MIN_AUTO_PASS_TOKENS, longest))
-
-
-def choose_online_batch_size(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration with online training's prompts per step, which don't depend on the data."""
-    return replace_auto(config, global_batch_size=_ONLINE_PROMPTS)
 
 
 def describe_choice(requested: TrainConfig, chosen: TrainConfig, *, short_names: bool = False) -> str:

@@ -151,16 +151,13 @@ class PreparedData:
         )
 
 
-def prepare_data(
-    resolved: ResolvedRun, folder: Path, scratch: Path, *, run: RunDir | None = None, evaluates: bool = True
-) -> PreparedData:
+def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, run: RunDir | None = None) -> PreparedData:
     """Tokenizes the data that a run needs to start, with Ray Data (data/pipeline.py).
 
     Args:
         folder: For the rejected rows and other reports.
         scratch: For copies of rows that are not cached. It must exist until the run ends.
         run: Where an earlier attempt may have stored its counts of the windows.
-        evaluates: False skips the evaluation data. Held-out rows still aren't trained on.
 
     Raises:
         DataError: The data can't be read or used.
@@ -213,8 +210,6 @@ def prepare_data(
         if len(dataset.windows) == 1 and not len(data.table.lengths):
             raise DataError("data.train_ratio", "leaves no rows to train on.", "Raise it, or add data.")
         logger.info("data.train_ratio: training on %.3g%% of the training rows", 100 * data_config.train_ratio)
-    if not evaluates:
-        return data
     if held_out is None:
         return _read_evaluation(resolved, folder, data)
     if data.is_fully_read and data.report.for_evaluation == data.report.used:

@@ -41,7 +41,7 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
     Returns None if `export.enabled` is false or the user has stopped the run. If the export fails, marks the run as
     failed and raises the error.
     """
-    if not job.config.export.enabled or job.replay or result.stopped == REQUESTED:
+    if not job.config.export.enabled or result.stopped == REQUESTED:
         return None
     from raylm.training.export import select_checkpoint  # imports PyTorch
 

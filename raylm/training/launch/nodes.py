@@ -91,7 +91,7 @@ def divide_gpus(
             be short, planning/fit.py moves the engine to one of them.
     """
     rollout = config.rollout
-    if not (rollout and config.needs_engines and resources.use_gpu):
+    if not (rollout and resources.use_gpu):
         return resources
     cluster = config.cluster
     engines, *rewards = list_rollout_demands(config, resources)

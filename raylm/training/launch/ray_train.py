@@ -182,8 +182,7 @@ def _name_attempt(run: RunDir) -> str:
 def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
     """Returns the first result that this machine does not see, or None."""
     newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
-    saves = job.replay is None or job.replay.saves
-    if saves and (newest is None or read_meta(newest).step < result.steps):
+    if newest is None or read_meta(newest).step < result.steps:
         return f"the checkpoint for step {result.steps}"
     first_step = job.attempts[-1].first_step if job.attempts else 0
     has_new_steps = result.steps > first_step

@@ -80,7 +80,7 @@ def select_machines(config: TrainConfig, hardware: Hardware, nodes: Sequence[Nod
     hosts = [node for node in placement.select(nodes) if node.resources.get("CPU")]
     resources = Resources(cpus_per_worker=config.cluster.cpus_per_worker or 1, use_gpu=use_gpu)
     rivals = [demand for demand in list_rollout_demands(config, resources) if demand.placement.select(hosts)]
-    has_engines = config.needs_engines and any(demand.noun == "engine" for demand in rivals)
+    has_engines = any(demand.noun == "engine" for demand in rivals)
     reserved = math.ceil(sum(demand.resources["GPU"] for demand in rivals if demand.noun != "engine"))
     cpu_slots = int(sum_resource(nodes, "CPU") - 1) // resources.cpus_per_worker  # one CPU loads the data
     counts = range(min(cpu_slots, sum(hardware.total_gpus)), 0, -1)
@@ -121,7 +121,7 @@ def find_planned_machines(config: TrainConfig, memory_gib: float | None) -> Mach
         return machines
     num_bytes = round(memory_gib * 2**30)
     if machines.use_gpu:
-        if config.rollout and config.needs_engines and not config.rollout.placement.selects_nodes:
+        if config.rollout and not config.rollout.placement.selects_nodes:
             machines = replace(machines, engine_gpu_bytes=num_bytes)
         if not machines.total_gpus:
             machines = replace(machines, free_gpus=(cluster.max_workers,), total_gpus=(cluster.max_workers,))

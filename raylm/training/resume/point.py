@@ -1,7 +1,7 @@
 """Finds the checkpoint to resume from, and checks that the settings and data still match it.
 
-A run continues from its latest checkpoint. If it has none yet, it restarts from its first step and reuses any recorded
-rollouts, so its settings are compared with the last attempt's instead.
+A run continues from its latest checkpoint. If it has none yet, it restarts from its first step, and its settings
+are compared with the last attempt's instead.
 """
 
 import logging

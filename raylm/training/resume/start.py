@@ -17,7 +17,6 @@ from raylm.data.sources.resolve import name_files
 from raylm.data.templates.resolve import log_fallback_template
 from raylm.errors import CheckpointError
 from raylm.models.resolved import Ancestor
-from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import (
     Attempt,
     DatasetRecord,
@@ -28,14 +27,13 @@ from raylm.runs.attempts import (
 )
 from raylm.runs.changes import SAME_STEPS
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
-from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter, Phase
 from raylm.runs.parents import link_parent, use_links
 from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
 from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
 from raylm.storage.urls import hide_secrets
-from raylm.training.data.auto_steps import choose_online_batch_size, describe_choice
+from raylm.training.data.auto_steps import describe_choice
 from raylm.training.data.datasets import (
     ROWS_KEY,
     PreparedData,
@@ -134,7 +132,6 @@ def begin_attempt(
     _log_resume(job, point, earlier, has_steps_left=data.order.has_step(point.step, point.epoch))
     take_over(run)
     begin_run(config.restore_auto(resolved.requested), run)
-    set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
     append_attempt(run.path, attempt)
     _clear_outdated_windows(job, len(data.dataset.windows))
     write_piece_list(run, data.dataset)
@@ -190,7 +187,7 @@ def _check_unchanged(
     fingerprint: Mapping[str, str],
     data: PreparedData | None = None,
 ) -> None:
-    """Raises CheckpointError if a run does not fit the checkpoint or the recorded rollouts that it would train on.
+    """Raises CheckpointError if a run does not fit the attempt that it continues.
 
     Args:
         data: To name the rows that have changed.
@@ -204,9 +201,6 @@ def _check_unchanged(
         earlier_run = point.checkpoint.parent.parent if point.origin and point.checkpoint else run.store
         change = describe_changed_piece(earlier_run, data.dataset)
         raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
-    rollout = resolved.config.rollout
-    if rollout and rollout.replay:
-        check_replayed_run(rollout.replay, dump_stored_settings(choose_online_batch_size(resolved.config)), fingerprint)
 
 
 def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
@@ -222,7 +216,6 @@ def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
 
 def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedData, *, number: int) -> Attempt:
     config = resolved.config
-    versions = [fingerprint_content(file) for file in resolved.train_files]
     return Attempt(
         number=number,
         first_step=point.step,
@@ -238,7 +231,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedD
         fingerprint=fingerprint_inputs(config) | fingerprint_data(data.dataset, data.table),
         unordered_rows=fingerprint_unordered_rows(data.dataset, data.table),
         datasets=tuple(_describe_datasets(data)),
-        files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
+        files=tuple(name_files(resolved.train_files)),
     )
 
 
@@ -267,7 +260,7 @@ def _make_job(
         num_steps=data.order.num_steps,
         steps_per_epoch=data.order.steps_per_epoch,
         start_from=point.checkpoint,
-        attempts=(*point.history, replace(attempt, files={})),
+        attempts=(*point.history, replace(attempt, files=())),
         reference_caches=make_reference_caches(config, run),
     )
 

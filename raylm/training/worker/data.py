@@ -73,18 +73,14 @@ class WorkerData:
         from raylm.rollouts.engine import start_engines
 
         job = run.job
-        assert job.config.rollout is not None
-        engines = []
-        if self.prompts is not None or not job.config.rollout.replay:
-            engines = start_engines(
-                job.config,
-                use_gpu=job.resources.use_gpu,
-                gpu_fraction=job.resources.engine_gpu_share,
-                run_dir=job.run.path,
-                worker_gpus=worker_gpus,
-            )
-        steps = self.open_steps(run)
-        return RolloutCollector(job.config, job.run.rollouts, steps, engines, self.prompts, attempt=job.attempt_number)
+        engines = start_engines(
+            job.config,
+            use_gpu=job.resources.use_gpu,
+            gpu_fraction=job.resources.engine_gpu_share,
+            run_dir=job.run.path,
+            worker_gpus=worker_gpus,
+        )
+        return RolloutCollector(job.config, job.run.path, self.open_steps(run), engines, self.prompts)
 
     def count_typical_passes(self, run: Run) -> int:
         """Returns a rank's number of passes in the first step, or a guess if that depends on rollouts."""
@@ -99,10 +95,7 @@ class WorkerData:
 
     def find_window_start(self, run: Run) -> tuple[int, ...]:
         """Returns where a run that resumes after the current step must start reading."""
-        step = run.step
-        if run.config.rollout and run.config.objective.is_online:  # it may generate the step's whole batch again
-            step -= step % run.config.rollout.steps_per_generation
-        return tuple(self.open_steps(run).find_start(step))
+        return tuple(self.open_steps(run).find_start(run.step))
 
     def count_epochs(self, run: Run) -> int:
         """Returns the number of epochs that are known to be complete."""

@@ -164,7 +164,7 @@ def build_callbacks(
         else:
             rollouts = RolloutEvaluation(start_collector)
         yield rollouts
-        if config.data.has_evaluation and not run.job.replay:
+        if config.data.has_evaluation:
             measures.append(rollouts.evaluate)
     lisa = None
     if training.method == "lisa":
@@ -212,13 +212,12 @@ def build_callbacks(
         from raylm.training.callbacks.completions import SampleCompletions
 
         yield SampleCompletions(data.evaluation)
-    if config.evaluation and not run.job.replay:
+    if config.evaluation:
         from raylm.training.callbacks.tasks import TaskScores
 
         yield TaskScores()
     yield from map(load_callback, training.callbacks)
-    if not run.job.replay:
-        yield EarlyStopping()  # after all metrics of the step
+    yield EarlyStopping()  # after all metrics of the step
 
 
 def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:

@@ -25,7 +25,7 @@ from raylm.runs.row_log import find_outlier_rows, read_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback
 from raylm.ui.app import create_app
-from tests.support.in_process import replay, train
+from tests.support.in_process import train
 from tests.training.support import make_config
 from tests.ui.browser import open_page
 from tests.ui.chat.support import run_in_thread
@@ -146,15 +146,6 @@ def test_unknown_steps_and_rows_are_errors(run: Path) -> None:
         raylm.explain(run, row="rows.jsonl:99")
 
 
-def test_a_step_can_be_repeated(run: Path) -> None:
-    repeated = replay(run, 11)
-    assert (repeated.start, repeated.difference, repeated.changes) == (9, 0, [])
-    assert repeated.before["train/loss"] > 0
-    other = replay(run, 11, {"optimizer.learning_rate": 0.02})
-    assert not other.is_same
-    assert other.changes == ["optimizer.learning_rate was 0.01 and is now 0.02"]
-
-
 def test_a_row_that_has_changed_is_named(run: Path) -> None:
     file = run.parent / "rows.jsonl"
     before = file.read_text()
@@ -163,22 +154,13 @@ def test_a_row_that_has_changed_is_named(run: Path) -> None:
     file.write_text(before)
     assert one.text == "(the file has changed since this row was trained on)"
     assert "row number 4" in other.text
-    assert replay(run, 11).changes == [f"{file} has changed"]
 
 
-def test_a_step_is_repeated_with_the_settings_that_it_had(run: Path, tmp_path: Path) -> None:
-    """The run is continued twice: for longer, which changes the cosine, and with another rate and moved data. The
-    checkpoints between are deleted, so the replay goes through all attempts."""
+def test_a_row_is_found_after_its_file_has_moved(run: Path, tmp_path: Path) -> None:
     copy = Path(shutil.copytree(run, tmp_path / "run"))
     resume = {"run.output": str(copy), "training.resume": "auto", "checkpoint.keep_last": 1, "training.num_epochs": 3}
-    train(copy / "config.yaml", resume | {"training.max_steps": 13})
     moved = shutil.copy(run.parent / "rows.jsonl", tmp_path)
-    train(
-        copy / "config.yaml", resume | {"training.max_steps": 15, "optimizer.learning_rate": 0.03, "data.train": moved}
-    )
-    for step in (4, 14):
-        repeated = replay(copy, step)
-        assert (repeated.start, repeated.difference) == (0, 0)
+    train(copy / "config.yaml", resume | {"training.max_steps": 13, "data.train": moved})
     assert [row.step > 6 for row in raylm.explain(copy, row=f"{moved}:1")][:2] == [False, True]
 
 

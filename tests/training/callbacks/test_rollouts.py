@@ -8,12 +8,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 import torch
-from pyarrow import feather
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.errors import CheckpointError, UnscoredError
-from raylm.rollouts.collector import ROLLOUT_SCHEMA, RolloutCollector
+from raylm.errors import UnscoredError
+from raylm.rollouts.collector import ROLLOUT_SCHEMA
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import list_run_metrics, read_metrics
@@ -26,7 +25,7 @@ from tests.data.batching.support import WindowedRun
 from tests.data.support import make_token_table
 from tests.support.ranks import Ranks
 from tests.support.tiny_model import build_tiny_model
-from tests.support.worker_data import GivenData
+from tests.support.worker_data import GivenData, GivenRollouts
 from tests.training.support import make_config, read_checkpoint
 
 pytestmark = pytest.mark.lengthy
@@ -37,9 +36,8 @@ SAMPLES = 3
 
 
 @pytest.fixture(scope="module")
-def recorded(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run directory with two generation batches of two steps: random rollouts with the tiny model's
-    log-probabilities."""
+def recorded(tiny_model_dir: Path) -> GivenRollouts:
+    """Two generation batches of two steps: random rollouts with the tiny model's log-probabilities."""
     from transformers import AutoModelForCausalLM
 
     model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
@@ -69,18 +67,14 @@ def recorded(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> 
                     "text": "b",
                 }
             )
-    folder = tmp_path_factory.mktemp("recorded")
-    (folder / "rollouts").mkdir()
     half = len(rows) // 2
-    tables = [pa.Table.from_pylist(part, ROLLOUT_SCHEMA) for part in (rows[:half], rows[half:])]
-    for number, table in enumerate(tables):
-        feather.write_feather(table, folder / f"rollouts/batch-{number:06d}.feather")
-    return folder
+    return GivenRollouts([pa.Table.from_pylist(part, ROLLOUT_SCHEMA) for part in (rows[:half], rows[half:])])
 
 
 def train_online(
     rank: int,
     world_size: int,
+    recorded: GivenRollouts,
     config: TrainConfig,
     start_from: Path | None = None,
     callbacks: tuple[Callback, ...] = (),
@@ -88,7 +82,6 @@ def train_online(
     """A worker without Ray and without engines."""
     run = RunDir(Path(config.run.output))
     run.path.mkdir(parents=True, exist_ok=True)
-    start = (lambda: RolloutCollector(config, run.rollouts, None, ())) if rank == 0 else None  # type: ignore[arg-type]
     job = WorkerJob(
         load_config(TrainConfig, config, {"training.callbacks": list(callbacks)}),
         run,
@@ -96,14 +89,14 @@ def train_online(
         (STEPS,),
         start_from,
     )
-    train_worker(job, GivenData(rollouts=start), torch.device("cpu"), rank=rank, world_size=world_size)
+    train_worker(job, GivenData(rollouts=lambda: recorded), torch.device("cpu"), rank=rank, world_size=world_size)
 
 
-def online_config(model: Path, run_dir: Path, recorded: Path, *overrides: str) -> TrainConfig:
+def online_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
     rollout = [
         f"rollout.{item}" for item in ("rewards=r.py:f", "num_generations=3", "max_tokens=8", "steps_per_generation=2")
     ]
-    settings = [*rollout, f"rollout.replay={recorded}", f"training.global_batch_size={PROMPTS}", "training.max_steps=4"]
+    settings = [*rollout, f"training.global_batch_size={PROMPTS}", "training.max_steps=4"]
     return make_config(model, run_dir, "objective.name=grpo", *settings, "optimizer.learning_rate=1e-3", *overrides)
 
 
@@ -124,7 +117,7 @@ def options(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 
 @pytest.fixture(scope="module")
-def alone(tiny_model_dir: Path, recorded: Path, options: Any, tmp_path_factory: pytest.TempPathFactory) -> Any:
+def alone(tiny_model_dir: Path, recorded: GivenRollouts, options: Any, tmp_path_factory: pytest.TempPathFactory) -> Any:
     """Runs in one process, by objective."""
     folder = tmp_path_factory.mktemp("alone")
     done: dict[str, Path] = {}
@@ -133,7 +126,7 @@ def alone(tiny_model_dir: Path, recorded: Path, options: Any, tmp_path_factory: 
         if objective not in done:
             done[objective] = folder / objective
             settings = [*options(objective), "checkpoint.interval_steps=1", "checkpoint.keep_last=9"]
-            train_online(0, 1, online_config(tiny_model_dir, done[objective], recorded, *settings))
+            train_online(0, 1, recorded, online_config(tiny_model_dir, done[objective], *settings))
         return done[objective]
 
     return get
@@ -141,14 +134,14 @@ def alone(tiny_model_dir: Path, recorded: Path, options: Any, tmp_path_factory: 
 
 @pytest.mark.parametrize("estimate", [1, 3, 9])
 def test_an_estimated_epoch_of_prompts_ends_with_its_data(
-    tiny_model_dir: Path, recorded: Path, tmp_path: Path, estimate: int
+    tiny_model_dir: Path, recorded: GivenRollouts, tmp_path: Path, estimate: int
 ) -> None:
     """Asking for a generation batch beyond the end would fail, because it isn't recorded."""
-    config = online_config(tiny_model_dir, tmp_path, recorded, "rollout.max_staleness=1")
+    config = online_config(tiny_model_dir, tmp_path, "rollout.max_staleness=1")
     run = RunDir(tmp_path)
     order = WindowedRun([5, 5, 5], PROMPTS).open(estimate=estimate).order
     window = make_token_table(range(5))
-    data = GivenData(window, order, lambda _: window, rollouts=lambda: RolloutCollector(config, run.rollouts, None, ()))
+    data = GivenData(window, order, lambda _: window, rollouts=lambda: recorded)
     job = WorkerJob(config, run, estimate, (estimate,), None)
     result = train_worker(job, data, torch.device("cpu"), rank=0, world_size=1)
     assert (result.steps, result.stopped) == (STEPS, None)
@@ -171,14 +164,14 @@ def test_ranks_take_the_steps_of_one_process(
     pool: Ranks,
     alone: Any,
     options: Any,
-    recorded: Path,
+    recorded: GivenRollouts,
     tiny_model_dir: Path,
     tmp_path: Path,
     strategy: str,
     objective: str,
 ) -> None:
     settings = [*options(objective), f"training.strategy={strategy}", "cluster.num_workers=2"]
-    pool.run(2, train_online, online_config(tiny_model_dir, tmp_path, recorded, *settings))
+    pool.run(2, train_online, recorded, online_config(tiny_model_dir, tmp_path, *settings))
     assert_same(tmp_path, alone(objective))
 
 
@@ -188,7 +181,7 @@ class FailsInTheThirdStep(Callback):
             raise UnscoredError("rollout", "no answer has a reward.")
 
 
-def train_until_rewards_fail(rank: int, world_size: int, config: TrainConfig) -> None:
+def train_until_rewards_fail(rank: int, world_size: int, recorded: GivenRollouts, config: TrainConfig) -> None:
     """Rank 0 completes the checkpoint late, as with a large model."""
     complete = CheckpointWriter._complete
 
@@ -199,14 +192,14 @@ def train_until_rewards_fail(rank: int, world_size: int, config: TrainConfig) ->
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(CheckpointWriter, "_complete", complete_late)
         with pytest.raises(UnscoredError):
-            train_online(rank, world_size, config, callbacks=(FailsInTheThirdStep(),))
+            train_online(rank, world_size, recorded, config, callbacks=(FailsInTheThirdStep(),))
     assert Path(config.run.output, "checkpoints/step-00000002").is_dir(), "Ray Train now ends all workers"
 
 
 def test_no_rank_reports_failed_rewards_before_the_checkpoint_is_complete(
-    pool: Ranks, recorded: Path, tiny_model_dir: Path, tmp_path: Path
+    pool: Ranks, recorded: GivenRollouts, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
-    pool.run(2, train_until_rewards_fail, online_config(tiny_model_dir, tmp_path, recorded, "cluster.num_workers=2"))
+    pool.run(2, train_until_rewards_fail, recorded, online_config(tiny_model_dir, tmp_path, "cluster.num_workers=2"))
 
 
 def test_the_kl_term_has_a_value_after_the_first_step(alone: Any) -> None:
@@ -217,10 +210,10 @@ def test_the_kl_term_has_a_value_after_the_first_step(alone: Any) -> None:
 
 @pytest.mark.parametrize("objective", ["kl", "dpo", "distill"])
 def test_each_metric_can_select_a_checkpoint(
-    alone: Any, options: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, objective: str
+    alone: Any, options: Any, tiny_model_dir: Path, tmp_path: Path, objective: str
 ) -> None:
     logged = {name for line in read_metrics(alone(objective)) for name in line} - {"step", "time"}
-    assert logged <= set(list_run_metrics(online_config(tiny_model_dir, tmp_path, recorded, *options(objective))))
+    assert logged <= set(list_run_metrics(online_config(tiny_model_dir, tmp_path, *options(objective))))
 
 
 def test_only_runs_that_generate_rollouts_have_their_metrics(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -237,7 +230,7 @@ def test_only_runs_that_generate_rollouts_have_their_metrics(tiny_model_dir: Pat
 
 @pytest.mark.parametrize("shares_prefixes", [True, False])
 def test_micro_batches_exceed_the_limit_only_if_prompts_are_computed_once(
-    alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, shares_prefixes: bool
+    alone: Any, recorded: GivenRollouts, tiny_model_dir: Path, tmp_path: Path, shares_prefixes: bool
 ) -> None:
     class Sizes(Callback):
         def after_step(self, run: Run, result: StepResult) -> None:
@@ -248,41 +241,35 @@ def test_micro_batches_exceed_the_limit_only_if_prompts_are_computed_once(
         "training.micro_batch_tokens=20",
         f"model.attention={'segments' if shares_prefixes else 'sdpa'}",
     ]
-    train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings), callbacks=(Sizes(),))
+    train_online(0, 1, recorded, online_config(tiny_model_dir, tmp_path, *settings), callbacks=(Sizes(),))
     sizes = [line["my/tokens"] for line in read_metrics(tmp_path) if "my/tokens" in line]
     assert (max(sizes) > 20) == shares_prefixes
     assert_same(tmp_path, alone("kl"))
 
 
-def test_a_replay_that_is_too_long_can_be_finished(recorded: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
-    settings = ("training.max_steps=5", "checkpoint.interval_steps=3")
-    with pytest.raises(CheckpointError, match=r"Set training\.max_steps=4, and continue with training\.resume=auto"):
-        train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings))
-    train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded), tmp_path / "checkpoints/step-00000003")
-    assert (tmp_path / "checkpoints/step-00000004").is_dir()
-
-
-def test_the_kl_term_can_have_a_teacher(alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_the_kl_term_can_have_a_teacher(
+    alone: Any, recorded: GivenRollouts, tiny_model_dir: Path, tmp_path: Path
+) -> None:
     """Here, the teacher is the reference model, which the term uses by default."""
     settings = [*OBJECTIVES["kl"], f"objective.teacher={tiny_model_dir}"]
-    train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings))
+    train_online(0, 1, recorded, online_config(tiny_model_dir, tmp_path, *settings))
     assert_same(tmp_path, alone("kl"))
 
 
-def test_a_model_does_not_differ_from_itself(recorded: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_a_model_does_not_differ_from_itself(recorded: GivenRollouts, tiny_model_dir: Path, tmp_path: Path) -> None:
     """The common prompt of several rollouts is computed once by both models."""
     settings = ["objective.name=online_distill", f"objective.teacher={tiny_model_dir}", "optimizer.learning_rate=1e-9"]
-    train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings))
+    train_online(0, 1, recorded, online_config(tiny_model_dir, tmp_path, *settings))
     lines = [line for line in read_metrics(tmp_path) if "train/loss" in line]
     assert max(line["train/loss"] for line in lines) < 1e-5
     assert min(line["train/teacher_agrees"] for line in lines) == 1
 
 
-def test_a_resumed_run_repeats_recorded_steps_exactly(
-    alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path
+def test_a_resumed_run_takes_the_same_step_given_the_same_rollouts(
+    alone: Any, recorded: GivenRollouts, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     """From step 3, which is in the middle of a generation batch. The reference model is the base model."""
-    config = online_config(tiny_model_dir, tmp_path, recorded, *OBJECTIVES["kl"])
-    train_online(0, 1, config, alone("kl") / "checkpoints/step-00000003")
+    config = online_config(tiny_model_dir, tmp_path, *OBJECTIVES["kl"])
+    train_online(0, 1, recorded, config, alone("kl") / "checkpoints/step-00000003")
     found, expected = (read_checkpoint(run / "checkpoints/step-00000004") for run in (tmp_path, alone("kl")))
     assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())

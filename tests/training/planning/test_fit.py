@@ -263,7 +263,6 @@ def fit_online(config: TrainConfig, gib: float, *gpus_by_node: int) -> Fit:
         (["max_staleness=1"], 24, [8], 7, False),
         (["max_staleness=1"], 24, [1], 1, True),
         (["rollout.engine.tensor_parallel_size=2"], 24, [8], 6, False),
-        (["rollout.replay=runs/a"], 4, [8], 8, False),
     ],
 )
 def test_every_gpu_generates_unless_the_engines_need_their_own(

@@ -24,13 +24,11 @@ from raylm.runs.metrics import MetricsWriter
 from raylm.runs.run_dir import open_run_dir
 from raylm.runs.storage import keep_history_stored
 from raylm.storage.locks import work_folder
-from raylm.training.callbacks import Run
 from raylm.training.checks.run import check_run
 from raylm.training.data.datasets import prepare_data
 from raylm.training.job import Resources, WorkerJob
 from raylm.training.resolve import ResolvedRun
 from raylm.training.resume.start import begin_attempt, check_resume
-from raylm.training.worker.data import WorkerData
 from tests.support.fake_hub import FakeHub
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
@@ -106,7 +104,7 @@ def read_files(folder: Path) -> dict[Path, bytes]:
         ({"data.system": "Be brief."}, "data.system"),
     ],
 )
-def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
+def test_a_run_without_a_checkpoint_refuses_other_settings(
     start: Start, tmp_path: Path, change: dict[str, Any], key: str
 ) -> None:
     build_tiny_model(tmp_path / "other-model", hidden_size=128)
@@ -116,8 +114,6 @@ def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
     before = read_files(job.run.path)
     with pytest.raises(CheckpointError, match=rf"run: can't be resumed: {key}.*a new output"):
         start(GRPO, RESUME, change)
-    with pytest.raises(CheckpointError, match=rf"run: can't be replayed: {key}.*remove rollout\.replay"):
-        start(GRPO, {"rollout.replay": "run", "run.output": "again"}, change)
     assert read_files(job.run.path) == before
 
 
@@ -150,14 +146,6 @@ def test_a_resumed_run_does_not_count_its_windows_again(
         rejected = (job.run.path / "rejected.jsonl").read_text().splitlines()
         assert [json.loads(line)["line"] for line in rejected] == [3, 151]
         assert json.loads((job.run.path / "data.json").read_text())["used"] == 158
-
-
-def test_rollouts_can_be_replayed_with_another_objective(start: Start) -> None:
-    job = start(GRPO)
-    job.run.rollouts.mkdir()
-    (job.run.rollouts / "batch-000000.feather").write_text("a round")
-    changes = {"objective.name": "dr_grpo", "training.method": "lora", "data.date": "2020-01-02"}
-    start(GRPO, {"rollout.replay": "run", "run.output": "again"}, changes)
 
 
 def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) -> None:
@@ -297,31 +285,6 @@ def test_unused_content_of_a_later_window_does_not_stop_the_count_of_steps(
     (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
     start({"data.piece_bytes": 4000, "data.window_bytes": 4000, "data.shuffle": False})
     assert caplog.text.count("not used for training: the column context") == 1
-
-
-def test_recorded_rollouts_are_not_replayed_on_other_prompts_of_a_later_window(start: Start, tmp_path: Path) -> None:
-    file = tmp_path / "rows.jsonl"
-    write_rows(file, "hello", count=80)
-    settings = {**GRPO, **WINDOWS, "data.shuffle": False}
-    job = start(settings)
-    job.run.rollouts.mkdir()
-    (job.run.rollouts / "batch-000000.feather").write_text("a generation batch")
-    start(settings, {"rollout.replay": "run", "run.output": "same"})
-    file.write_text(file.read_text().replace("hello 79", "hallo 79"))
-    with pytest.raises(CheckpointError, match=r"the content of data\.train"):
-        start(settings, {"rollout.replay": "run", "run.output": "again"})
-
-
-def test_a_checkpoint_of_online_training_points_to_the_start_of_its_generation_batch(start: Start) -> None:
-    """An epoch has 4 steps, so the generation batch of the steps 4 to 6 begins in the first epoch."""
-    settings = {"rollout.steps_per_generation": 3, "training.global_batch_size": 2, "training.max_steps": 9}
-    job = start(GRPO, settings)
-    prepared = prepare_data(check_run(job.config), job.run.path, job.run.path / "scratch")
-    data = WorkerData(prepared.table, prepared.order)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raylm.rollouts.engine.start_engines", lambda *_, **__: [])
-        data.start_collector(Run(job, None))._steps.get_step(8)
-    assert [data.find_window_start(Run(job, None, step=step))[0] for step in (3, 4, 5, 6)] == [0, 0, 0, 1]
 
 
 def test_a_changed_piece_is_named_on_another_machine(
