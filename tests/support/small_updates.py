@@ -6,6 +6,7 @@ from typing import Any
 import torch
 import transformers
 import yaml
+from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
 from tests.support.tiny_model import build_tiny_model
@@ -37,8 +38,10 @@ def train_and_export(base: Path, run: Path, *settings: str, seed: int = 0) -> Pa
 
 
 @torch.no_grad()
-def compute_log_probs(folder: Path, ids: list[int]) -> torch.Tensor:
-    """Returns the log-probabilities of all tokens but the first, from Transformers alone."""
+def compute_log_probs(folder: Path, ids: list[int], adapter: Path | None = None) -> torch.Tensor:
+    """Returns the log-probabilities of all tokens but the first, from Transformers and PEFT alone."""
     (architecture,) = transformers.AutoConfig.from_pretrained(folder).architectures
     model = getattr(transformers, architecture).from_pretrained(folder, dtype=torch.float32)
+    if adapter:
+        model = PeftModel.from_pretrained(model, adapter)
     return model(input_ids=torch.tensor([ids])).logits[0].log_softmax(-1)[range(len(ids) - 1), ids[1:]]

@@ -18,7 +18,6 @@ from raylm.config.shared import ModelConfig
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import make_speculative_config
 from raylm.errors import ModelError
-from raylm.models.export import probe
 from raylm.models.export.base_files import report_differences
 from raylm.models.export.save import export_model
 from raylm.models.files.folder import read_json
@@ -28,7 +27,7 @@ from raylm.utils.display import details
 from raylm.weights.gguf_writer import write_gguf
 from tests.support.published_models import FORMS, Published, build_published, compare_with_base, read_tensors, store_as
 from tests.support.ranks import Ranks, train_rank
-from tests.support.small_updates import LORA, build_bf16_model, load, train_and_export
+from tests.support.small_updates import LORA, build_bf16_model, compute_log_probs, load, train_and_export
 from tests.support.tiny_model import build_tokenizer
 from tests.training.support import CPU, Rows, make_config
 
@@ -97,10 +96,7 @@ def assert_only_trained_changed(base: Path, export: Path, frozen: str = "^$") ->
 
 
 def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Omits those about log-probabilities: in the short probe, one token with other experts after rounding causes
-    one."""
-    records = [record for record in caplog.records if "export" in record.name and record.levelno > logging.INFO]
-    return [record.message for record in records if "Rounding cannot explain" not in record.message]
+    return [record.message for record in caplog.records if "export" in record.name and record.levelno > logging.INFO]
 
 
 def write_unchanged(base: Path, target: Path, *, scores: bool = False) -> None:
@@ -117,7 +113,6 @@ def assert_mtp_is_refused(folder: Path) -> None:
 @pytest.fixture(autouse=True)
 def _set_up(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(probe, "_CONVERSATIONS", [("Hi.", "Hello.")])  # the probe would take most of the time
     caplog.set_level(logging.INFO, "raylm")
     monkeypatch.setattr(details, "handlers", [caplog.handler])  # a run sends these only to its events
 
@@ -142,6 +137,12 @@ def test_an_adapter_changes_only_its_modules(
         assert f"{folder} has the same names, shapes and data types as its base." in caplog.messages
     assert ("converted form" in caplog.text) == (find_base(published(name)) != published(name))
     assert list_warnings(caplog) == []
+    ids = list(range(20, 50))
+    trained = compute_log_probs(find_base(published(name)), ids, adapter=run / "adapter")
+    error, update = (
+        compute_log_probs(folder, ids) - trained for folder in (run / "export", find_base(published(name)))
+    )
+    assert error.abs().median() < 0.1 * update.abs().median()  # rounding can send a few tokens to other experts
 
 
 @pytest.mark.parametrize(
