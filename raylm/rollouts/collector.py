@@ -214,7 +214,8 @@ class RolloutCollector:
         with self._measure("generation"):
             groups = self._generate(prompts, keys, weights)
         with self._measure("rewards"):
-            state = TrainerState(number * self._rollout_config.steps_per_generation, self._steps.order.num_steps)
+            first_step = max(number * self._rollout_config.steps_per_generation, weights.step)
+            state = TrainerState(first_step, self._steps.order.num_steps)
             combined_scores = self._score(prompts, groups, state)
         return [self._to_rows(*group) for group in zip(prompts, groups, combined_scores, strict=True)]
 

@@ -329,7 +329,7 @@ class CombinedRewards:
             else:
                 scores = [next(source) for source in remaining]
             if outcome:
-                scores.append(_add_source_name(score_outcome(outcome), self._agent_setting))
+                scores.append(_add_source_name(_score_outcome(outcome), self._agent_setting))
             if outcome and outcome.problem and not outcome.has_failed:  # such as a tool that raised an error
                 problems[f"{self._agent_setting}: {outcome.problem}"] += 1
             total = add_scores(scores, weights)
@@ -338,7 +338,7 @@ class CombinedRewards:
         return combined_scores
 
 
-def score_outcome(outcome: AgentOutcome) -> Score:
+def _score_outcome(outcome: AgentOutcome) -> Score:
     """Returns the score that an agent or environment has given its conversation."""
     return Score(Status.FAILED, problem=outcome.problem) if outcome.has_failed else read_score(outcome.reward)
 

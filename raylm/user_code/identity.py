@@ -13,6 +13,7 @@ import linecache
 import re
 import sys
 from argparse import Namespace
+from collections import UserDict, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
@@ -20,13 +21,25 @@ from datetime import date, timedelta
 from enum import Enum
 from functools import partial
 from numbers import Number
+from operator import attrgetter, itemgetter
 from pathlib import PurePath
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, NoneType, SimpleNamespace
-from typing import Any
+from types import (
+    BuiltinMethodType,
+    CodeType,
+    FunctionType,
+    MappingProxyType,
+    MethodType,
+    ModuleType,
+    NoneType,
+    SimpleNamespace,
+)
+from typing import Any, get_args, get_origin
 
 from raylm.user_code.code_files import find_code_files, is_user_file
 
-_SCALARS = (NoneType, Number, str, bytes, range, Enum, PurePath, date, timedelta)
+_SCALARS = (NoneType, Number, str, bytes, range, Enum, PurePath, date, timedelta, itemgetter, attrgetter)
+_sources: dict[int, tuple[CodeType, list[str]]] = {}
+"""Each code object's source when it was first seen, by id. Editing a file doesn't change the code that's running."""
 
 
 def fingerprint_object(value: object) -> str:
@@ -74,10 +87,12 @@ def _list_parts(value: Any) -> list[object]:
     """Returns the values that identify a value."""
     if callable(value) and is_installed(value):
         return [getattr(value, "__module__", None), getattr(value, "__qualname__", None) or value.__name__]
+    if origin := get_origin(value):  # a type such as list[int]
+        return [repr(origin), *get_args(value)]
     match value:
-        case list() | tuple() | set() | frozenset():
+        case list() | tuple() | set() | frozenset() | deque():
             return [type(value), *value]
-        case dict():
+        case dict() | UserDict() | MappingProxyType():
             return [type(value), *value.keys(), *value.values()]
         case re.Pattern():
             return [value.pattern, value.flags]
@@ -113,7 +128,8 @@ def _list_function_parts(function: FunctionType) -> list[object]:
             parts.append(cell.cell_contents)
     if code.co_filename.startswith("<frozen") or not is_user_file(code.co_filename):
         return [*parts, code.co_qualname]  # made by a decorator or a factory of an installed package
-    return [*parts, code, *_read_source(code), *_find_used_values(code, function)]
+    _, source = _sources.setdefault(id(code), (code, list(_read_source(code))))
+    return [*parts, code, source, function.__doc__, function.__annotations__, *_find_used_values(code, function)]
 
 
 def _read_source(code: CodeType) -> Iterator[str]:

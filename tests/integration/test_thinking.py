@@ -104,7 +104,7 @@ def test_an_agent_gets_reasoning_content_and_calls_also_in_a_stream(tmp_path: Pa
     (tmp_path / "sums.json").write_text(json.dumps([{"prompt": f"{number} + 2?"} for number in range(6)]))
     assert in_process.train(settings).steps == 3
     batches = [feather.read_table(path) for path in sorted(tmp_path.glob("run/rollouts/batch-*"))]
-    assert [table["weights_steps"][0][0].as_py() for table in batches] == [0, 0]  # both are generated at the start
+    assert [table["weights_steps"][0][0].as_py() for table in batches] == [0, 0, 0]  # all are generated at the start
     expected = ["5", "4", "look", '{"x": 1}']
     assert noted(tmp_path, "program") == {"whole": expected, "stream": expected}
     turns = noted(tmp_path, "reward")

@@ -118,6 +118,9 @@ def test_a_script_in_another_process_has_the_same_fingerprint(tmp_path: Path) ->
         "import pathlib; FILE = pathlib.Path('NUMBER.txt'); reward = lambda: FILE",
         "import collections; COUNTS = collections.Counter(a=NUMBER); reward = lambda: COUNTS",
         "import re; find = re.compile('a' * 300 + 'NUMBER').search; reward = lambda: find('a')",
+        "import typing; Unit = list[typing.Literal[NUMBER]]\ndef reward(unit: Unit): ...",
+        "import operator; reward = operator.itemgetter(NUMBER)",
+        "import collections; QUEUE = collections.deque([NUMBER]); reward = lambda: QUEUE",
         "import torch; reward = torch.nn.Softmax(dim=NUMBER)",
         "class Judge:\n    def __call__(self): ...\nreward = Judge(); reward.limits = {'a': [NUMBER, reward]}",
         "class Judge:\n    __slots__ = ['limit']\n    def __call__(self): ...\nreward = Judge(); reward.limit = NUMBER",
@@ -155,6 +158,15 @@ def test_a_function_without_source_counts_by_its_names_and_values() -> None:
     original = define("min(LIMIT, 5)")
     assert original == define("min(LIMIT, 5)")
     assert original not in (define("max(LIMIT, 5)"), define("min(LIMIT, 6)"), define("min(LIMIT, 5)", limit=2))
+
+
+def test_editing_a_file_does_not_change_the_function_that_is_loaded(tmp_path: Path) -> None:
+    file = tmp_path / "rewards.py"
+    file.write_text("def reward(text): return len(text)")
+    reward = runpy.run_path(str(file))["reward"]
+    before = fingerprint_object(reward)
+    file.write_text("def reward(text): return -len(text)")
+    assert fingerprint_object(reward) == before
 
 
 def test_an_edited_file_is_read_again(tmp_path: Path) -> None:

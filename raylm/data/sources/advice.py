@@ -88,7 +88,7 @@ def _explain_mapping(row: Mapping[str, Any], file: SourceFile | None, prompt_use
         syntax = file.column_syntax
     return (
         f"The row is {_format_row(row)}. Choose its `columns` with {syntax}. "
-        "NAME,NAME joins several (docs/data.md#formats)."
+        "NAME,NAME joins several (docs/data.md#formats). Check the result with `raylm data preview`."
     )
 
 

@@ -206,7 +206,7 @@ class Rollouts(RolloutEvaluation):
         run.log(metrics)
         if self._engines:
             self._show_rollouts(run, rows, metrics)
-        is_first_step = run.step - 1 == self._generation_index * self._config.steps_per_generation
+        is_first_step = run.step - 1 == pc.min(self._generation_batch["step"]).as_py()
         if self._engines and is_first_step:
             previous = self._seconds
             self._seconds = dict(self._engines.seconds)

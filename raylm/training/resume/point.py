@@ -157,12 +157,11 @@ def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None
 
 
 def _find_unsaved(run: RunDir) -> Attempt | None:
-    """Returns the last attempt of a run that has taken a step or generated a rollout. Any other run has nothing that
-    new settings could mix with, for example after a model that did not fit into memory."""
+    """Returns the last attempt of a run that has taken a step. Any other run has nothing that new settings could mix
+    with, for example after a model that did not fit into memory."""
     has_steps = any(line["step"] for line in read_metrics(run.store))
-    has_rollouts = any(path.is_file() and path.stat().st_size for path in run.rollouts.glob("*"))
     attempts = read_attempts(run.store)
-    if attempts and (has_steps or has_rollouts):
+    if attempts and has_steps:
         return attempts[-1]
     return None
 

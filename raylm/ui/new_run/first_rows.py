@@ -93,6 +93,8 @@ def read_upload_start(path: Path) -> FirstRows:
         is_listed = needs_conversion or any(name not in row for row in rows)
         columns.append(UploadColumn(name, key, is_listed, cells))
     has_pairs = any(classify_row(row) == PAIRS for row in parsed_rows[:1])
+    if not parsed_rows:
+        has_pairs = {"chosen", "rejected"}.issubset(names_in_file)
     return FirstRows(columns, is_automatic=not roles, has_pairs=has_pairs)
 
 

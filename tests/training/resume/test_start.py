@@ -109,8 +109,7 @@ def test_a_run_without_a_checkpoint_refuses_other_settings(
 ) -> None:
     build_tiny_model(tmp_path / "other-model", hidden_size=128)
     job = start(GRPO)
-    job.run.rollouts.mkdir()
-    (job.run.rollouts / "batch-000000.feather").write_text("a round")
+    (job.run.path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 1.0}\n')
     before = read_files(job.run.path)
     with pytest.raises(CheckpointError, match=rf"run: can't be resumed: {key}.*a new output"):
         start(GRPO, RESUME, change)
