@@ -283,7 +283,7 @@ def main() -> None:
         "--kinds", nargs="*", choices=list(KINDS), default=list(KINDS), help="n-gram with and without off_above"
     )
     parser.add_argument("--dtype", choices=["float32", "auto"], default="float32", help="auto: as raylm serve takes it")
-    parser.add_argument("--model", default=SMOLLM2, help="Hub ID, folder or GGUF file (default: SmolLM2-135M)")
+    parser.add_argument("--model", default=SMOLLM2, help="Hub ID or folder (default: SmolLM2-135M)")
     parser.add_argument("--draft", help="folder of a draft model to measure as well")
     parser.add_argument("--prompts", type=Path, help="JSON Lines with `prompt` or `messages` (default: text edits)")
     parser.add_argument("--url", help="measure this running server; its key is read from VLLM_API_KEY")

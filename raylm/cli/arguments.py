@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 """The result of `add_subparsers`, for which argparse has no public name."""
-MODEL_HELP = "Hub ID, folder, URI, GGUF file or run; or a YAML file with settings"
+MODEL_HELP = "Hub ID, folder, URI or run; or a YAML file with settings"
 _ASSIGNMENT = re.compile(r"(?P<name>[A-Za-z_][\w.-]*)=(?P<value>.*)", re.DOTALL)
 _OPTION = re.compile(r"--(?P<name>[A-Za-z][\w.-]*)(=(?P<value>.*))?", re.DOTALL)
 _ENGINE_SWITCH = re.compile(r"engine\.(trust_remote_code|enforce_eager|(enable|disable)_\w+)")

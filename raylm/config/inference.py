@@ -64,8 +64,8 @@ class InferenceConfig(ActorPlacementConfig):
     SHORT_NAMES = {name: key for name, key in ENGINE_NAMES.items() if name != "trust_remote_code"}
 
     model: Location = Field(min_length=1)
-    """Run directory, adapter, Hub ID, folder, URI, GGUF file, or an OpenAI-compatible server's URL with the model's
-    name after #, such as `https://api.openai.com/v1#gpt-4.1-mini`."""
+    """Run directory, adapter, Hub ID, folder, URI, or an OpenAI-compatible server's URL with the model's
+    name after #, such as `https://api.openai.com/v1#gpt-4.1-mini`. Only chat also takes a GGUF file."""
     adapter: Annotated[Location, Field(min_length=1)] | None = None
     """LoRA adapter to apply: a PEFT folder, its URI, or a run."""
     revision: str | None = None

@@ -85,7 +85,7 @@ class ModelArgs(ActorPlacementConfig):
     SHORT_NAMES = ENGINE_NAMES
 
     model: Annotated[Location, Mark.MODEL] = ""
-    """Hub ID, folder, GGUF file or run directory."""
+    """Hub ID, folder or run directory."""
     name: Annotated[str, Field(min_length=1)] | None = None
     """Model name for clients. Default: the last part of `model`, or the name of the run that exported it."""
     aliases: list[Annotated[str, Field(min_length=1)]] = []

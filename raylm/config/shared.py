@@ -64,7 +64,7 @@ class ModelConfig(BaseConfig):
     MAIN_SETTING = "path"
 
     path: Annotated[Location, Mark.MODEL] = Field(min_length=1)
-    """Hub ID, folder, URI (`s3://bucket/model`), GGUF file, or an earlier run to train further."""
+    """Hub ID, folder, URI (`s3://bucket/model`), or an earlier run to train further."""
     revision: str | None = None
     """Branch, tag or commit on the Hub."""
     trust_remote_code: bool = False

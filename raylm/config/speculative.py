@@ -52,7 +52,7 @@ class SpeculationConfig(BaseConfig):
     method: str
     """`ngram`, `draft_model`, `eagle`, `eagle3` or `mtp`."""
     model: Annotated[Location, Field(min_length=1), Mark.MODEL] | None = None
-    """Draft model or head: Hub ID, folder, GGUF file or run directory."""
+    """Draft model or head: Hub ID, folder or run directory."""
     num_speculative_tokens: Annotated[int, Field(ge=1, le=MAX_SPECULATIVE_TOKENS)] | None = None
     """Number of tokens proposed per step. Default: depends on the method, such as 6 for `ngram` and 4 for
     `draft_model`."""

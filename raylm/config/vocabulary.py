@@ -17,7 +17,7 @@ class VocabularyConfig(BaseConfig):
     """
 
     model: Annotated[Location, Mark.MODEL] = Field(min_length=1)
-    """Model to extend: Hub ID, folder, GGUF file or run."""
+    """Model to extend: Hub ID, folder or run."""
     output: LocalPath = Field(min_length=1)
     """Folder for the extended model. It must be new or empty."""
     revision: str | None = None

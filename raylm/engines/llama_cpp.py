@@ -1,24 +1,11 @@
-"""Serves GGUF files on machines without vLLM, using llama.cpp's server from the xllamacpp package."""
+"""Serves GGUF files for `raylm chat`, using llama.cpp's server from the xllamacpp package."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib.util import find_spec
 from pathlib import Path
 
 from raylm.errors import ModelError, suggest_extra
-
-
-def needs_llama_cpp(model: str) -> bool:
-    """Returns whether the model is a GGUF file and vLLM is not installed.
-
-    Raises:
-        ModelError: llama.cpp is missing too.
-    """
-    if not model.endswith(".gguf") or find_spec("vllm"):
-        return False
-    if find_spec("xllamacpp") is None:
-        raise ModelError(model, "needs llama.cpp or vLLM.", suggest_extra("llamacpp"))
-    return True
+from raylm.models.files.folder import refuse_lfs_pointers
 
 
 @contextmanager
@@ -28,8 +15,17 @@ def serve_gguf(file: Path, *, context: int = 0, num_threads: int = 0) -> Iterato
     Args:
         context: Maximum number of tokens of a prompt and its completion; 0 for the model's maximum.
         num_threads: 0 for one per core.
+
+    Raises:
+        ModelError: llama.cpp isn't installed, or can't load the file.
     """
-    import xllamacpp
+    if not file.is_file():
+        raise ModelError(str(file), "there is no such file.", "Use the path of a GGUF file on this machine.")
+    refuse_lfs_pointers([file])
+    try:
+        import xllamacpp
+    except ModuleNotFoundError:
+        raise ModelError(str(file), "needs llama.cpp.", suggest_extra("llamacpp")) from None
 
     params = xllamacpp.CommonParams()
     params.model.path = str(file)
@@ -39,6 +35,10 @@ def serve_gguf(file: Path, *, context: int = 0, num_threads: int = 0) -> Iterato
     params.verbosity = -1
     if num_threads:
         params.cpuparams.n_threads = num_threads
-    server = xllamacpp.Server(params)  # ends with the last reference to it
+    try:
+        server = xllamacpp.Server(params)  # ends with the last reference to it
+    except RuntimeError:
+        remedy = "Check that the file is complete. Lower max_model_len if memory is short, or upgrade xllamacpp."
+        raise ModelError(str(file), "can't be loaded by llama.cpp.", remedy) from None
     yield server.listening_address
     del server

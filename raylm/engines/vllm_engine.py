@@ -106,7 +106,7 @@ def check_cpu_kernels(model: str, folder: str) -> None:
     quantization = read_config_json(folder).get("quantization_config") or {}
     formats = {quantization.get("format"), quantization.get("quant_method")}
     if formats & {"pack-quantized", "float-quantized", "awq", "gptq", "fp8"} and cpu_lacks("avx512f"):
-        remedy = "Use a GPU, the model in bf16, or a GGUF file (docs/exports.md)."
+        remedy = "Use a GPU, or the model in bf16."
         raise ModelError(model, "needs a CPU with AVX-512, which this one lacks.", remedy)
     if "mxfp4" in formats and cpu_lacks("amx"):
         raise ModelError(model, "needs a CPU with AMX, which this one lacks.", "Use a GPU, or the model in bf16.")

@@ -65,7 +65,7 @@ def locate_models(config: EvaluateConfig) -> list[EnginePlan]:
 def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) -> Candidate:
     """Finds a model's name and tokenizer. A server's tokenizer is only needed if it `is_scored`."""
     if plan.model:
-        parts = re.split(r"[/\\]", format_path(plan.model.name).removesuffix(".gguf"))
+        parts = re.split(r"[/\\]", format_path(plan.model.name))
         name = next((part for part in reversed(parts) if part not in _GENERIC_NAMES), "model")
         files = locate_tokenizer_files(plan.config)
         return Candidate(name, plan, find_tokenizer_folder(files, plan.config.engine_arguments))

@@ -12,13 +12,13 @@ from raylm.data.formats.parse_prompts import parse_prompt_row
 from raylm.data.schema import RowProblem
 from raylm.engines.generation.codec import read_generation_defaults
 from raylm.engines.generation.protocol import Engine, Request, add_system_prompt
-from raylm.engines.llama_cpp import needs_llama_cpp, serve_gguf
+from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ConfigError, DataError
 from raylm.inference.checks import check_template
 from raylm.inference.launch import load_backend, log_loading, open_engine
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, plan_engines
 from raylm.models.files.download import read_model_version
-from raylm.models.files.folder import derive_model_name, list_model_files, locate_model
+from raylm.models.files.folder import derive_model_name, is_gguf, list_model_files
 from raylm.runs.resolve import resolve_model
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.urls import hide_secrets, to_local_path
@@ -75,7 +75,7 @@ def open_chat(config: ChatConfig) -> Iterator[Chat]:
         with log_when_silent():
             if config.is_server:
                 chat = _connect(config, stack)
-            elif config.backend == "auto" and needs_llama_cpp(config.model):
+            elif is_gguf(config.model):
                 chat = _connect(_start_llama_cpp(config, stack), stack)
             else:
                 chat = _load(config, stack)
@@ -123,8 +123,9 @@ def _start_llama_cpp(config: ChatConfig, stack: ExitStack) -> ChatConfig:
     """Serves a GGUF file, and returns the settings with the server's URL."""
     unsupported = InferenceConfig.model_fields.keys() - {"model", "system", "chat_template_kwargs", "max_model_len"}
     if changed := config.model_dump(include=unsupported, exclude_defaults=True):
-        raise ConfigError(min(changed), "doesn't apply to llama.cpp.", "Remove it, or set backend=transformers.")
-    file = to_local_path(locate_model(config.model).path)
+        remedy = "Remove it, or chat with the export that the file was made from."
+        raise ConfigError(min(changed), "doesn't apply to a GGUF file, which runs on llama.cpp.", remedy)
+    file = to_local_path(config.model)
     free_chat_model()
     return config.model_copy(update={"model": stack.enter_context(serve_gguf(file, context=config.max_model_len or 0))})
 
@@ -174,5 +175,5 @@ def _read_version(path: str) -> str:
     if get_scheme(path):
         return path + read_model_version(path)
     local = to_local_path(path).resolve()
-    stats = {file: file.stat() for file in ([local] if local.is_file() else sorted(list_model_files(local)))}
+    stats = {file: file.stat() for file in sorted(list_model_files(local))}
     return repr([(file, stat.st_ino, stat.st_size, stat.st_ctime_ns) for file, stat in stats.items()] or path)

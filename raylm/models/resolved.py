@@ -30,7 +30,7 @@ class ResolvedModel:
     name: str
     """What the user typed."""
     weights: str | None
-    """Hub ID, folder, URI or GGUF file of the complete model. None if there's only an adapter."""
+    """Hub ID, folder or URI of the complete model. None if there's only an adapter."""
     adapter: str | None = None
     """Folder or URI of the LoRA adapter."""
     base: str | None = None

@@ -45,7 +45,7 @@ _ENGINE_CODE = re.compile(r"middleware|logits_processors|.*_cls|.*_plugin")
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A model or adapter: a folder or its URI, GGUF file, Hub ID, or the URL of a server.
+    """A model or adapter: a folder or its URI, a Hub ID, or the URL of a server.
 
     Attributes:
         weights: How much of them counts. `all` reads the files once (`digest_file`). `sample` reads one row of each
@@ -128,8 +128,6 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
     location = locate_model(path)
     if location.kind == "hub":
         return f"{path} model.revision={find_downloaded_commit(path, revision)}" if with_weights else path
-    if location.kind == "gguf":
-        return digest_file(Path(location.path))[:12]
     folder = Path(fetch_model(location.path, weights=False))
     config = read_json(folder / "config.json")
     config = {key: value for key, value in config.items() if key not in ("_name_or_path", "transformers_version")}
@@ -160,8 +158,6 @@ def _fingerprint_model_source(model: Model) -> str:
         return f"{path}@{resolve_commit(path, model.revision)}"
     if location.kind == "uri":
         return read_model_version(location.path)
-    if location.kind == "gguf":
-        return digest_file(Path(location.path))[:16]
     return _digest_model_files(Path(location.path))
 
 

@@ -1,4 +1,4 @@
-"""Turns what the user typed into a model: a Hub ID, folder, URI, GGUF file, adapter, run or sweep.
+"""Turns what the user typed into a model: a Hub ID, folder, URI, adapter, run or sweep.
 
 A run always means its export, never a checkpoint, so every command sees the same weights. Commands resolve their
 models first, and the layers below know nothing about runs. Only small files are read, and the Hub is never asked.
@@ -17,7 +17,7 @@ from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError, NotExportedError, RaylmError, RunDirError, StorageError
 from raylm.models.export.record import ExportRecord, read_record
 from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
-from raylm.models.files.folder import is_adapter
+from raylm.models.files.folder import is_adapter, is_gguf
 from raylm.models.lora.files import read_adapter_config
 from raylm.models.resolved import Ancestor, ResolvedModel
 from raylm.runs.attempts import Attempt, read_attempts
@@ -47,8 +47,11 @@ def resolve_model(name: str, *, for_publishing: bool = False) -> ResolvedModel:
 
     Raises:
         NotExportedError: The run has no export.
-        ModelError: The name is a checkpoint or an unusable URI, or it's unclear which step to publish.
+        ModelError: The name is a checkpoint, a GGUF file or an unusable URI, or it's unclear which step to publish.
     """
+    if is_gguf(name):
+        remedy = "Use the export that it was made from (RUN/export), or the original model's Hub ID."
+        raise ModelError(format_path(name), "is a GGUF file, which only works as the model in `raylm chat`.", remedy)
     path = open_model_uri(name) if get_scheme(name) else parse_path(name)
     check_not_checkpoint(path)
     folder = _find_model_folder(path)
@@ -105,9 +108,9 @@ def resolve_models(config: ConfigT) -> ConfigT:
 
 
 def _find_model_folder(path: AnyPath) -> AnyPath | None:
-    """Returns the GGUF file or the folder with a model's or an adapter's files, or None if there's neither."""
+    """Returns the folder with a model's or an adapter's files, or None if there isn't one."""
     if isinstance(path, Path) and not path.is_dir():
-        return path if path.is_file() else None
+        return None
     for folder in (path, *(path / name for name in _MODEL_FOLDERS)):
         if any((folder / file).is_file() for file in MODEL_CONFIGS):
             # A sweep's link leads to its best run, but a link to a larger disk would lead out of the run.

@@ -50,7 +50,7 @@ def generate(
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `GenerateConfig`.
         prompts: One or more prompts, each sent as a user message.
-        model: Hub ID, folder, URI, GGUF file, adapter, run, or a server's URL.
+        model: Hub ID, folder, URI, adapter, run, or a server's URL.
         data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
         output: JSON Lines file. Default: generations.jsonl with `data`, and no file for `prompts` alone.
         adapter: Folder of a LoRA adapter to apply.
@@ -201,7 +201,7 @@ def evaluate(
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `EvaluateConfig`.
         overrides: More settings, as in `train`.
-        model: Hub ID, folder, URI, GGUF file, run, or a server's URL.
+        model: Hub ID, folder, URI, run, or a server's URL.
         against: Model to compare with, or None. Default: the model that a run started from.
         data: Test sets, as in `train`. Default for a run without `tasks`: its validation set.
         tasks: Built-in tasks, YAML files, or `lm_eval:NAME`.

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, TypeAlias
 
 Model: TypeAlias = str | os.PathLike[str]
-"""A Hub ID, folder, URI, GGUF file or run, including the result of `raylm.train`."""
+"""A Hub ID, folder, URI or run, including the result of `raylm.train`."""
 Source: TypeAlias = Model | Mapping[str, Any] | None
 """A function's first argument: a model, a YAML file, a mapping of settings, or nothing."""
 Data: TypeAlias = Any

@@ -42,7 +42,7 @@ def serve(
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `ServeConfig`.
         overrides: More settings, as in `train`.
-        model: Hub ID, folder, URI, GGUF file or run.
+        model: Hub ID, folder, URI or run.
         name: Model name for clients. Default: the folder's or run's name.
         adapter: Folder of a LoRA adapter to serve with the model.
         host: Address to listen on. Default: 127.0.0.1.
@@ -112,7 +112,7 @@ def deploy(
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `ServeConfig`.
         overrides: More settings, as in `train`.
-        model: Hub ID, folder, URI, GGUF file or run.
+        model: Hub ID, folder, URI or run.
         app_name: The application to create or upgrade. Default: raylm.
         cluster_address: The cluster's address. Default: RAY_ADDRESS, or your cluster from `ray start`.
         host: Address to listen on. Default: 127.0.0.1.

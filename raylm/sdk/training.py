@@ -63,7 +63,7 @@ def train(
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `TrainConfig`.
         overrides: More settings, for dotted keys: a mapping, or `["key=value"]` as on the command line.
-        model: Hub ID, folder, URI, GGUF file or run.
+        model: Hub ID, folder, URI or run.
         data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
         output: The run's folder. Default: a new one in runs/, named after the model and data.
         method: What to train. Default: `lora`.
@@ -146,7 +146,7 @@ def plan(
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `TrainConfig`.
         overrides: More settings, as in `train`.
-        model: Hub ID, folder, URI, GGUF file or run.
+        model: Hub ID, folder, URI or run.
         data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
         method: What to train. Default: `lora`.
         max_seq_len: Maximum tokens per example. Default: 4,096, or less for a shorter context.
@@ -212,7 +212,7 @@ def sweep(
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `SweepConfig`.
         overrides: More settings, as in `train`. Training settings apply to all trials.
-        model: Hub ID, folder, URI, GGUF file or run.
+        model: Hub ID, folder, URI or run.
         data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
         output: The sweep's folder. Default: runs/sweep.
         base: Training settings that all trials share: a YAML file or a mapping.

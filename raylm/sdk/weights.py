@@ -114,7 +114,7 @@ def extend_vocabulary(
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `VocabularyConfig`.
         overrides: More settings, as in `train`.
-        model: Hub ID, folder, URI, GGUF file or run.
+        model: Hub ID, folder, URI or run.
         output: A new folder for the extended model.
         tokens: Strings that become one token each.
         special: Control tokens, such as `<|act|>`. They're hidden in answers, so use `tokens` for visible tags.

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from raylm.errors import ModelError
 from raylm.models.export.record import read_record
-from raylm.models.files.gguf_tokenizer import NeedsConverterError
 from raylm.runs.resolve import resolve_model
 from raylm.utils.display import ReadableResult
+from raylm.weights.gguf_tokenizer import NeedsConverterError
 from raylm.weights.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
 from raylm.weights.source import resolve_dequantized_folder
 

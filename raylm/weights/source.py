@@ -4,7 +4,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raylm.config.shared import ModelConfig
-from raylm.errors import ModelError
 from raylm.models.files.folder import ModelLocation, locate_model, resolve_local_model
 from raylm.models.resolved import ResolvedModel
 
@@ -18,7 +17,7 @@ def resolve_dequantized_folder(model: ResolvedModel, check: Callable[[ModelConfi
     """
     from raylm.models.files.weight_files import is_converted, resolve_weights_folder
 
-    location = _locate_source(model)
+    location = locate_model(model.require_weights())
     config = ModelConfig(path=location.path)
     if not is_converted(config):
         return _fetch_folder(location)
@@ -30,9 +29,9 @@ def resolve_source_folder(model: ResolvedModel) -> Path:
     """Returns a model's local folder. Downloads it from the Hub or from object storage.
 
     Raises:
-        RaylmError: The model can't be found or downloaded, or it's an adapter or a GGUF file.
+        RaylmError: The model can't be found or downloaded, or it's an adapter.
     """
-    return _fetch_folder(_locate_source(model))
+    return _fetch_folder(locate_model(model.require_weights()))
 
 
 def _fetch_folder(location: ModelLocation) -> Path:
@@ -41,10 +40,3 @@ def _fetch_folder(location: ModelLocation) -> Path:
     from raylm.models.files.weight_files import download_model
 
     return download_model(location.path)
-
-
-def _locate_source(model: ResolvedModel) -> ModelLocation:
-    location = locate_model(model.require_weights())
-    if location.kind == "gguf":
-        raise ModelError(model.name, "is already a GGUF file.", "Use the model folder.")
-    return location

@@ -1,40 +1,90 @@
-"""`raylm chat FILE.gguf` runs with llama.cpp where vLLM is not installed."""
+"""Chat runs a GGUF file with llama.cpp, and every other command refuses it."""
 
-import importlib.util
 import io
+import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+import raylm
 from raylm.cli import main
+from raylm.errors import ConfigError, ModelError
+from raylm.runs.resolve import resolve_model
 from raylm.weights.gguf_writer import write_gguf
 
 
 @pytest.fixture
-def missing(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """Names of packages that seem not to be installed."""
-    names = {"vllm"}
-    find = importlib.util.find_spec
-    monkeypatch.setattr("raylm.engines.llama_cpp.find_spec", lambda name: None if name in names else find(name))
-    return names
+def damaged(tmp_path: Path) -> Path:
+    file = tmp_path / "a.gguf"
+    file.write_bytes(b"GGUF")
+    return file
 
 
-def test_a_chat_without_vllm(
-    missing: set[str], tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+def test_a_chat_in_the_terminal_and_in_python(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("xllamacpp")
-    write_gguf(tiny_model_dir, tmp_path / "tiny.gguf", "bf16")
+    file = tmp_path / "tiny.gguf"
+    write_gguf(tiny_model_dir, file, "f32")
+    reply = raylm.chat(file, "hello", max_tokens=8, temperature=0)
     monkeypatch.setattr("sys.stdin", io.StringIO("hello\n/quit\n"))
-    assert main(["chat", str(tmp_path / "tiny.gguf"), "--max-tokens", "8"]) == 0
-    shown = capsys.readouterr().out
-    assert "/quit exits" in shown
-    assert "refused" not in shown
-    assert main(["chat", str(tmp_path / "tiny.gguf"), "hello", "--max-tokens", "8"]) == 0
-    assert "/quit exits" not in capsys.readouterr().out
+    assert main(["chat", str(file), "max_tokens=8", "temperature=0"]) == 0
+    assert f"> {reply}\n> " in capsys.readouterr().out
 
 
-def test_without_any_engine_the_error_names_the_extra(missing: set[str], capsys: pytest.CaptureFixture[str]) -> None:
-    missing.add("xllamacpp")
-    assert main(["chat", "tiny.gguf"]) == 2
-    assert "pip install -e '.[llamacpp]'" in capsys.readouterr().err
+def test_without_llama_cpp_the_error_names_the_extra(damaged: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "xllamacpp", None)
+    with pytest.raises(ModelError, match=r"\[llamacpp\]"):
+        raylm.chat(damaged, "hello")
+
+
+def test_a_damaged_or_missing_file_is_refused(damaged: Path) -> None:
+    for file in (damaged, damaged.with_stem("missing")):
+        with pytest.raises(ModelError) as refused:
+            raylm.chat(file, "hello")
+        assert refused.value.where == str(file)
+
+
+@pytest.mark.parametrize(("name", "value"), [("backend", "transformers"), ("backend", "vllm"), ("adapter", "mine")])
+def test_settings_for_other_backends_are_refused(name: str, value: str, damaged: Path) -> None:
+    with pytest.raises(ConfigError) as refused:
+        raylm.chat({"model": str(damaged), name: value}, "hello")
+    assert refused.value.where == name
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "train model=a.gguf data=rows.jsonl",
+        "train model=tiny data=rows.jsonl objective.name=distill objective.teacher=a.gguf",
+        "train model=tiny data=rows.jsonl objective.name=grpo rollout.rewards=a.gguf",
+        "train model=tiny data=rows.jsonl training.method=lora lora.adapter=a.gguf",
+        "plan model=a.gguf data=rows.jsonl",
+        "sweep model=a.gguf data=rows.jsonl data.eval=rows.jsonl space.learning_rate=suggested budget.trials=2",
+        "data preview model=a.gguf data=rows.jsonl",
+        "serve a.gguf",
+        "serve tiny speculation.method=draft_model speculation.model=a.gguf",
+        "chat tiny adapter=a.gguf",
+        "generate a.gguf data=rows.jsonl output=out.jsonl",
+        "score a.gguf data=rows.jsonl output=out.jsonl",
+        "evaluate a.gguf data=rows.jsonl",
+        "evaluate tiny --against a.gguf data=rows.jsonl",
+        "export a.gguf --gguf b.gguf",
+        "vocab extend a.gguf --tokens [new] --output out",
+    ],
+)
+def test_everything_else_names_the_export(
+    line: str, damaged: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(damaged.parent)
+    Path("tiny").symlink_to(tiny_model_dir)
+    Path("rows.jsonl").write_text('{"prompt": "a", "completion": "b"}')
+    assert main(line.split()) == 2
+    assert "RUN/export" in capsys.readouterr().err
+    assert {path.name for path in Path().iterdir()} == {"a.gguf", "rows.jsonl", "tiny"}
+
+
+def test_a_folder_may_have_the_suffix(tiny_model_dir: Path, tmp_path: Path) -> None:
+    folder = tmp_path / "tiny.gguf"
+    folder.symlink_to(tiny_model_dir)
+    assert resolve_model(str(folder)).weights == str(folder)

@@ -21,7 +21,6 @@ from raylm.rollouts.agents.server import resolve_template_and_parser
 from raylm.serving.templates import describe_template_mismatch
 from raylm.training.export import prepare_export_tokenizer
 from raylm.ui.chat.runs import ChatRun, read_chat_run
-from raylm.weights.gguf_writer import write_gguf
 from tests.support.tiny_model import AWKWARD_TEXT, CHATML, THINKING_CHATML, build_tiny_model, build_tokenizer
 
 pytestmark = pytest.mark.lengthy
@@ -138,15 +137,6 @@ def test_the_base_is_evaluated_with_the_same_variables(tuned: Path, tmp_path: Pa
     export(THINKING_CHATML, chat_template_kwargs={"enable_thinking": False}).save_pretrained(tuned)
     assert have_equal_results(tuned, base, tmp_path / "default")
     assert not have_equal_results(base, tuned, tmp_path / "reversed")
-
-
-def test_a_gguf_files_prompt_is_found(
-    tuned: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    write_gguf(tuned, tmp_path / "copy.gguf", "f32")
-    have_equal_results(tmp_path / "copy.gguf", tuned, tmp_path / "evals")
-    assert "different system prompt" not in caplog.text
 
 
 def test_results_that_no_system_prompt_affects_are_reused(tiny_model_dir: Path, tuned: Path, tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ def follow_advice(error: ModelError) -> None:
 
 
 def test_other_names_are_their_own_weights(tiny_model_dir: Path) -> None:
-    for name in ("org/model", str(tiny_model_dir), "missing.gguf"):
+    for name in ("org/model", str(tiny_model_dir), "./missing"):
         assert resolve_model(name) == ResolvedModel(name, name)
 
 

@@ -45,7 +45,6 @@ def test_an_unknown_key_names_the_nearest() -> None:
         ("runs/sft/export/", None, "sft"),
         ("runs/sweep/best/export", None, "sweep"),
         ("/export", None, "export"),
-        ("/models/SmolLM2-135M-Instruct.Q4_1.gguf", None, "SmolLM2-135M-Instruct.Q4_1"),
         ("org/Model-1.5B", None, "Model-1.5B"),
         ("org/Model-1.5B", "mine", "mine"),
     ],

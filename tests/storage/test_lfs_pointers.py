@@ -8,6 +8,7 @@ import pytest
 from raylm.data.formats.images import inspect_image
 from raylm.data.schema import RowProblem
 from raylm.data.sources.readers import READERS, read_rows
+from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
 from raylm.models.files.folder import locate_model
 from raylm.models.lora.files import read_adapter
@@ -30,14 +31,20 @@ def test_an_image(tmp_path: Path) -> None:
         inspect_image(str(tmp_path / "a.png"))
 
 
-@pytest.mark.parametrize("name", ["model.safetensors", "tokenizer.json", "config.json", "a.gguf"])
+@pytest.mark.parametrize("name", ["model.safetensors", "tokenizer.json", "config.json"])
 def test_a_model(name: str, tiny_model_dir: Path, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(tiny_model_dir, tmp_path / "model"))
     (folder / "tokenizer.model").write_text(POINTER)
     locate_model(str(folder))  # this file is not needed
     (folder / name).write_text(POINTER)
     with pytest.raises(ModelError, match=f"{name}: {MESSAGE}"):
-        locate_model(str(folder / name if name.endswith(".gguf") else folder))
+        locate_model(str(folder))
+
+
+def test_a_gguf_file(tmp_path: Path) -> None:
+    (tmp_path / "a.gguf").write_text(POINTER)
+    with pytest.raises(ModelError, match=MESSAGE), serve_gguf(tmp_path / "a.gguf"):
+        pass
 
 
 def test_an_adapter(tmp_path: Path) -> None:

@@ -17,11 +17,17 @@ import raylm
 from raylm.cli import main
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
-from raylm.models.files.folder import resolve_model_folder
 from raylm.models.template_defaults import set_default_system
 from raylm.weights.gguf_writer import write_gguf
 from tests.support.published_models import Published
-from tests.support.tiny_model import AWKWARD_TEXT, CHATML, build_tiny_model, build_tokenizer, smollm2_gguf
+from tests.support.tiny_model import (
+    AWKWARD_TEXT,
+    CHATML,
+    build_tiny_model,
+    build_tokenizer,
+    read_gguf_model,
+    smollm2_gguf,
+)
 
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
 TEXTS = [
@@ -178,12 +184,14 @@ def test_llama_cpp_has_the_same_token_ids(build: Any, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_completions_are_those_of_transformers(tmp_path: Path) -> None:
     """SmolLM2 gives the same greedy completions, unless the two best tokens are within 0.05 nats."""
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+    from transformers import AutoTokenizer
 
-    folder = Path(resolve_model_folder(str(smollm2_gguf())))
-    write_gguf(folder, tmp_path / "model.gguf", "f32")
-    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-    tokenizer = AutoTokenizer.from_pretrained(folder)
+    source = smollm2_gguf()
+    model = read_gguf_model(source)
+    tokenizer = AutoTokenizer.from_pretrained(source.parent, gguf_file=source.name)
+    model.save_pretrained(tmp_path / "model")
+    tokenizer.save_pretrained(tmp_path / "model")
+    write_gguf(tmp_path / "model", tmp_path / "model.gguf", "f32")
     with _llama_cpp(tmp_path / "model.gguf") as post:
         for word in WORDS.split():
             chat = [{"role": "user", "content": f"What is {word}?"}]

@@ -86,8 +86,6 @@ def open_model_uri(uri: str) -> RemotePath:
     if hide_secrets(uri) != uri:
         problem = "has a password or an unknown option, which would end up in logs and exports."
         raise ModelError(where, problem, "Remove it: credentials come from the environment (docs/data.md).")
-    if where.endswith(".gguf"):
-        raise ModelError(where, "GGUF files can't be loaded from a URI.", "Download the file, and use its path.")
     return RemotePath.from_url(uri)
 
 

@@ -1,32 +1,24 @@
-"""Resolves `model.path` to a folder that Transformers and vLLM can load, and safely writes new model folders.
-
-GGUF files are dequantized once into a Hugging Face folder in the user's cache. vLLM's GGUF reader does not support
-every device, and training, serving and evaluation should use the same weights. The cost is two bytes of disk space
-per weight, or four for a file in f32. FP8 and MXFP4 files use the same cache (dequantize.py), but servers read the
-originals.
-"""
+"""Resolves `model.path` to a folder that Transformers and vLLM can load, and safely writes new model folders."""
 
 import contextlib
 import fnmatch
 import hashlib
-import io
 import json
 import logging
 import math
+import os
 import re
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from raylm.cluster.ray_jobs import suggest_upload
 from raylm.errors import ModelError
 from raylm.models.files.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri
-from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.models.files.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.models.files.licenses import copy_licenses, list_copied_licenses, list_licenses
 from raylm.storage.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
@@ -43,9 +35,6 @@ logger = logging.getLogger(__name__)
 
 _RUNS = "runs/"
 """Folder of runs in the default of `output`."""
-_CONVERSION = "v3"
-"""Version of the GGUF conversion, which is part of the folder names. Increase it when the conversion changes, so that
-old folders are not reused."""
 _COMMIT = "_commit_hash"
 """Attribute of a Transformers configuration. Transformers does not set it, and never writes it to config.json."""
 INDEX_FILE = "model.safetensors.index.json"
@@ -70,9 +59,9 @@ _MODEL_FILES = ("*.safetensors", "*.safetensors.index.json", *SMALL_FILES)
 
 @dataclass(frozen=True, slots=True)
 class ModelLocation:
-    """The resolved `model.path`: a Hub ID, a URI, or the absolute path of a folder or a GGUF file."""
+    """The resolved `model.path`: a Hub ID, a URI, or a folder's absolute path."""
 
-    kind: Literal["hub", "uri", "folder", "gguf"]
+    kind: Literal["hub", "uri", "folder"]
     path: str
 
 
@@ -94,12 +83,9 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
         _check_folder(local, needs_weights=needs_weights)
         return ModelLocation("folder", str(local.resolve()))
     if local.is_file():
-        if local.suffix != ".gguf":
-            raise ModelError(path, "is a file, but not a .gguf file.", "Use a Hub ID, a model folder or a GGUF file.")
-        _refuse_pointers([local])
-        return ModelLocation("gguf", str(local.resolve()))
-    if path.startswith((".", "/", "~")) or path.count("/") > 1 or local.suffix == ".gguf":
-        remedy = suggest_upload(path) or "Use a Hub ID, a model folder or a GGUF file."
+        raise ModelError(path, "is a file, not a folder.", "Use a Hub ID or a model folder.")
+    if path.startswith((".", "/", "~")) or path.count("/") > 1:
+        remedy = suggest_upload(path) or "Use a Hub ID or a model folder."
         raise ModelError(path, "there is no such file or folder.", remedy)
     if path.startswith(_RUNS):  # without this check, the Hub would be asked, which takes long
         remedy = suggest_upload(path) or "Run `raylm runs` to list your runs."
@@ -108,18 +94,14 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
 
 
 def resolve_model_folder(path: str, revision: str | None = None, *, needs_weights: bool = True) -> str:
-    """Returns a Hub ID or a URI (see download.py) unchanged, and otherwise a local folder. Converts GGUF files.
+    """Returns a Hub ID or a URI (see download.py) unchanged, and otherwise a local folder.
 
     Args:
         needs_weights: See `locate_model`.
     """
     if get_scheme(path) and not needs_weights:  # saves requests: `fetch_model` checks the small files
         return open_model_uri(path).url
-    location = locate_model(path, needs_weights=needs_weights)
-    if location.kind != "gguf":
-        return location.path
-    file = Path(location.path)
-    return str(convert_once(f"{file.stem}-{digest_file(file)[:12]}-{_CONVERSION}", partial(_convert_gguf, file)))
+    return locate_model(path, needs_weights=needs_weights).path
 
 
 def resolve_local_model(path: str) -> str:
@@ -165,12 +147,12 @@ def fetch_model_files(names: Sequence[str], model: str, revision: str | None = N
 
 
 def derive_model_name(path: str) -> str:
-    """Returns the last part of a path or Hub ID without .gguf. The exported model of a run or sweep has the name of its
+    """Returns the last part of a path or Hub ID. The exported model of a run or sweep has the name of its
     directory: `runs/sft/export` becomes sft."""
     if get_scheme(path):
         path = format_path(path)
     folder = re.sub(r"(?<=[^/])(/best)?/export$", "", str(Path(path).expanduser().absolute()))
-    return Path(folder).name.removesuffix(".gguf")
+    return Path(folder).name
 
 
 def find_downloaded_commit(path: str, revision: str | None = None) -> str | None:
@@ -299,6 +281,11 @@ def is_adapter(folder: str) -> bool:
     return (parse_path(folder) / "adapter_config.json").is_file()
 
 
+def is_gguf(name: str) -> bool:
+    """Returns whether a path or URI names a GGUF file, which may not exist."""
+    return format_path(name).endswith(".gguf") and not os.path.isdir(os.path.expanduser(name))
+
+
 def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
     names = sorted(file.name for file in folder.glob("*"))
     if not names and not folder.is_dir():
@@ -308,7 +295,7 @@ def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
     if isinstance(folder, Path):
         # tokenizer.model and similar files are read only if there is no tokenizer.json.
         used = [name for name in names if "tokenizer.json" not in names or name.endswith((".safetensors", ".json"))]
-        _refuse_pointers([folder / name for pattern in _MODEL_FILES for name in fnmatch.filter(used, pattern)])
+        refuse_lfs_pointers([folder / name for pattern in _MODEL_FILES for name in fnmatch.filter(used, pattern)])
     if fnmatch.filter(names, "*.safetensors"):
         if "adapter_config.json" not in names:  # models/lora/files.py checks adapters
             check_weight_files(folder)
@@ -319,7 +306,7 @@ def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
         raise ModelError(str(folder), "has no weights (*.safetensors).", "Copy the complete model folder.")
 
 
-def _refuse_pointers(files: Sequence[Path]) -> None:
+def refuse_lfs_pointers(files: Sequence[Path]) -> None:
     """Raises ModelError for the first file that is a Git LFS pointer."""
     for file in files:
         with contextlib.suppress(OSError), file.open("rb") as stream:  # the code that needs the file reports OSError
@@ -424,35 +411,6 @@ def digest_file(file: Path) -> str:
         cache_file.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(cache_file, digest)
     return digest
-
-
-def _convert_gguf(file: Path, target: Path) -> None:
-    """Dequantizes a GGUF file into the folder `target`."""
-    import gguf
-    import torch
-    from transformers import AutoModelForCausalLM, GgufConfig
-
-    from raylm.models.files.gguf_tokenizer import load_gguf_tokenizer, read_end_of_turn_ids
-
-    tokenizer = load_gguf_tokenizer(file)
-    logger.info("converting %s, once", file.name)
-    # bf16 would round away the small changes of a training for which a file has a wider type.
-    types = {tensor.tensor_type.name for tensor in gguf.GGUFReader(file).tensors if len(tensor.shape) > 1}
-    dtype = {("F32",): torch.float32, ("F16",): torch.float16}.get(tuple(types), torch.bfloat16)
-    with contextlib.redirect_stderr(io.StringIO()), write_model_folder(target) as scratch:  # stderr: progress bars
-        model = AutoModelForCausalLM.from_pretrained(
-            str(file.parent),
-            gguf_file=file.name,
-            trust_remote_code=False,
-            dtype=dtype,
-            quantization_config=GgufConfig(dequantize=True),
-        )
-        # Until `save_pretrained` stops converting the weights back to GGUF, as it does in Transformers 5.19.
-        model._weight_conversions = None
-        ends = list_eos_token_ids(model.generation_config.eos_token_id)
-        model.generation_config.eos_token_id = list(dict.fromkeys([*ends, *read_end_of_turn_ids(file)])) or None
-        model.save_pretrained(scratch)
-        tokenizer.save_pretrained(scratch)
 
 
 @contextmanager

@@ -6,12 +6,10 @@ fails this test, because weights near zero have almost no rounding error.
 
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 from raylm.errors import ModelError
 from raylm.models.files.folder import fetch_model_files, read_json, resolve_model_folder
 from raylm.models.files.weight_sample import sample_weights
-from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path
 
@@ -38,9 +36,8 @@ def sample_base(model: str, revision: str | None = None) -> BaseSample:
         return BaseSample(model, {}, None)
     location = resolve_model_folder(model, revision, needs_weights=False)
     folder = parse_path(location if get_scheme(location) else fetch_model_files(["config.json"], location, revision))
-    is_dequantized = Path(location).parent == get_user_cache().resolve()
     # Quantizers also rescale the weights that they leave in floating point, so none can be compared.
-    rows = {} if is_dequantized or get_quantization(read_json(folder / "config.json")) else sample_weights(folder)
+    rows = {} if get_quantization(read_json(folder / "config.json")) else sample_weights(folder)
     return BaseSample(model, {name: row.decode(_NUM_VALUES) for name, row in rows.items()}, _read_run_start(folder))
 
 

@@ -19,7 +19,6 @@ from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
-from raylm.models.files.gguf_tokenizer import load_gguf_tokenizer
 from tests.data.support import chat
 from tests.support.tiny_model import smollm2_gguf
 
@@ -169,7 +168,7 @@ def _real(name: str) -> Any:
     from transformers import AutoTokenizer
 
     if name == "smollm2":
-        return load_gguf_tokenizer(smollm2_gguf())
+        return AutoTokenizer.from_pretrained(smollm2_gguf().parent, gguf_file=smollm2_gguf().name)
     return AutoTokenizer.from_pretrained(SHARED / "tokenizers" / name)
 
 

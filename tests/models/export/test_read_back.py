@@ -22,12 +22,12 @@ from raylm.errors import ModelError
 from raylm.inference.generate import check_generation
 from raylm.models.export import read_back, save
 from raylm.models.export.weight_change import measure_kept_fraction
-from raylm.models.files.folder import resolve_model_folder
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
 from raylm.training import export
 from tests.support.small_updates import GENTLE, LORA, build_bf16_model, load, train_and_export
+from tests.support.tiny_model import read_gguf_model
 from tests.training.support import ONE_PASS, read_checkpoint
 
 pytestmark = pytest.mark.lengthy
@@ -214,7 +214,7 @@ def test_a_merge_keeps_the_change_and_knows_its_run(
 def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path) -> None:
     result = raylm.export_gguf(gentle, tmp_path / "auto.gguf")
     assert result.type != "bf16"
-    converted = load(Path(resolve_model_folder(result.file)))
+    converted = read_gguf_model(Path(result.file))
     torch.testing.assert_close(converted.state_dict(), load(gentle / "export").state_dict(), rtol=0, atol=0)
 
 

@@ -87,7 +87,7 @@ def test_errors_name_the_real_problem(model: AnyPath, monkeypatch: pytest.Monkey
         "s3://data/bas": "there are no objects",
         "s3://data/old": "pickle",
         "s3://data/run": "raylm export s3://data/run",
-        "s3://data/a.gguf": "Download the file",
+        "s3://data/a.gguf?sig=SECRET": "is a GGUF file",
         "hf://org/name": "a Hub ID such as",
         "s3://key:SECRET@data/base": "credentials come from the environment",
         "abfs://data/base?sig=SECRET": "credentials come from the environment",

@@ -4,15 +4,13 @@ import os
 import shutil
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
-from raylm.models.files.folder import ModelLocation, locate_model, resolve_model_folder
+from raylm.models.files.folder import ModelLocation, digest_file, locate_model, resolve_model_folder
 from raylm.models.load import load_model
-from tests.models.gguf_file import TOKENS, write_gguf
 
 
 def test_hub_ids_and_folders(tiny_model_dir: Path) -> None:
@@ -26,10 +24,10 @@ def test_hub_ids_and_folders(tiny_model_dir: Path) -> None:
     [
         ("./absent", "there is no such file or folder"),
         ("/no/such/folder", "there is no such file or folder"),
-        ("absent.gguf", "there is no such file or folder"),
+        pytest.param(__file__, "is a file", id="file"),
     ],
 )
-def test_paths_that_do_not_exist(path: str, problem: str) -> None:
+def test_paths_that_are_not_folders(path: str, problem: str) -> None:
     with pytest.raises(ModelError, match=problem):
         locate_model(path)
 
@@ -68,41 +66,23 @@ def test_weights_that_were_not_copied_completely(tiny_model_dir: Path, tmp_path:
         locate_model(str(folder))
 
 
-def _write_tiny(file: Path) -> dict[str, np.ndarray]:
-    tokens = ["<unk>", "<s>", "</s>", *TOKENS]
-    return write_gguf(file, "llama", tokens, control=["<s>", "</s>"], settings={"bos_token_id": 1, "eos_token_id": 2})
-
-
-def test_a_gguf_file_becomes_a_folder_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    from safetensors.torch import load_file
-
-    file = tmp_path / "tiny.gguf"
-    arrays = _write_tiny(file)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    folder = resolve_model_folder(str(file))
-    weights = load_file(Path(folder) / "model.safetensors")
-    np.testing.assert_allclose(
-        weights["model.embed_tokens.weight"].float().numpy(), arrays["token_embd.weight"], rtol=1e-2
-    )
-    assert locate_model(folder).kind == "folder"
-    assert resolve_model_folder(str(file)) == folder
-
-
-def test_a_gguf_file_is_hashed_again_only_after_it_has_changed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_large_file_is_hashed_again_only_after_it_has_changed(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     """The change keeps its size and modification time, as `cp -p` of another version can."""
     monkeypatch.setattr("raylm.models.files.folder._LARGE_BYTES", 0)
-    file = tmp_path / "tiny.gguf"
-    _write_tiny(file)
+    file = tmp_path / "model.safetensors"
+    file.write_bytes(b"weights")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    folder = resolve_model_folder(str(file))
+    digest = digest_file(file)
     with monkeypatch.context() as patched:
         patched.delattr(hashlib, "file_digest")
-        assert resolve_model_folder(str(file)) == folder
+        assert digest_file(file) == digest
     before = file.stat()
     content = file.read_bytes()
     file.write_bytes(content[:-4] + b"\0\0\0\0")
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
-    assert resolve_model_folder(str(file)) != folder
+    assert digest_file(file) != digest
 
 
 def test_a_new_score_head_is_not_reported_as_missing(

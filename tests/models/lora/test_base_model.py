@@ -19,7 +19,7 @@ from raylm.errors import ModelError, ServingError
 from raylm.inference.generate import check_generation
 from raylm.models.export.record import ExportRecord
 from raylm.models.export.save import export_adapter
-from raylm.models.files.folder import convert_once, read_json
+from raylm.models.files.folder import read_json
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.base_model import BASE_FILE, check_adapter_base, sample_base
 from raylm.models.lora.load import continue_adapter
@@ -109,14 +109,6 @@ def test_a_quantized_base_is_refused_only_if_the_same_run_exported_it(base: Path
     with pytest.raises(ModelError) as refused:
         check(adapter, base)
     assert refused.value.where == "here"
-
-
-def test_a_dequantized_base_is_accepted(
-    base: Path, adapter: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    retrain(base)
-    check(adapter, convert_once("from-gguf", base.rename))
 
 
 def test_peft_loads_the_adapter_without_warnings(base: Path, adapter: Path) -> None:

@@ -1,14 +1,10 @@
-"""Reads and writes the tokenizers of GGUF files.
+"""Writes a tokenizer into a GGUF file.
 
-Transformers reads vocabulary and merges from GGUF files, but ignores settings that change token ids: the names of some
-pre-tokenizers, `add_bos_token`, `add_eos_token`, `add_space_prefix`, and special tokens outside the byte alphabet, such
-as DeepSeek's. So this module builds byte-level tokenizers itself. For SentencePiece vocabularies, it applies these
-settings to the tokenizer that Transformers builds.
+The file can't describe how text is split into words. It can only name one of llama.cpp's built-in pre-tokenizers.
 """
 
 import json
 import re
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylm.errors import ModelError
@@ -19,9 +15,6 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerFast
 
 _KEY = "tokenizer.ggml."
-# gguf.TokenType
-_CONTROL = 3
-_USER_DEFINED = 4
 _SPECIAL_TOKENS = {
     "bos_token": "bos_token_id",
     "eos_token": "eos_token_id",
@@ -39,12 +32,8 @@ class PreTokenizer(NamedTuple):
 
     tree: dict[str, Any]
     """`pre_tokenizer` of tokenizer.json."""
-    normalizer: dict[str, Any] | None = None
-    """`normalizer` of tokenizer.json."""
     ignore_merges: bool = False
     """True if each word in the vocabulary becomes one token, even if no merges produce it."""
-    add_bos: bool = False
-    """True if texts start with the BOS token unless the file has `add_bos_token`."""
 
 
 def _make_byte_level(use_regex: bool) -> dict[str, Any]:
@@ -60,7 +49,6 @@ def _make_split(regex: str) -> dict[str, Any]:
     return _make_sequence(split, _make_byte_level(use_regex=False))
 
 
-_NFC = {"type": "NFC"}
 _DIGITS = _make_sequence({"type": "Digits", "individual_digits": True}, _make_byte_level(use_regex=True))
 _CONTRACTION = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
 _SIGNS_AND_SPACES = r" ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -87,116 +75,17 @@ def _make_case_split(ending: str, digits: str) -> dict[str, Any]:
 _GPT_4O = _make_case_split(f"{_CONTRACTION}?", r"\p{N}{1,3}")
 _TEKKEN = _make_case_split("", r"\p{N}")
 
-PRE_TOKENIZERS: dict[str, PreTokenizer] = {
-    name: spec
-    for names, spec in {
-        ("gpt-2", "phi-2", "mpt", "olmo", "jais", "exaone4"): PreTokenizer(_make_byte_level(use_regex=True)),
-        ("smollm", "starcoder", "refact", "codeshell", "command-r", "exaone", "minerva-7b"): PreTokenizer(_DIGITS),
-        ("llama-bpe", "llama3", "llama-v3", "falcon3", "falcon-h1", "midm-2.0", "lfm2"): PreTokenizer(
-            _LLAMA_3, ignore_merges=True, add_bos=True
-        ),
-        ("smaug-bpe", "dbrx"): PreTokenizer(_LLAMA_3),
-        ("qwen2",): PreTokenizer(_QWEN_2, _NFC),
-        ("deepseek-r1-qwen", "stablelm2", "megrez", "kormo", "hunyuan"): PreTokenizer(_QWEN_2),
-        ("qwen35",): PreTokenizer(_QWEN_35, _NFC),
-        ("gpt-4o", "llama4", "kanana2", "minimax-m2"): PreTokenizer(_GPT_4O),
-        ("tekken", "pixtral"): PreTokenizer(_TEKKEN, ignore_merges=True, add_bos=True),
-    }.items()
-    for name in names
+PRE_TOKENIZERS = {
+    "gpt-2": PreTokenizer(_make_byte_level(use_regex=True)),
+    "smollm": PreTokenizer(_DIGITS),
+    "llama-bpe": PreTokenizer(_LLAMA_3, ignore_merges=True),
+    "smaug-bpe": PreTokenizer(_LLAMA_3),
+    "qwen2": PreTokenizer(_QWEN_2),
+    "qwen35": PreTokenizer(_QWEN_35),
+    "gpt-4o": PreTokenizer(_GPT_4O),
+    "tekken": PreTokenizer(_TEKKEN, ignore_merges=True),
 }
-"""Name in GGUF files -> pre-tokenizer of a byte-level tokenizer. Defaults follow llama.cpp
-(src/llama-vocab.cpp)."""
-
-
-def load_gguf_tokenizer(file: Path) -> "PreTrainedTokenizerFast":
-    """Returns the tokenizer of a GGUF file as a Transformers tokenizer.
-
-    Raises:
-        ModelError: The tokenizer is byte-level and PRE_TOKENIZERS does not have its pre-tokenizer.
-    """
-    from tokenizers import Tokenizer
-    from transformers import PreTrainedTokenizerFast
-    from transformers.integrations.gguf import read_gguf_metadata
-
-    metadata, _ = read_gguf_metadata(str(file), (f"{_KEY}tokens", f"{_KEY}merges"))
-    tokens = metadata[f"{_KEY}tokens"]
-    if metadata[f"{_KEY}model"] == "gpt2":
-        spec = _find_pre_tokenizer(file, metadata)
-        tree = _build_byte_level_tree(metadata, spec)
-        adds_bos = spec.add_bos
-    else:
-        tree = _build_sentencepiece_tree(file, metadata)
-        adds_bos = True
-    tree["added_tokens"] = _list_added_tokens(metadata, tree["model"]["vocab"])
-    named = {role: metadata.get(f"{_KEY}{key}") for role, key in _SPECIAL_TOKENS.items()}
-    return PreTrainedTokenizerFast(
-        tokenizer_object=Tokenizer.from_str(json.dumps(tree)),
-        chat_template=metadata.get("tokenizer.chat_template"),
-        add_bos_token=metadata.get(f"{_KEY}add_bos_token", adds_bos),
-        add_eos_token=metadata.get(f"{_KEY}add_eos_token", False),
-        **{role: tokens[token_id] for role, token_id in named.items() if token_id is not None},
-    )
-
-
-def read_end_of_turn_ids(file: Path) -> list[int]:
-    """Returns the ids of tokens that end a completion in addition to the EOS token, such as Gemma's <end_of_turn>."""
-    from transformers.integrations.gguf import read_gguf_metadata
-
-    metadata, _ = read_gguf_metadata(str(file))
-    return [metadata[key] for key in (f"{_KEY}eot_token_id", f"{_KEY}eom_token_id") if key in metadata]
-
-
-def _find_pre_tokenizer(file: Path, metadata: dict[str, Any]) -> PreTokenizer:
-    name = metadata.get(f"{_KEY}pre")
-    if name in PRE_TOKENIZERS:
-        return PRE_TOKENIZERS[name]
-    problem = "does not name its pre-tokenizer (tokenizer.ggml.pre)"
-    if name:
-        problem = f"has an unknown pre-tokenizer {name!r}"
-    raise ModelError(
-        str(file),
-        f"{problem}: text would get the wrong token ids.",
-        "Use the original model from the Hub, or a GGUF file with one of these: " + ", ".join(PRE_TOKENIZERS) + ".",
-    )
-
-
-def _build_byte_level_tree(metadata: dict[str, Any], spec: PreTokenizer) -> dict[str, Any]:
-    return {
-        "version": "1.0",
-        "normalizer": spec.normalizer,
-        "pre_tokenizer": spec.tree,
-        "decoder": _make_byte_level(use_regex=True),
-        "model": {
-            "type": "BPE",
-            "vocab": {token: token_id for token_id, token in enumerate(metadata[f"{_KEY}tokens"])},
-            "merges": [merge.split(" ") for merge in metadata[f"{_KEY}merges"]],
-            "ignore_merges": spec.ignore_merges,
-        },
-    }
-
-
-def _build_sentencepiece_tree(file: Path, metadata: dict[str, Any]) -> dict[str, Any]:
-    from transformers.integrations.gguf import convert_gguf_tokenizer, get_gguf_tokenizer
-
-    architecture, vocabulary, _ = get_gguf_tokenizer(str(file))
-    tree: dict[str, Any] = json.loads(convert_gguf_tokenizer(architecture, vocabulary)[0].to_str())
-    step = tree["pre_tokenizer"]
-    if step and step["type"] == "Metaspace" and not metadata.get(f"{_KEY}add_space_prefix", True):
-        step["prepend_scheme"] = "never"
-        tree["decoder"]["decoders"] = [part for part in tree["decoder"]["decoders"] if part["type"] != "Strip"]
-    return tree
-
-
-def _list_added_tokens(metadata: dict[str, Any], vocabulary: dict[str, int]) -> list[dict[str, Any]]:
-    """Returns `added_tokens` of tokenizer.json: tokens that are matched before the text is split into words."""
-    kinds = metadata.get(f"{_KEY}token_type") or ()
-    flags = dict.fromkeys(("normalized", "single_word", "lstrip", "rstrip"), False)
-    return [
-        {"id": token_id, "content": token, "special": kind == _CONTROL, **flags}
-        for token_id, (token, kind) in enumerate(zip(metadata[f"{_KEY}tokens"], kinds, strict=False))
-        # Transformers writes Gemma's tokens of several spaces with "▁". Merges produce them, so they are omitted here.
-        if kind in (_CONTROL, _USER_DEFINED) and vocabulary.get(token) == token_id
-    ]
+"""Byte-level pre-tokenizers, by their names in llama.cpp (src/llama-vocab.cpp)."""
 
 
 def write_gguf_tokenizer(
