@@ -44,17 +44,32 @@ def run_gguf_export(model: str, file: Path, gguf_type: str) -> GgufResult:
     logger.info("converting %s", resolved)
     try:
         folder = resolve_dequantized_folder(resolved, check_gguf_architecture)
+        safe_types = _list_safe_types(folder)
         if gguf_type == "auto":
-            gguf_type = _choose_float_type(folder)
+            gguf_type = safe_types[0]
         write_gguf(folder, file, gguf_type)
     except NeedsConverterError as error:
         raise ModelError(error.where, error.problem, _suggest_converter(error.where, file, gguf_type)) from None
+    if gguf_type not in safe_types:
+        logger.warning(_suggest_check(model, file, gguf_type))
     return GgufResult(str(file), gguf_type, file.stat().st_size)
 
 
-def _choose_float_type(folder: Path) -> str:
+def _list_safe_types(folder: Path) -> list[str]:
+    """Returns the floating-point types, except any that's known to lose the model's fine-tuning update."""
     record = read_record(folder)
-    return next(name for name, dtype in _FLOAT_TYPES.items() if not (record and record.loses_change_in(dtype)))
+    return [name for name, dtype in _FLOAT_TYPES.items() if not (record and record.loses_change_in(dtype))]
+
+
+def _suggest_check(model: str, file: Path, gguf_type: str) -> str:
+    serve = ["llama-server", "--model", str(file), "--port", "8080"]
+    # The model comes first, so that both get its run's column mapping and system prompt.
+    evaluate = ["raylm", "evaluate", model, "--against", "http://127.0.0.1:8080", "data=TEST_FILE", "metrics=chrf"]
+    return (
+        f"Quantizing to {gguf_type} can erase a small fine-tuning update. To check, run these in two terminals, "
+        f"and choose a more precise type if the original is better (docs/exports.md):\n"
+        f"  {shlex.join(serve)}\n  {shlex.join(evaluate)}"
+    )
 
 
 def _suggest_converter(model: str, file: Path, gguf_type: str) -> str:

@@ -217,6 +217,20 @@ def test_llama_cpp_adds_the_exported_system_prompt(tmp_path: Path) -> None:
     assert own == default.replace(AWKWARD_TEXT, "Mine")
 
 
+@pytest.mark.lengthy
+def test_the_advice_for_a_quantized_file_compares_it_with_the_original(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    pytest.importorskip("xllamacpp")
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text('{"messages": [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]}')
+    raylm.export_gguf(tiny_model_dir, tmp_path / "a.gguf", "q8_0")
+    advice = caplog.messages[-1].splitlines()[-1]
+    with serve_gguf(tmp_path / "a.gguf", context=256, num_threads=1) as url:
+        command = advice.replace("http://127.0.0.1:8080", url).replace("TEST_FILE", str(rows))
+        assert main([*shlex.split(command)[1:], "max_tokens=4", f"output={tmp_path}/evals"]) == 0
+
+
 def test_a_file_that_llama_cpp_would_misread_is_not_written(tmp_path: Path) -> None:
     from safetensors.torch import load_file, save_file
 

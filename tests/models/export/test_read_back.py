@@ -211,11 +211,14 @@ def test_a_merge_keeps_the_change_and_knows_its_run(
     assert refused.value.where == str(gentle / "adapter")
 
 
-def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path) -> None:
+def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     result = raylm.export_gguf(gentle, tmp_path / "auto.gguf")
     assert result.type != "bf16"
+    assert "raylm evaluate" not in caplog.text
     converted = read_gguf_model(Path(result.file))
     torch.testing.assert_close(converted.state_dict(), load(gentle / "export").state_dict(), rtol=0, atol=0)
+    raylm.export_gguf(gentle, tmp_path / "bf16.gguf", "bf16")
+    assert "raylm evaluate" in caplog.text
 
 
 def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
