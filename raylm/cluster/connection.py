@@ -255,7 +255,7 @@ def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: 
     return results
 
 
-def start_actor(node: str, kind: type, *arguments: Any, **options: int) -> "ActorHandle":
+def start_actor(node: str, kind: type, *arguments: Any, **options: object) -> "ActorHandle":
     """Starts an actor on the given node. It reserves no CPU and exits with this process.
 
     Args:

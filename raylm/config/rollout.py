@@ -1,7 +1,6 @@
 """The `rollout` section: how online training generates rollouts and rewards them."""
 
 import os
-import shlex
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, Self
 
@@ -76,10 +75,6 @@ def name_reward_sources(sources: Sequence[RewardConfig]) -> list[str]:
     return [name if names.count(name) == 1 else f"{name}_{number}" for number, name in enumerate(names, 1)]
 
 
-def _is_file(path: str) -> bool:
-    return os.path.isfile(os.path.expanduser(path))
-
-
 class RolloutConfig(ActorPlacementConfig):
     """How rollouts are generated and rewarded in online training: RLHF and RL with verifiable rewards
     (docs/online-training.md). Other objectives only generate completions for `data.eval`, and log their mean reward as
@@ -99,9 +94,9 @@ class RolloutConfig(ActorPlacementConfig):
     environment: Annotated[NamesCode[LocalPath] | tuple[NamesCode[LocalPath], ...] | None, Mark.OWN_CHECK] = None
     """Environment that replies to the model in multi-turn rollouts: a class (`file.py:Name`) or a list of functions the
     model can call. In Python, you can pass them directly."""
-    agent: Annotated[NamesCode[str] | None, Mark.OWN_CHECK] = None
-    """Your own agent, instead of `environment`: a function (`file.py:name`) or a command. It reaches the model at the
-    URL in OPENAI_BASE_URL. In Python, you can pass the function directly."""
+    agent: Annotated[NamesCode[LocalPath] | None, Mark.OWN_CHECK] = None
+    """Your own agent, instead of `environment`: a function (`file.py:name`) that reaches the model at the URL in
+    OPENAI_BASE_URL. In Python, you can pass the function directly."""
     max_turns: int = Field(default=8, ge=1)
     """With `environment`: maximum number of assistant turns in a rollout. If it needs more, it counts as truncated."""
     tool_timeout_s: float = Field(default=60.0, gt=0)
@@ -110,6 +105,8 @@ class RolloutConfig(ActorPlacementConfig):
     timeout_s: float = Field(default=600.0, gt=0)
     """Timeout in seconds for an `environment` or `agent` rollout. Rollouts that time out get no reward. Must be below
     `cluster.stuck_timeout_s`."""
+    max_conversations: int = Field(default=64, ge=1)
+    """Maximum number of `environment` or `agent` rollouts that each engine runs at once. Each takes a process."""
     steps_per_generation: int = Field(default=1, ge=1)
     """Optimizer steps per generation batch. Higher values sync weights to the engines less often but train on older
     rollouts, which only policy gradients correct for."""
@@ -152,31 +149,10 @@ class RolloutConfig(ActorPlacementConfig):
         return bool(self.environment or self.agent)
 
     @property
-    def is_command(self) -> bool:
-        """Whether `agent` is a command, not a function."""
-        if self.agent is None:
-            return False
-        file = self.agent.rpartition(":")[0]
-        if file.endswith(".py") and _is_file(file):  # its path can have spaces
-            return False
-        return " " in self.agent or not file or _is_file(self.agent)
-
-    @property
-    def command(self) -> list[str]:
-        """The executable and the arguments of an `agent` that is a command."""
-        assert self.agent is not None
-        if os.path.isfile(self.agent):  # its path can have spaces
-            return [self.agent]
-        try:
-            return shlex.split(self.agent) or [self.agent]
-        except ValueError:  # an open quote; the check before the start refuses this command
-            return [self.agent]
-
-    @property
     def code_paths(self) -> tuple[str, ...]:
-        """The functions or the class of `agent` or `environment`. Empty for a command."""
+        """The functions or the class of `agent` or `environment`."""
         paths = self.agent or self.environment
-        if not paths or self.is_command:
+        if not paths:
             return ()
         return (paths,) if isinstance(paths, str) else paths
 
@@ -185,13 +161,6 @@ class RolloutConfig(ActorPlacementConfig):
         own."""
         rewards = tuple(source.inherit_nodes(parent) for source in self.rewards)
         return super().inherit_nodes(parent).model_copy(update={"rewards": rewards})
-
-    @field_validator("agent")
-    @classmethod
-    def check_agent(cls, value: str | None) -> str | None:
-        if value and value.endswith(".py") and (" " not in value or _is_file(value)):
-            raise ValueError(f"doesn't name a function. Use {value}:NAME, or the command python {shlex.quote(value)}")
-        return value
 
     @field_validator("engine")
     @classmethod

@@ -9,7 +9,7 @@ from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.errors import ConfigError
 from raylm.models.files.folder import locate_model
-from raylm.rollouts.agents.runner import AgentInfo, inspect_agent
+from raylm.rollouts.agents.protocol import AgentInfo
 from raylm.user_code.imports import load_function
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,11 @@ def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> Agent
             use = make_reward_model_use(source)
             locate_model(use.config.path)  # check_classifier accepts a folder without weights
             check_classifier(use)
-    agent_info = inspect_agent(config) if config.is_multi_turn else AgentInfo()
+    if not config.is_multi_turn:
+        return AgentInfo()
+    from raylm.rollouts.agents.actor import inspect_agent
+
+    agent_info = inspect_agent(config)
     if needs_rewards and agent_info.lacks_reward and not config.rewards:
         problem = "has no get_reward method and rollout.rewards is not set, so rollouts have no reward."
         raise ConfigError("rollout.environment", f"{config.environment} {problem}")

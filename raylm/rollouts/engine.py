@@ -37,7 +37,8 @@ from raylm.engines.vllm_engine import (
 from raylm.engines.weight_transfer import init_weight_transfer, transfer_weights
 from raylm.errors import ModelError, explain_non_finite
 from raylm.rollouts.adapter_sync import AdapterVersions, ServableAdapter, find_servable_adapter
-from raylm.rollouts.agents.runner import SEED_BITS, AgentOutcome, AgentRunner, Seeds
+from raylm.rollouts.agents.protocol import SEED_BITS, AgentOutcome, Seeds
+from raylm.rollouts.agents.runner import AgentRunner
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.cores import count_cores

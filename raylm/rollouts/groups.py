@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
-from raylm.rollouts.agents.runner import AgentOutcome
+from raylm.rollouts.agents.protocol import AgentOutcome
 
 Completions = Sequence[str | list[dict[str, Any]]]
 """The completions of a prompt: their texts, or the messages of several turns."""

@@ -29,7 +29,7 @@ from typing import IO, TYPE_CHECKING, Any
 from raylm.config.rollout import RewardConfig, RolloutConfig
 from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.errors import RaylmError, first_line
-from raylm.rollouts.agents.runner import AgentOutcome
+from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.groups import RolloutGroup, TrainerState, remove_reasoning, to_turns
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
 from raylm.runs.worker_log import log_actor_to_events

@@ -38,7 +38,7 @@ SAME_STEPS = (
     "*trust_remote_code",
     "data.on_bad_row|max_bad_ratio|allow_image_paths",
     "training.check_gradients|max_time_s|resume",
-    "rollout.*timeout_s|max_unscored_ratio",
+    "rollout.*timeout_s|max_unscored_ratio|max_conversations",
     # An attempt records what these lead to: its rows, its code and its number of steps
     "data.train.*.path|revision|config|split",
     "training.callbacks|num_epochs|max_steps",

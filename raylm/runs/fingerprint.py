@@ -59,7 +59,7 @@ class Model:
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """Functions or classes (`file.py:name`, `package.module:name`), or the words of a command. The user's modules that
+    """Functions or classes (`file.py:name`, `package.module:name`). The user's modules that
     they import count too. The name of a Python object contains its fingerprint (user_code/identity.py)."""
 
     names: Sequence[str]

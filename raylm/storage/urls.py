@@ -33,7 +33,6 @@ _HARMLESS = re.compile(r"\?((endpoint_override|region|revision|scheme|enable_tls
 _ABSOLUTE_PATH = re.compile(r"(?:file:/*|sqlite:/*)?(/[^\s/]+(/.+|\.\S+))")
 """Does not match a command for a model, such as /no_think."""
 _BUCKET_PATH = re.compile(r"(?:s3|gs|gcs|abfss?|hdfs):/(/[^?]+).*")
-_COMMANDS = ("agent", "rollout.agent")
 _SECRET_NAME = r"[\w.-]*(token|key|secret|password|passwd|pass|pwd|auth|authorization|credentials?|cookie)"
 _SECRET_OPTION = re.compile(rf"-{_SECRET_NAME}", re.IGNORECASE)
 _SECRET_VALUE = re.compile(rf"({_SECRET_NAME}[\"']?\s*[=:]\s*).+", re.IGNORECASE | re.DOTALL)
@@ -75,13 +74,9 @@ def make_local_url(host: str, port: int, *, has_tls: bool) -> str:
 
 
 def hide_secrets(value: Any) -> Any:
-    """Removes queries and passwords from all URLs in a JSON value, and secrets from the command of an agent. Other
-    strings do not change."""
+    """Removes queries and passwords from all URLs in a JSON value. Other strings do not change."""
     if isinstance(value, Mapping):
-        return {
-            key: hide_arguments(inner) if key in _COMMANDS and isinstance(inner, str) else hide_secrets(inner)
-            for key, inner in value.items()
-        }
+        return {key: hide_secrets(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
         return type(value)(hide_secrets(inner) for inner in value)
     match = _URL.fullmatch(value) if isinstance(value, str) else None
@@ -130,8 +125,6 @@ def hide_arguments(command: str) -> str:
         words = shlex.split(command)
     except ValueError:  # an open quote
         words = command.split()
-    if len(words) == 1:  # a function, such as tools.auth:solve
-        return command
     hidden = []
     for previous, word in pairwise(["", *words]):
         if _SECRET_OPTION.fullmatch(previous) and not word.startswith("--"):
@@ -150,11 +143,6 @@ def _hide_in_word(word: str) -> str:
     if url and not _SECRET_VALUE.search(word[: url.start() + 1]):
         return word[: url.start()] + hide_secrets(url[0])
     return _KNOWN_KEY.sub(_HIDDEN, _SECRET_VALUE.sub(rf"\g<1>{_HIDDEN}", word))
-
-
-def has_hidden_argument(command: str) -> bool:
-    """Returns whether `hide_arguments` has removed a part of a command line."""
-    return re.search(rf"\b{_HIDDEN}\b", command) is not None
 
 
 def has_hidden_part(url: str) -> bool:

@@ -39,7 +39,6 @@ from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
 from raylm.storage.filesystem import get_scheme
-from raylm.storage.urls import has_hidden_argument
 from raylm.training.callbacks.load import load_callback
 from raylm.training.resume.code_fingerprints import digest_code
 from raylm.training.resume.pins import HubPins, pin_defaults
@@ -194,9 +193,6 @@ def check_settings(config: TrainConfig) -> None:
         from raylm.training.callbacks.tasks import TaskScores
 
         TaskScores().check(config)
-    rollout = config.rollout
-    if rollout and rollout.agent and has_hidden_argument(rollout.agent):
-        raise ConfigError("rollout.agent", "has a secret that raylm does not store.", "Set the full command again.")
 
 
 def _read_context(path: str, revision: str | None) -> int:

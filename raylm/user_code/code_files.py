@@ -10,14 +10,11 @@ import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
-_SCRIPTS = (".py", ".sh", ".js", ".mjs", ".ts", ".rb")
-"""Endings of the arguments of a command that are code. Other files can be its output, which changes in every run."""
-
 
 def find_code_files(name: str) -> list[Path]:
-    """Returns the files of `file.py:name`, `package.module:name`, a script or a module. Empty for other names."""
+    """Returns the files of `file.py:name`, `package.module:name`, a Python file or a module. Empty for other names."""
     location = name.rpartition(":")[0] or name
-    if location.endswith(_SCRIPTS):
+    if location.endswith(".py"):
         first = Path(location)
         folders = [first.parent, *_list_search_folders()]
     else:
@@ -50,7 +47,7 @@ def _find_imported_files(file: Path, folders: list[Path]) -> Iterator[Path]:
     """Yields the user's own files that a Python file imports, searching `folders` for absolute imports."""
     try:
         tree = ast.parse(file.read_bytes())
-    except (SyntaxError, ValueError):  # another language; an error in Python is reported when the file is loaded
+    except (SyntaxError, ValueError):  # reported when the file is loaded
         return
     for node in ast.walk(tree):
         if not isinstance(node, ast.Import | ast.ImportFrom):

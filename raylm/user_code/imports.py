@@ -50,7 +50,7 @@ def load_function(path: str, setting: str = "rollout.rewards") -> Callable[..., 
         is_file = file.endswith(".py")
         module = _import_file(file, Path(file).stat().st_mtime_ns) if is_file else None
         function = getattr(module, name, None) if module else pkgutil.resolve_name(path)
-    except Exception as error:  # the user's code may raise anything
+    except (Exception, SystemExit) as error:  # the user's code may raise anything
         problem = f"cannot load {path}: {type(error).__name__}: {first_line(error)}."
         raise ConfigError(setting, problem, "Use file.py:Name or package.module:Name.") from error
     if not callable(function):

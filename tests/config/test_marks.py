@@ -110,9 +110,3 @@ def test_a_new_setting_needs_only_its_mark(tmp_path: Path, monkeypatch: pytest.M
 def test_making_paths_absolute_sets_no_other_setting() -> None:
     config = load_config(TrainConfig, REQUIRED)
     assert make_inputs_absolute(config).model_dump(exclude_unset=True) == config.model_dump(exclude_unset=True)
-
-
-def test_a_command_can_be_longer_than_a_file_name() -> None:
-    command = "agent" + " --option" * 40
-    config = load_config(TrainConfig, REQUIRED, {"objective.name": "grpo", "rollout.agent": command})
-    assert make_inputs_absolute(config) == config

@@ -14,7 +14,6 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
-from raylm.rollouts.agents.runner import inspect_agent
 from raylm.training.checks.run import check_run
 from tests.support.tiny_model import build_tiny_model
 
@@ -65,9 +64,6 @@ def test_the_tools_example_would_start_only_with_a_template_that_shows_tools(
     monkeypatch.chdir(ROOT)
     overrides = {"model.path": str(tiny), "run.output": str(tmp_path / "run"), "data.cache": False}
     config = load_config(TrainConfig, TOOLS, overrides)
-    assert config.rollout
-    calculator = inspect_agent(config.rollout)  # the trial import takes seconds, so both checks share it
-    monkeypatch.setattr("raylm.rollouts.checks.inspect_agent", lambda _: calculator)
     check_run(config)
     with pytest.raises(ConfigError, match=r"has tools, but .* such as qwen3"):
         check_run(load_config(TrainConfig, TOOLS, overrides | {"data.template": "auto"}))

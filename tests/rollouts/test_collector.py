@@ -25,7 +25,7 @@ from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.window_reader import tokenize_files
 from raylm.errors import ConfigError
-from raylm.rollouts.agents.runner import AgentOutcome
+from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.agents.server import AgentServer, RolloutSequence
 from raylm.rollouts.collector import RolloutCollector
 from raylm.rollouts.engine import (
@@ -426,8 +426,8 @@ def test_a_conversation_without_a_completion_says_why(tokenizer: Any) -> None:
     class Engine(RolloutEngine):
         def __init__(self) -> None:
             self._tokenizer = tokenizer
-            self._rollout_config = RolloutConfig(agent="true")
-            settings = ("objective.name=grpo", "rollout.agent=true", "rollout.max_tokens=8")
+            self._rollout_config = RolloutConfig(agent="a.py:solve")
+            settings = ("objective.name=grpo", "rollout.agent=a.py:solve", "rollout.max_tokens=8")
             self._config = make_config(Path("model"), Path("run"), *settings)
             self._lock = asyncio.Lock()
             self._server = AgentServer(None, 0)

@@ -146,7 +146,6 @@ def test_arguments_of_trl_that_are_not_passed_are_named(functions: Path, caplog:
     assert warning.startswith(f"The argument log_extra of {functions}:logs keeps its default value")
 
 
-@pytest.mark.slow
 def test_an_environment_needs_a_reward_unless_rewards_are_optional(functions: Path) -> None:
     section = RolloutConfig(environment=f"{functions}:Chat")
     check_rewards(section, needs_rewards=False)

@@ -91,7 +91,7 @@ ROWS = [
     Row("train", "rollout.rewards", FUNCTION, HELPER, GRPO),
     Row("train", "rollout.rewards", "second", SECOND, GRPO),
     Row("train", "rollout.environment", FUNCTION, HELPER, GRPO),
-    Row("train", "rollout.agent", "python identity_code.py", HELPER, GRPO),
+    Row("train", "rollout.agent", FUNCTION, HELPER, GRPO),
     Row(
         "train",
         "lora.adapter",

@@ -7,7 +7,7 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import ConfigError, DataError, ServingError
-from raylm.storage.urls import has_hidden_part, hide_secrets
+from raylm.storage.urls import has_hidden_part, hide_arguments, hide_secrets
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_a_configuration_read_back_asks_for_the_full_url(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("command", "stored"),
+    ("command", "shown"),
     [
         ("python agent.py --token abc --max-tokens 50", "python agent.py --token REMOVED --max-tokens 50"),
         ("python agent.py --api-key=abc", "python agent.py --api-key=REMOVED"),
@@ -78,12 +78,10 @@ def test_a_configuration_read_back_asks_for_the_full_url(tmp_path: Path) -> None
         ("sh -c 'a --url https://host --api-key=abc'", "sh -c 'a --url https://host --api-key=REMOVED'"),
         ("sh -c 'API_KEY=abc run agent.py:solve'", "sh -c API_KEY=REMOVED"),
         ("sh -c 'a --token abc --db-password=x'", "sh -c 'a --token REMOVED --db-password=REMOVED'"),
-        ("tools.auth:solve", "tools.auth:solve"),
     ],
 )
-def test_the_command_of_an_agent_is_stored_without_secrets(command: str, stored: str) -> None:
-    assert hide_secrets({"rollout": {"agent": command}}) == {"rollout": {"agent": stored}}
-    assert hide_secrets({"rollout.agent": command, "data.system": command})["rollout.agent"] == stored
+def test_arguments_are_shown_without_secrets(command: str, shown: str) -> None:
+    assert hide_arguments(command) == shown
 
 
 @pytest.mark.parametrize("suffix", ["", "/v1#tuned", "/v1?token=s3cret"])

@@ -11,13 +11,12 @@ from typing import Any
 
 from openai import BadRequestError, DefaultHttpxClient, OpenAI
 from openai.types.chat import ChatCompletion
-from transformers.utils import get_json_schema
 
 from raylm.config.rollout import RolloutConfig
 from raylm.engines.generation.server_backend import to_openai_format
 from raylm.errors import ConfigError, first_line
-from raylm.rollouts.agents.runner import CONTEXT_IS_FULL, Assignment
-from raylm.rollouts.agents.supervisor import AgentContext
+from raylm.rollouts.agents.context import AgentContext
+from raylm.rollouts.agents.protocol import CONTEXT_IS_FULL, Assignment, ToolSchemas
 from raylm.user_code.imports import describe_error, load_function
 
 Message = dict[str, Any]
@@ -38,17 +37,32 @@ class Environment:
 
     source: type | SimpleNamespace
     """The user's class or functions."""
-    schemas: list[dict[str, Any]]
-    """The tools in OpenAI's format."""
+    tools: Tools
+    """For a class, these aren't bound to an instance yet."""
 
     @property
     def lacks_reward(self) -> bool:
         """Whether it is a class without `get_reward`."""
         return isinstance(self.source, type) and not hasattr(self.source, "get_reward")
 
-    def run_episode(self, config: RolloutConfig, assignment: Assignment, context: AgentContext) -> float | None:
+    def build_schemas(self) -> ToolSchemas:
+        """Describes the tools, which imports PyTorch. Raises ConfigError for tools without types or descriptions."""
+        from transformers.utils import get_json_schema
+
+        try:
+            schemas = tuple(get_json_schema(tool) for tool in self.tools.values())
+        except Exception as error:  # transformers has an exception for each fault
+            remedy = "Give each tool parameter a type annotation and a line under `Args:` in the docstring."
+            raise ConfigError("rollout.environment", f"{first_line(error).rstrip('.!')}.", remedy) from None
+        for name, schema in zip(self.tools, schemas, strict=True):
+            schema["function"]["name"] = name  # an alias or a decorator can give the function another name
+        return schemas
+
+    def run_episode(
+        self, config: RolloutConfig, schemas: ToolSchemas, assignment: Assignment, context: AgentContext
+    ) -> float | None:
         """Runs one conversation with the model. Returns what `get_reward` returns, or None without this method."""
-        names = [schema["function"]["name"] for schema in self.schemas]
+        names = [schema["function"]["name"] for schema in schemas]
         instance: Any
         if isinstance(self.source, type):
             instance = self.source()
@@ -58,12 +72,12 @@ class Environment:
             instance = self.source
             tools = {name: getattr(instance, name) for name in names}
         _enter_environment(instance, tools, context)
-        _converse(config, instance, tools, self.schemas, assignment, context)
+        _converse(config, instance, tools, schemas, assignment, context)
         return context.wait(instance.get_reward()) if hasattr(instance, "get_reward") else None
 
 
 def load_environment(config: RolloutConfig) -> Environment:
-    """Imports a run's environment. Raises ConfigError, including for tools without types or descriptions."""
+    """Imports a run's environment. Raises ConfigError if it can't be loaded."""
     loaded = [load_function(path, "rollout.environment") for path in config.code_paths]
     source: type | SimpleNamespace
     functions: Tools
@@ -78,10 +92,7 @@ def load_environment(config: RolloutConfig) -> Environment:
         functions = _name_tools(config.code_paths, loaded)
         source = SimpleNamespace(**functions)
     tools = {name: function for name, function in functions.items() if _is_tool(name, function)}
-    schemas = _build_schemas(list(tools.values()))
-    for name, schema in zip(tools, schemas, strict=True):
-        schema["function"]["name"] = name  # an alias or a decorator can give the function another name
-    return Environment(source, schemas)
+    return Environment(source, tools)
 
 
 def _bind_arguments(environment_class: type[Any], args: Sequence[object], keywords: Mapping[str, object]) -> type:
@@ -112,14 +123,6 @@ def _is_tool(name: str, function: Tool) -> bool:
     return False
 
 
-def _build_schemas(tools: Sequence[Tool]) -> list[dict[str, Any]]:
-    try:
-        return [get_json_schema(tool) for tool in tools]
-    except Exception as error:  # transformers has an exception for each fault
-        remedy = "Give each tool parameter a type annotation and a line under `Args:` in the docstring."
-        raise ConfigError("rollout.environment", f"{first_line(error).rstrip('.!')}.", remedy) from None
-
-
 def _enter_environment(instance: Any, tools: Tools, context: AgentContext) -> None:
     """Enters an environment that is a context manager, and registers the method that releases it."""
     for enter, leave in (("__aenter__", "__aexit__"), ("__enter__", "__exit__")):
@@ -137,7 +140,7 @@ def _converse(
     config: RolloutConfig,
     environment: Any,
     tools: Tools,
-    schemas: list[dict[str, Any]],
+    schemas: ToolSchemas,
     assignment: Assignment,
     context: AgentContext,
 ) -> None:
@@ -154,7 +157,7 @@ def _converse(
         task = context.wait(environment.reset(prompt=prompt, **row["columns"]))
         if task:
             messages[-1]["content"] += task
-    options: dict[str, Any] = {"tools": schemas} if schemas else {}
+    options: dict[str, Any] = {"tools": list(schemas)} if schemas else {}
     if variables := template_input.get("chat_template_kwargs"):
         options["extra_body"] = {"chat_template_kwargs": variables}
     for _ in range(config.max_turns):
@@ -179,7 +182,7 @@ def _converse(
             for call in message.tool_calls or ()
         ]
         if not reply and hasattr(environment, "step"):
-            reply = context.call("step", partial(environment.step, message.content or ""))
+            reply = context.call(partial(environment.step, message.content or ""))
         if not reply:
             return
         if isinstance(reply, str):
@@ -200,7 +203,7 @@ def _call_tool(tools: Tools, name: str, arguments_json: str, context: AgentConte
     except (ValueError, TypeError) as error:
         return f"Error: {first_line(error)}"
     try:
-        result = context.call(name, partial(tool, **arguments))
+        result = context.call(partial(tool, **arguments))
     except Exception as error:  # the user's code may raise anything
         context.report(f"{name} {describe_error(error)}")
         return f"Error: {type(error).__name__}: {first_line(error)}"

@@ -5,10 +5,8 @@ settings, on another machine, or from another run. Cards get published, so they 
 """
 
 import json
-import re
 import shlex
 from collections.abc import Iterator, Sequence
-from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +23,7 @@ from raylm.runs.metrics import read_metrics
 from raylm.runs.parents import use_originals
 from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
-from raylm.storage.urls import hide_arguments, hide_folders, hide_secrets
+from raylm.storage.urls import hide_folders, hide_secrets
 from raylm.utils.formatting import format_count, format_value
 
 _PACKAGES = ("raylm", "torch", "transformers", "peft")
@@ -109,16 +107,9 @@ def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[st
 
 
 def _select_public_settings(attempt: Attempt) -> dict[str, Any]:
-    """Returns the settings that differ from their defaults, by dotted key. A card is published, and any argument of an
-    agent's command can be a secret, so only the executable and its script remain."""
+    """Returns the settings that differ from their defaults, by dotted key."""
     config = attempt.load_config()
     changed = flatten_settings(config, changed=True) | find_overridden_settings(config)  # even if they are defaults
     settings: dict[str, Any] = hide_folders(hide_secrets(changed))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day
-    if config.rollout and config.rollout.is_command:
-        words = shlex.split(hide_arguments(shlex.join(config.rollout.command)))
-        command = list(dropwhile(re.compile(r"\w+=").match, words))  # without variables of the environment
-        public = [*command[:1], *(word for word in command[1:2] if re.fullmatch(r"[^\s=]+\.(py|sh|js)", word))]
-        hidden = ["REMOVED"] if len(words) > len(public) else []
-        settings["rollout.agent"] = shlex.join([*hide_folders(public), *hidden])
     return settings

@@ -1,19 +1,17 @@
 """Fingerprints the user code and reward models named in a run's settings (runs/fingerprint.py)."""
 
-import shlex
 from pathlib import Path
 
 from raylm.config.base import Mark
 from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.runs.fingerprint import Code, digest_rewards, fingerprint_content
-from raylm.storage.urls import hide_arguments
 from raylm.user_code.code_files import find_code_files
 
 
 def digest_code(config: TrainConfig) -> dict[str, str]:
     """Returns a digest for each setting that names code or a reward model. Moving the files doesn't change it."""
-    digests = {setting: fingerprint_content(Code(names)) for setting, names in _collect_code_names(config).items()}
+    digests = {setting: fingerprint_content(Code(names)) for setting, names in read_marked(config, Mark.CODE).items()}
     if config.rollout and config.rollout.rewards:
         digests["rollout.rewards"] = digest_rewards(config.rollout.rewards)
     return digests
@@ -21,13 +19,5 @@ def digest_code(config: TrainConfig) -> dict[str, str]:
 
 def list_code_files(config: TrainConfig) -> list[Path]:
     """Returns the code files that the settings name by path. Ray ships modules with the job's folder."""
-    names = [name for names in _collect_code_names(config).values() for name in names]
+    names = [name for names in read_marked(config, Mark.CODE).values() for name in names]
     return [file for name in names if Path(name).is_absolute() for file in find_code_files(name)]
-
-
-def _collect_code_names(config: TrainConfig) -> dict[str, list[str]]:
-    """Returns the functions and classes in each setting that has some, or the words of a command."""
-    names = read_marked(config, Mark.CODE)
-    if config.rollout and config.rollout.agent and config.rollout.is_command:
-        names["rollout.agent"] = shlex.split(hide_arguments(shlex.join(config.rollout.command)))
-    return names

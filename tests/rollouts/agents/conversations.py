@@ -1,19 +1,18 @@
 """A model that follows a script, and conversations of real agents and environments with it."""
 
-import asyncio
 import json
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from typing import Any
 
-import pytest
+import ray
 
 from raylm.config.rollout import RolloutConfig
-from raylm.rollouts.agents.runner import AgentOutcome, AgentRunner, Seeds
+from raylm.rollouts.agents.protocol import AgentOutcome, Seeds
+from raylm.rollouts.agents.runner import AgentRunner
 
 Message = dict[str, Any]
 Request = dict[str, Any]
@@ -63,25 +62,27 @@ def call_tool(name: str, **arguments: object) -> Message:
     return {"tool_calls": [call]}
 
 
-def run(
-    address: str, rows: Sequence[dict[str, Any]], seeds: Sequence[Seeds] = (), **settings: Any
-) -> list[AgentOutcome]:
-    """Runs an agent or environment for each row at the same time. settings: of the section `rollout`."""
-
-    async def run_all() -> list[AgentOutcome]:
-        texts = []
-        for row in rows:
-            columns = {name: value for name, value in row.items() if name != "prompt"}
-            texts.append(json.dumps({"prompt": row.get("prompt", "who are you?"), "columns": columns}))
-        with closing(AgentRunner(RolloutConfig(**settings))) as runner:
-            calls = [runner.run(text, address, seeds[index] if seeds else None) for index, text in enumerate(texts)]
-            return list(await asyncio.gather(*calls))
-
-    return asyncio.run(run_all())
+def to_json(row: dict[str, Any]) -> str:
+    """Returns a dataset row as an engine gets it."""
+    columns = {name: value for name, value in row.items() if name != "prompt"}
+    return json.dumps({"prompt": row.get("prompt", "who are you?"), "columns": columns})
 
 
-def install(folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, code: str) -> None:
-    """Makes a module that counts as an installed package."""
-    (folder / "site-packages").mkdir(exist_ok=True)
-    (folder / "site-packages" / f"{name}.py").write_text(code)
-    monkeypatch.syspath_prepend(folder / "site-packages")
+class Engine:
+    """Owns an AgentRunner in a Ray actor, like RolloutEngine."""
+
+    def __init__(self, config: RolloutConfig) -> None:
+        self._runner = AgentRunner(config)
+
+    async def run(self, row: dict[str, Any], address: str, seed: int = 0) -> AgentOutcome:
+        return await self._runner.run(to_json(row), address, Seeds(seed, group=9))
+
+
+@contextmanager
+def start_engine(variables: dict[str, str], **settings: Any) -> Iterator[Any]:
+    """Yields an Engine actor with these environment variables and `rollout` settings. Needs `ray_cluster`."""
+    actor = ray.remote(num_cpus=0, runtime_env={"env_vars": variables})(Engine).remote(RolloutConfig(**settings))
+    try:
+        yield actor
+    finally:
+        ray.kill(actor)

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from pathlib import Path
 from typing import Any
 
 import httpx
@@ -13,14 +12,13 @@ from raylm.config.load import load_config
 from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.rollouts.agents.runner import AgentOutcome, Seeds, inspect_agent
+from raylm.rollouts.agents.protocol import AgentOutcome, Seeds
 from raylm.rollouts.agents.server import AgentServer
 from raylm.rollouts.engine import Prompt, RolloutEngine, RolloutRequest, derive_seeds
-from raylm.training.resolve import make_inputs_absolute
 
 
 def config_with(settings: dict[str, Any]) -> TrainConfig:
-    base = {"model.path": "model", "data.train": "rows.json", "objective.name": "grpo", "rollout.agent": "true"}
+    base = {"model.path": "model", "data.train": "rows.json", "objective.name": "grpo", "rollout.agent": "a.py:solve"}
     return load_config(TrainConfig, {}, base | settings)
 
 
@@ -40,37 +38,6 @@ def test_the_conversations_about_a_prompt_share_only_the_seed_of_their_group() -
 def test_an_evaluation_has_a_seed_for_each_row_wherever_its_file_is() -> None:
     assert seeds(None) == seeds(None, "/b/rows.json")
     assert seeds(None).group != seeds(None, index=2).group
-
-
-@pytest.mark.parametrize(
-    ("agent", "command"),
-    [
-        ("agent.py:solve", None),
-        ("package.agent:solve", None),
-        ("./run.sh", ["FOLDER/run.sh"]),
-        ("python run.py agent.py:solve", ["python", "run.py", "agent.py:solve"]),
-        ("node 'my agent.js' http://host:1", ["node", "my agent.js", "http://host:1"]),
-    ],
-)
-def test_the_name_of_the_folder_does_not_change_an_agent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, agent: str, command: list[str] | None
-) -> None:
-    folder = tmp_path / "Ann's project"
-    folder.mkdir()
-    (folder / "agent.py").touch()
-    (folder / "run.sh").touch()
-    monkeypatch.chdir(folder)
-    resolved = make_inputs_absolute(config_with({"rollout.agent": agent})).rollout
-    assert resolved is not None
-    config = RolloutConfig.model_validate_json(resolved.model_dump_json())
-    assert config.is_command == bool(command)
-    if command:
-        assert config.command == [word.replace("FOLDER", str(folder)) for word in command]
-
-
-def test_a_command_that_does_not_exist_is_refused() -> None:
-    with pytest.raises(ConfigError, match="no-such-command is not an executable file"):
-        inspect_agent(RolloutConfig(agent="no-such-command --fast"))
 
 
 @pytest.mark.parametrize("settings", [{"rollout.timeout_s": 3600}, {"cluster.stuck_timeout_s": 600}])
@@ -99,7 +66,7 @@ def test_a_conversation_that_a_limit_has_ended_is_truncated(
     class Engine(RolloutEngine):
         def __init__(self) -> None:
             self._config = config_with({})
-            self._rollout_config = RolloutConfig(agent="true")
+            self._rollout_config = RolloutConfig(agent="a.py:solve")
             self._tokenizer = tokenizer
             self._lock = asyncio.Lock()
             self._server = server

@@ -68,7 +68,7 @@ def game(monkeypatch: pytest.MonkeyPatch) -> Iterator[Game]:
 
 def test_the_example_has_a_reward_and_no_tools() -> None:
     environment = load_environment(RolloutConfig(environment=EXAMPLE))
-    assert environment.schemas == []
+    assert not environment.tools
     assert not environment.lacks_reward
 
 

@@ -88,19 +88,6 @@ def test_a_card_names_another_precision(tmp_path: Path) -> None:
     assert "step 3 with `training.resume=auto training.precision=fp32`" in text
 
 
-@pytest.mark.parametrize("arguments", ["--token hunter2", "-t hunter2", "hunter2", "--header 'X-Team: hunter2'"])
-def test_a_card_has_no_argument_of_an_agent(tmp_path: Path, arguments: str) -> None:
-    card = card_of(tmp_path, 7, attempt(0, {"objective.name": "grpo", "rollout.agent": f"python agent.py {arguments}"}))
-    assert "hunter2" not in card.text
-    assert "rollout.agent: python agent.py REMOVED" in card.text
-
-
-def test_a_card_has_no_setting_of_an_agents_environment(tmp_path: Path) -> None:
-    command = "TEAM=hunter2 /opt/alice/bin/python /opt/alice/agent.py"
-    card = card_of(tmp_path, 7, attempt(0, {"objective.name": "grpo", "rollout.agent": command}))
-    assert "rollout.agent: python agent.py REMOVED" in card.text
-
-
 def test_a_card_has_no_folder_of_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Paths in the working directory become relative, and others keep their name."""
     monkeypatch.chdir(tmp_path)

@@ -18,8 +18,6 @@ FILES = {
     "shop/prices.py": "from . import taxes\nPRICE = 3",
     "shop/taxes.py": "",
     "unused.py": "",
-    "agent.sh": "echo",
-    "log.txt": "",
 }
 IMPORTED = ["main.py", "helper.py", "shop/__init__.py", "shop/prices.py", "shop/taxes.py"]
 
@@ -46,9 +44,7 @@ def digest(setting: str, value: str) -> str:
         ("rollout.rewards", "FOLDER/main.py:run", IMPORTED),
         ("rollout.rewards", "main:run", IMPORTED),
         ("rollout.environment", "shop.prices:Shop", IMPORTED[3:]),
-        ("rollout.agent", "python FOLDER/main.py --log FOLDER/log.txt", IMPORTED),
-        ("rollout.agent", "python -m main", IMPORTED),
-        ("rollout.agent", "bash agent.sh", ["agent.sh"]),
+        ("rollout.agent", "FOLDER/main.py:run", IMPORTED),
     ],
 )
 def test_a_digest_covers_the_files_that_the_code_imports(
@@ -64,12 +60,9 @@ def test_a_digest_covers_the_files_that_the_code_imports(
     assert changed == used
 
 
-def test_code_may_move_and_a_key_may_be_renewed(folder: Path) -> None:
+def test_code_may_move(folder: Path) -> None:
     moved = shutil.copytree(folder, folder.parent / "job")
-    command = "python {}/main.py --token {} --turns {}"
-    before = digest("rollout.agent", command.format(folder, "old", 3))
-    assert digest("rollout.agent", command.format(moved, "new", 3)) == before
-    assert digest("rollout.agent", command.format(folder, "old", 4)) != before
+    assert digest("rollout.agent", f"{folder}/main.py:run") == digest("rollout.agent", f"{moved}/main.py:run")
     assert digest("rollout.agent", f"{folder}/main.py:run") != digest("rollout.agent", f"{folder}/main.py:other")
 
 
