@@ -47,6 +47,8 @@ def open_existing_run(location: str | Path, names: Collection[str] = HISTORY_NAM
     """
     store = parse_path(location)
     if isinstance(store, Path):
+        if store.is_file():
+            raise RunDirError(str(store), "is a file.", "Use a run directory, whose model is in RUN/export.")
         yield RunDir(store)
         return
     with work_folder(get_user_cache("runs") / "copy") as folder:

@@ -346,3 +346,11 @@ def test_exporting_the_best_checkpoint_names_a_better_step(
         caplog.clear()
         export()
         assert "Exporting step 3. Step 1 had a better train/epoch" in caplog.text
+
+
+def test_a_file_is_no_run(tmp_path: Path) -> None:
+    file = tmp_path / "mine.gguf"
+    file.touch()
+    with pytest.raises(RunDirError) as raised:
+        raylm.export(file)
+    assert raised.value.where == str(file)
