@@ -25,8 +25,17 @@ import psutil
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.context import STOP_SIGNAL, AgentContext
-from raylm.rollouts.agents.environments import load_environment
-from raylm.rollouts.agents.protocol import SEED_BITS, AgentInfo, AgentOutcome, Assignment, Seeds, ToolSchemas
+from raylm.rollouts.agents.environments import Environment, load_environment
+from raylm.rollouts.agents.protocol import (
+    SEED_BITS,
+    URL_IS_CLOSED,
+    AgentInfo,
+    AgentOutcome,
+    Assignment,
+    Seeds,
+    ToolSchemas,
+    UsedActorError,
+)
 from raylm.storage.urls import bypass_proxy
 from raylm.user_code.code_files import is_user_file
 from raylm.user_code.imports import forget_imported_files, load_function
@@ -59,6 +68,8 @@ class AgentActor:
     def __init__(self, config: RolloutConfig) -> None:
         self._config = config
         self._schemas: ToolSchemas = ()
+        self._is_used = False
+        self._is_loading = False
         asyncio.set_event_loop_policy(None)  # Ray installs uvloop, which packages such as nest_asyncio reject
         self._loop = asyncio.new_event_loop()  # for all conversations, because packages keep connections in it
         signal.signal(STOP_SIGNAL, signal.SIG_IGN)  # it can arrive during cleanup
@@ -68,32 +79,41 @@ class AgentActor:
     def start(self, schemas: ToolSchemas | None) -> tuple[int, ToolSchemas]:
         """Returns the process ID and the tools' schemas. Passing in another actor's schemas saves importing PyTorch."""
         if self._config.environment:
+            self._is_used = schemas is None
             self._schemas = inspect_agent(self._config).tools if schemas is None else schemas
+        gc.collect()
         gc.freeze()  # speeds up the collection after each conversation
         return os.getpid(), self._schemas
 
     def run(self, assignment: Assignment) -> tuple[AgentOutcome, bool]:
-        """Runs a conversation. Returns its outcome, and whether this actor can run another."""
+        """Runs a conversation. Returns its outcome, and whether this actor can run another.
+
+        Raises:
+            UsedActorError: The conversation needs a new actor.
+        """
         config = self._config
         context = AgentContext(self._loop, config.tool_timeout_s)
-        folder = os.getcwd()
         gc.collect()  # frees the previous conversation's globals
         with _set_variables(config, assignment.base_url, assignment.seeds), _import_temporarily(config):
             outcome = context.run(partial(self._converse, assignment, context))
-        os.chdir(folder)
+        if self._is_used and (self._is_loading or URL_IS_CLOSED in outcome.problem):
+            raise UsedActorError(outcome.problem)
+        self._is_used = True
         return outcome, not (self._loop.is_closed() or _has_user_threads() or psutil.Process().children())
 
     def _converse(self, assignment: Assignment, context: AgentContext) -> float | None:
         # Loading has its own seed, because an actor's first conversation also imports packages, which may draw numbers.
         seed = assignment.seeds.conversation
         _seed_global_generators(seed + 2**SEED_BITS)
-        if not self._config.agent:
-            environment = load_environment(self._config)
-            _seed_global_generators(seed)
-            return environment.run_episode(self._config, self._schemas, assignment, context)
-        openai.base_url = f"{assignment.base_url}/"  # the client behind `openai.chat` reads the variable only once
-        agent = load_function(self._config.agent, "rollout.agent")
+        config = self._config
+        if config.agent:
+            openai.base_url = f"{assignment.base_url}/"  # the client behind `openai.chat` reads the variable only once
+        self._is_loading = True
+        agent = load_function(config.agent, "rollout.agent") if config.agent else load_environment(config)
+        self._is_loading = False
         _seed_global_generators(seed)
+        if isinstance(agent, Environment):
+            return agent.run_episode(config, self._schemas, assignment, context)
         row = json.loads(assignment.row)
         reward: float | None = context.wait(agent({"prompt": row["prompt"], **row["columns"]}))
         return reward
@@ -125,11 +145,13 @@ def _import_temporarily(config: RolloutConfig) -> Iterator[None]:
     """Unloads the modules that the block imports, if they're the user's or the config names them."""
     named = {path.rpartition(":")[0] for path in config.code_paths}
     loaded = set(sys.modules)
+    folder = os.getcwd()
     arguments = sys.argv
     sys.argv = arguments[:1]  # for a script that parses its arguments on import
     try:
         yield
     finally:
+        os.chdir(folder)
         sys.argv = arguments
         sys.path[:] = dict.fromkeys(sys.path)  # each import of a file adds its folder
         forget_imported_files()

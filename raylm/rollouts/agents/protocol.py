@@ -6,11 +6,17 @@ from typing import Any, NamedTuple
 
 CONTEXT_IS_FULL = re.compile("maximum (context|model) length")
 """Part of vLLM's error for a prompt that is too long."""
+URL_IS_CLOSED = "The conversation at this URL has ended"
+"""The server's error for a client that has outlived its conversation."""
 SEED_BITS = 31
 """Seed size, small enough for all common random generators."""
 
 ToolSchemas = tuple[dict[str, Any], ...]
 """An environment's tools in OpenAI's format."""
+
+
+class UsedActorError(Exception):
+    """A conversation has failed on what an earlier one left in an installed package, such as a cached client."""
 
 
 class AgentOutcome(NamedTuple):

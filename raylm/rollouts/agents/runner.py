@@ -9,6 +9,7 @@ rewards, the pool grows only while calls are waiting.
 
 import asyncio
 import logging
+import os
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -19,7 +20,7 @@ from raylm.cluster.connection import start_actor
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import first_line
 from raylm.rollouts.agents.context import STOP_SIGNAL
-from raylm.rollouts.agents.protocol import AgentOutcome, Assignment, Seeds, ToolSchemas
+from raylm.rollouts.agents.protocol import AgentOutcome, Assignment, Seeds, ToolSchemas, UsedActorError
 from raylm.utils.cores import count_cores, read_free_host_bytes, read_host_bytes
 
 if TYPE_CHECKING:
@@ -51,7 +52,9 @@ class AgentRunner:
         self._idle = asyncio.Queue[_Actor]()
         self._num_actors = 0
         self._num_starting = 0
+        self._num_started = 0
         self._has_warned = False
+        self._reuses_actors = True
         self._schemas: ToolSchemas | None = None
         """None until the first actor has started."""
 
@@ -66,8 +69,7 @@ class AgentRunner:
 
         async with self._slots:
             try:
-                actor = await self._take_actor()
-                return await self._converse(actor, Assignment(row, base_url, seeds))
+                return await self._assign(Assignment(row, base_url, seeds))
             except TimeoutError:
                 problem = f"did not start within {_START_TIMEOUT_S:g} s"
             except RayTaskError as error:
@@ -75,6 +77,15 @@ class AgentRunner:
             except (RayError, psutil.NoSuchProcess):
                 problem = "crashed its process, possibly out of memory (OOM)"
         return AgentOutcome(None, problem, has_failed=True)
+
+    async def _assign(self, assignment: Assignment) -> AgentOutcome:
+        try:
+            return await self._converse(await self._take_actor(), assignment)
+        except UsedActorError as error:
+            if self._reuses_actors:
+                self._reuses_actors = False
+                logger.warning("Starting a process per conversation, which is slower. In a used one: %s", *error.args)
+            return await self._converse(await self._start_actor(), assignment)
 
     async def _take_actor(self) -> _Actor:
         while self._num_actors or self._num_starting:
@@ -87,7 +98,7 @@ class AgentRunner:
         return await self._start_actor()
 
     def _can_grow(self) -> bool:
-        if self._num_starting >= min(max(1, self._num_actors), count_cores()):
+        if self._num_starting >= min(max(1, self._num_started), count_cores()):
             return False
         has_memory = read_free_host_bytes() > _MIN_FREE_MEMORY * read_host_bytes()
         if not (has_memory or self._has_warned):
@@ -102,6 +113,8 @@ class AgentRunner:
 
         node = ray.get_runtime_context().get_node_id()
         variables = {"PYTHONHASHSEED": "0"}  # sets have the same order in every actor
+        if "CUDA_VISIBLE_DEVICES" in os.environ:  # tools share the engine's GPUs, rather than a trainer's
+            variables["CUDA_VISIBLE_DEVICES"] = os.environ["CUDA_VISIBLE_DEVICES"]
         handle = start_actor(node, AgentActor, self._config, runtime_env={"env_vars": variables})
         self._num_starting += 1
         try:
@@ -113,6 +126,7 @@ class AgentRunner:
         finally:
             self._num_starting -= 1
         self._num_actors += 1
+        self._num_started += 1
         return actor
 
     async def _converse(self, actor: _Actor, assignment: Assignment) -> AgentOutcome:
@@ -127,12 +141,12 @@ class AgentRunner:
                 return outcome
             actor.process.send_signal(STOP_SIGNAL)
             problems = [f"did not finish within {timeout_s:g} s"]
-            with suppress(TimeoutError):
+            with suppress(TimeoutError, UsedActorError):
                 outcome, _ = await asyncio.wait_for(call, min(timeout_s, self._config.tool_timeout_s) + _GRACE_S)
                 problems.append(outcome.problem)  # names the line where it was stuck
             return AgentOutcome(None, "; ".join(filter(None, problems)), has_failed=True)
         finally:
-            if is_reusable:
+            if is_reusable and self._reuses_actors:
                 self._idle.put_nowait(actor)
             else:
                 self._kill(actor)

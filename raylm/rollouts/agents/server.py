@@ -24,7 +24,7 @@ from raylm.engines.reasoning_parser import register_reasoning_parser
 from raylm.engines.tool_parsers import detect_tool_parser
 from raylm.engines.vllm_engine import copy_as_final_only
 from raylm.engines.vllm_errors import make_validation_error
-from raylm.rollouts.agents.protocol import CONTEXT_IS_FULL
+from raylm.rollouts.agents.protocol import CONTEXT_IS_FULL, URL_IS_CLOSED
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -281,8 +281,7 @@ class AgentServer:
             return
         _, name, path = f"{scope['path']}/".split("/", 2)
         if name not in self._conversations:
-            problem = "This URL's conversation has ended. Create a client from OPENAI_BASE_URL in each conversation."
-            await PlainTextResponse(problem, 404)(scope, receive, send)
+            await PlainTextResponse(URL_IS_CLOSED, 404)(scope, receive, send)
             return
         conversation = self._conversations[name]
         body = await Request(scope, receive).body()

@@ -21,7 +21,7 @@ import torch
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.actor import inspect_agent
-from raylm.rollouts.agents.protocol import AgentOutcome
+from raylm.rollouts.agents.protocol import URL_IS_CLOSED, AgentOutcome
 from tests.rollouts.agents.conversations import ScriptedModel, scripted_model, start_engine
 from tests.support.processes import is_running
 from tests.support.waiting import wait_until
@@ -186,6 +186,26 @@ def test_nothing_outlives_a_conversation_or_affects_the_next(agent: Agent, case:
     assert agent.run(case).has_failed == (case == "crash")
     wait_until(partial(has_ended, agent.read_note()), "the process has ended")
     assert agent.run("reward", reward=1) == AgentOutcome(1.0)
+
+
+NOT_REPEATABLE = {
+    "registry": "import prometheus_client\nprometheus_client.Counter('calls', '')\ndef solve(row): return 1",
+    "client": f"""
+import openai, os
+def solve(row):
+    url = os.environ["OPENAI_BASE_URL"]
+    assert vars(openai).setdefault("first_url", url) == url, {URL_IS_CLOSED!r}
+    return 1
+""",
+}
+
+
+@pytest.mark.parametrize("case", NOT_REPEATABLE)
+def test_state_in_an_installed_package_costs_no_conversation(ray_cluster: Any, tmp_path: Path, case: str) -> None:
+    (tmp_path / "agent.py").write_text(NOT_REPEATABLE[case])
+    with start_engine({}, agent=f"{tmp_path}/agent.py:solve") as engine:
+        for url in ("http://first/v1", "http://second/v1"):
+            assert ray.get(engine.run.remote({}, url)) == AgentOutcome(1.0)
 
 
 HANGING = """
