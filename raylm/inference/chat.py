@@ -1,5 +1,6 @@
 """One user's conversation with a model. A model that runs in this process stays loaded for the next chat."""
 
+import logging
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
@@ -9,9 +10,9 @@ from typing import Any
 from raylm.config.inference import ChatConfig, InferenceConfig
 from raylm.data.formats.images import as_data_url
 from raylm.data.formats.parse_prompts import parse_prompt_row
-from raylm.data.schema import RowProblem
+from raylm.data.schema import Message, RowProblem
 from raylm.engines.generation.codec import read_generation_defaults
-from raylm.engines.generation.protocol import Engine, Request, add_system_prompt
+from raylm.engines.generation.protocol import Engine, Reply, Request, add_system_prompt
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ConfigError, DataError
 from raylm.inference.checks import check_template
@@ -23,6 +24,8 @@ from raylm.runs.resolve import resolve_model
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.urls import hide_secrets, to_local_path
 from raylm.utils.silence import log_when_silent
+
+logger = logging.getLogger(__name__)
 
 _DEFAULTED = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
 """The settings that a vLLM server reads from generation_config.json, besides the length. It ignores `do_sample`."""
@@ -37,18 +40,37 @@ class Chat:
     _config: ChatConfig
 
     def stream(self, messages: Sequence[Mapping[str, Any]]) -> Generator[str, None, None]:
-        """Like `Engine.stream`, for a conversation in OpenAI's format."""
-        config = self._config
-        try:
-            conversation = parse_prompt_row({"messages": list(messages)}, "conversation", {}).fields
-        except RowProblem as error:
-            raise DataError("the conversation", error.problem, error.remedy) from None
-        prompt = add_system_prompt(conversation["messages"], config.system)
-        request = Request(prompt, config.sampling, chat_template_kwargs=config.chat_template_kwargs)
-        with closing(self._engine.stream(request)) as parts:
+        """Yields the parts of the answer to a conversation in OpenAI's format, without the thinking."""
+        with closing(self.stream_parts(parse_conversation(messages))) as parts:
+            texts = _hide_thinking(parts)
             with log_when_silent():  # only until the reply begins, or its lines would interrupt it
-                first = list(islice(parts, 1))
-            yield from chain(first, parts)
+                first = list(islice(texts, 1))
+            yield from chain(first, texts)
+
+    def stream_parts(self, conversation: Sequence[Message]) -> Generator[Reply, None, None]:
+        """Yields what each token adds to the reply, even if that's nothing. Closing the generator stops the model."""
+        config = self._config
+        prompt = add_system_prompt(conversation, config.system)
+        request = Request(prompt, config.sampling, chat_template_kwargs=config.chat_template_kwargs)
+        answer = _GrowingText()
+        reasoning = _GrowingText()
+        with closing(self._engine.stream(request)) as replies:
+            for reply in replies:
+                yield Reply(answer.advance(reply.answer), reasoning.advance(reply.reasoning), reply.finish_reason)
+
+
+@dataclass(slots=True)
+class _GrowingText:
+    shown: str = ""
+
+    def advance(self, text: str) -> str:
+        """Returns the part of the text that hasn't been shown yet."""
+        text = text.lstrip()
+        if self.shown.startswith(text):
+            return ""
+        added = text.removeprefix(self.shown)
+        self.shown = text
+        return added
 
 
 @dataclass(slots=True)
@@ -86,6 +108,22 @@ def free_chat_model() -> None:
     """Frees the memory of the model that the last chat loaded."""
     if _kept:
         _kept.popitem()[1].engine.close()
+
+
+def add_sampling_defaults(config: ChatConfig, generation_config: Mapping[str, Any]) -> ChatConfig:
+    """Fills in the unset sampling settings from a model's generation_config.json."""
+    defaults = {name: generation_config.get(name) for name in _DEFAULTED}
+    defaults["top_k"] = max(defaults["top_k"] or 0, 0)  # -1 also disables it
+    defaults["max_tokens"] = generation_config.get("max_new_tokens")
+    return config.model_copy(update={name: value for name, value in defaults.items() if getattr(config, name) is None})
+
+
+def parse_conversation(messages: Sequence[Mapping[str, Any]]) -> list[Message]:
+    """Parses messages in OpenAI's format, without opening their images. Raises DataError if they're malformed."""
+    try:
+        return list(parse_prompt_row({"messages": list(messages)}, "conversation", {}).fields["messages"])
+    except RowProblem as error:
+        raise DataError("the conversation", error.problem, error.remedy) from None
 
 
 def attach_images(message: Mapping[str, Any], images: Sequence[str]) -> Mapping[str, Any]:
@@ -140,7 +178,7 @@ def _load(config: ChatConfig, stack: ExitStack) -> Chat:
         check_template(planned.model_copy(update={"chat_template_kwargs": config.chat_template_kwargs}))
         model.checked_variables = model.checked_variables.union(config.chat_template_kwargs)
     title = derive_model_name(config.model) + (f" with {format_path(config.adapter)}" if config.adapter else "")
-    return Chat(title, model.engine, _add_defaults(config, read_generation_defaults(planned)))
+    return Chat(title, model.engine, add_sampling_defaults(config, read_generation_defaults(planned)))
 
 
 def _open_model(config: ChatConfig, key: str, stack: ExitStack) -> _OpenModel:
@@ -156,11 +194,18 @@ def _open_model(config: ChatConfig, key: str, stack: ExitStack) -> _OpenModel:
     return _kept[key]
 
 
-def _add_defaults(config: ChatConfig, generation_config: Mapping[str, Any]) -> ChatConfig:
-    defaults = {name: generation_config.get(name) for name in _DEFAULTED}
-    defaults["top_k"] = max(defaults["top_k"] or 0, 0)  # -1 also disables it
-    defaults["max_tokens"] = generation_config.get("max_new_tokens")
-    return config.model_copy(update={name: value for name, value in defaults.items() if getattr(config, name) is None})
+def _hide_thinking(parts: Iterator[Reply]) -> Iterator[str]:
+    has_thought = False
+    has_answered = False
+    for part in parts:
+        if part.reasoning and not (has_thought or has_answered):
+            has_thought = True
+            logger.info("thinking")
+        if part.answer:
+            has_answered = True
+            yield part.answer
+    if has_thought and not has_answered:
+        logger.warning("the reply ended before the model finished thinking: raise max_tokens or max_model_len")
 
 
 def _identify_model(config: ChatConfig) -> str:

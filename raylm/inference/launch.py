@@ -10,7 +10,7 @@ from raylm.cluster.connection import connect_to_ray, get_results
 from raylm.cluster.placement import list_nodes, plan_replica_gpus
 from raylm.config.engine import count_engine_gpus
 from raylm.config.inference import InferenceConfig
-from raylm.engines.generation.protocol import Completion, Engine, Refusal, Request
+from raylm.engines.generation.protocol import Completion, Engine, Refusal, Reply, Request
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
 from raylm.inference.plan import EnginePlan
@@ -112,7 +112,7 @@ class _EngineActor:
     def start_stream(self, request: Request) -> None:
         self._stream = self._engine.stream(request)
 
-    def read_stream(self) -> str | None:
+    def read_stream(self) -> Reply | None:
         return next(self._stream, None)
 
     def close_stream(self) -> None:
@@ -147,17 +147,12 @@ class _RemoteEngine:
                 else:
                     yield from get_results([reference])
 
-    def stream(self, request: Request) -> Generator[str, None, None]:
+    def stream(self, request: Request) -> Generator[Reply, None, None]:
         actor = self._actors[0]
         with self._stream_lock, self._explain_death():
             get_results([actor.start_stream.remote(request)])
             try:
-                parts = iter(lambda: get_results([actor.read_stream.remote()])[0], None)
-                if first := next(parts, None):
-                    yield first
-                    yield from parts
-                else:  # the actor's own warning stays in its log
-                    logger.warning("the reply is empty: if the model was still thinking, raise max_tokens")
+                yield from iter(lambda: get_results([actor.read_stream.remote()])[0], None)
             finally:
                 actor.close_stream.remote()
 

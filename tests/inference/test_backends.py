@@ -6,17 +6,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.inference import InferenceConfig, SamplingConfig
-from raylm.engines.generation.protocol import Engine, Refusal, Request
+from raylm.engines.generation.protocol import Engine, Refusal, Reply, Request
 from raylm.inference.launch import open_engine
 from raylm.inference.plan import GenerationLoad, plan_engines
 from tests.serving.lora.support import merged_model
 from tests.serving.servers import replica_process
-from tests.support.tiny_model import build_thinking_model
+from tests.support.tiny_model import build_thinking_model, memorize
 from tests.support.vllm_programs import VllmPrograms
 
 
@@ -50,18 +49,6 @@ CASES = {
     "unfinished thinking": (ask("why", max_tokens=3), "", "hm", "length"),
     "thinking turned off": (ask("why", {"enable_thinking": False}), "just", "", "stop"),
 }
-
-
-def memorize(model: Any, tokenizer: Any, replies: Mapping[str, str]) -> None:
-    batch = tokenizer([prompt + reply for prompt, reply in replies.items()], padding=True, return_tensors="pt")
-    labels = batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)
-    for row, prompt in enumerate(replies):
-        labels[row, : len(tokenizer.encode(prompt))] = -100
-    optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
-    for _ in range(100):
-        model(**batch, labels=labels).loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
 
 
 @pytest.fixture(scope="module")
@@ -99,7 +86,7 @@ def test_a_reply_is_the_same_in_a_batch_and_streamed(engine: Engine, case: str) 
     completion = dict(engine.generate([ask("why"), request, ask("count", max_tokens=1)]))[1]
     assert (completion.parsed.answer, completion.parsed.reasoning or "") == (answer, reasoning)
     assert completion.finish_reason == finish_reason
-    assert "".join(engine.stream(request)) == answer
+    assert list(engine.stream(request))[-1] == Reply(answer, reasoning, finish_reason)
 
 
 @pytest.mark.parametrize("text", ["a b", "hello world, who"])
@@ -123,6 +110,6 @@ def test_a_prompt_that_is_too_long_fails_alone(engine: Engine) -> None:
 
 def test_an_abandoned_stream_leaves_the_engine_usable(engine: Engine) -> None:
     stream = engine.stream(ask("count"))
-    assert next(stream).startswith("1")
+    assert any(reply.answer.startswith("1") for reply in stream)
     stream.close()
-    assert "".join(engine.stream(ask("name"))) == "tuned"
+    assert list(engine.stream(ask("name")))[-1].answer == "tuned"

@@ -2,6 +2,7 @@
 
 import copy
 import json
+from collections.abc import Mapping
 from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
@@ -101,6 +102,21 @@ def build_thinking_model(folder: Path, **settings: Any) -> Path:
     tokenizer.chat_template = THINKING_CHATML
     tokenizer.save_pretrained(build_tiny_model(folder, vocab_size=len(tokenizer), **settings))
     return folder
+
+
+def memorize(model: Any, tokenizer: Any, replies: Mapping[str, str]) -> None:
+    """Trains a model to continue each prompt with its reply."""
+    import torch
+
+    batch = tokenizer([prompt + reply for prompt, reply in replies.items()], padding=True, return_tensors="pt")
+    labels = batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)
+    for row, prompt in enumerate(replies):
+        labels[row, : len(tokenizer.encode(prompt))] = -100
+    optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
+    for _ in range(100):
+        model(**batch, labels=labels).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
 
 
 def merge(model: Any) -> Any:

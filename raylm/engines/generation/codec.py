@@ -1,6 +1,5 @@
 """Turns requests into tokens, and tokens into completions, the same way for Transformers and vLLM."""
 
-import logging
 import threading
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
@@ -13,7 +12,7 @@ from raylm.data.schema import RowProblem
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.engines.generation.protocol import Completion, Refusal, Request, add_system_prompt
+from raylm.engines.generation.protocol import Completion, Refusal, Reply, Request, add_system_prompt
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import RaylmError, first_line
 from raylm.models.files.download import fetch_model
@@ -22,8 +21,6 @@ from raylm.models.files.generation_config import GENERATION_FILE, add_default_sa
 
 if TYPE_CHECKING:
     from PIL.Image import Image
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,30 +109,22 @@ class TextCodec:
             text, parsed, "stop" if has_end_token or stop else "length", len(prompt_ids), len(token_ids), token_ids
         )
 
-    def stream(self, request: Request, prompt_ids: Sequence[int], tokens: Iterable[int]) -> Generator[str, None, None]:
-        """Yields the parts of the answer, each as soon as further tokens can't change it."""
+    def stream(
+        self, request: Request, prompt_ids: Sequence[int], tokens: Iterable[int]
+    ) -> Generator[Reply, None, None]:
+        """Yields the reply so far after each token, without any text that further tokens could change."""
         token_ids: list[int] = []
-        shown = ""
-        is_thinking = False
+        reply = Reply()
         for token in tokens:
             token_ids.append(token)
             if self.has_ended(request, token_ids):
                 break
-            if self._reader.is_incomplete(token_ids, request.sampling.stop):
-                continue
-            parsed = self.decode(request, prompt_ids, token_ids).parsed
-            if parsed.reasoning and not parsed.answer and not is_thinking:
-                is_thinking = True
-                logger.info("thinking")
-            answer = parsed.answer.lstrip()
-            if not shown.startswith(answer):
-                yield answer.removeprefix(shown)
-                shown = answer
-        parsed = self.decode(request, prompt_ids, token_ids).parsed
-        if parsed.reasoning and not parsed.answer:
-            logger.warning("the reply ended before the model finished thinking: raise max_tokens or max_model_len")
-        if not shown.startswith(parsed.answer.lstrip()):
-            yield parsed.answer.lstrip().removeprefix(shown)
+            if not self._reader.is_incomplete(token_ids, request.sampling.stop):
+                parsed = self.decode(request, prompt_ids, token_ids).parsed
+                reply = Reply(parsed.answer, parsed.reasoning or "")
+            yield reply
+        completion = self.decode(request, prompt_ids, token_ids)
+        yield Reply(completion.parsed.answer, completion.parsed.reasoning or "", completion.finish_reason)
 
     def _detokenize(self, ids: Sequence[int]) -> str:
         with self._lock:

@@ -69,6 +69,15 @@ class Completion:
 
 
 @dataclass(frozen=True, slots=True)
+class Reply:
+    """A streamed reply, or a part of one. `finish_reason` is None until the end."""
+
+    answer: str = ""
+    reasoning: str = ""
+    finish_reason: Literal["stop", "length"] | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Refusal:
     """Why one request has no completion. The engine keeps running. docs/generate.md describes the kinds."""
 
@@ -86,8 +95,8 @@ class Engine(Protocol):
             RaylmError: The engine has failed, so no request could succeed.
         """
 
-    def stream(self, request: Request) -> Generator[str, None, None]:
-        """Yields the parts of the answer, without the thinking. Closing the generator stops the model.
+    def stream(self, request: Request) -> Generator[Reply, None, None]:
+        """Yields the reply so far after each token. Closing the generator stops the model.
 
         Raises:
             RaylmError: The request is refused, or the engine has failed.

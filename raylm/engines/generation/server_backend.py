@@ -1,7 +1,6 @@
 """Generates text through an OpenAI-compatible server, which applies its own chat template."""
 
 import json
-import logging
 import re
 from collections import deque
 from collections.abc import Generator, Sequence
@@ -14,10 +13,8 @@ from raylm.data.formats.images import as_content_parts, as_data_url, locate_imag
 from raylm.data.schema import Message, RowProblem
 from raylm.data.templates.reasoning import ParsedCompletion, parse_server_completion
 from raylm.engines.generation.client import CLIENT_OPTIONS, TOKENIZE, ApiClient, JsonObject, RequestFailed
-from raylm.engines.generation.protocol import Completion, Refusal, Request, TokenLogprob, add_system_prompt
+from raylm.engines.generation.protocol import Completion, Refusal, Reply, Request, TokenLogprob, add_system_prompt
 from raylm.errors import ConfigError, DataError, ServingError
-
-logger = logging.getLogger(__name__)
 
 _RESERVED_OPTIONS = ("model", "messages", "prompt", "n", "stream", "echo")
 _PROMPT_FIELDS = ("model", "messages", "prompt", "tools", "chat_template_kwargs")
@@ -49,34 +46,30 @@ class ServerBackend:
                     self._check_settings(requests[index])
                 yield index, result
 
-    def stream(self, request: Request) -> Generator[str, None, None]:
+    def stream(self, request: Request) -> Generator[Reply, None, None]:
         """See `Engine.stream`."""
         try:
             body = self._build_body(request)
         except RowProblem as problem:
             raise DataError("the conversation", str(problem)) from None
         content = ""
-        shown = ""
-        has_thought = False
+        thinking = ""
+        is_cut_off = False
+        reply = Reply()
         with closing(self._client.stream(_get_route(body), body)) as events:
             for choice in (choice for event in events for choice in event.get("choices") or ()):
                 if choice.get("finish_reason") in _FAILED_FINISHES:
                     raise ServingError(self._client.url, f"stopped the reply: {choice['finish_reason']}.")
                 part, reasoning = _read_message(choice.get("delta") or {"content": choice.get("text")})
                 content += part
-                parsed = self._parse(content)
-                if (reasoning or parsed.reasoning) and not has_thought:
-                    has_thought = True
-                    logger.info("thinking")
-                answer = parsed.answer.lstrip()
-                if not shown.startswith(answer) and not _UNFINISHED_MARKER.search(content):
-                    yield answer.removeprefix(shown)
-                    shown = answer
-        answer = self._parse(content).answer.lstrip()
-        if has_thought and not answer:
-            logger.warning("the reply ended before the model finished thinking: raise max_tokens or max_model_len")
-        if not shown.startswith(answer):
-            yield answer.removeprefix(shown)
+                thinking += reasoning or ""
+                is_cut_off |= choice.get("finish_reason") == "length"
+                if not _UNFINISHED_MARKER.search(content):
+                    parsed = self._parse(content)
+                    reply = Reply(parsed.answer, parsed.reasoning or thinking)
+                yield reply
+        parsed = self._parse(content)
+        yield Reply(parsed.answer, parsed.reasoning or thinking, "length" if is_cut_off else "stop")
 
     def close(self) -> None:
         """See `Engine.close`."""

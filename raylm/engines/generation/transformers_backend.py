@@ -19,7 +19,7 @@ from transformers import GenerationConfig, LogitsProcessorList, StoppingCriteria
 
 from raylm.config.inference import InferenceConfig
 from raylm.engines.generation.codec import EncodedPrompt, TextCodec, fit_prompt
-from raylm.engines.generation.protocol import Completion, Refusal, Request
+from raylm.engines.generation.protocol import Completion, Refusal, Reply, Request
 from raylm.engines.generation.sampler import BatchSampler
 from raylm.engines.generation.weights import load_network, prepare_device
 from raylm.errors import DataError, ModelError, explain_non_finite, first_line
@@ -82,7 +82,7 @@ class TransformersBackend:
         for rows in groups.values():
             yield from self._run_in_batches(rows)
 
-    def stream(self, request: Request) -> Generator[str, None, None]:
+    def stream(self, request: Request) -> Generator[Reply, None, None]:
         """See `Engine.stream`."""
         row = self._encode(0, request)
         if isinstance(row, Refusal):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from raylm.config.inference import InferenceConfig
 from raylm.engines.generation.codec import EncodedPrompt, TextCodec
-from raylm.engines.generation.protocol import Completion, Refusal, Request, TokenLogprob
+from raylm.engines.generation.protocol import Completion, Refusal, Reply, Request, TokenLogprob
 from raylm.engines.generation.vllm_loop import EngineLoop, Submission
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.vllm_engine import load_engine, make_model_options, make_sampling_params
@@ -52,7 +52,7 @@ class VllmBackend:
             for index, output in outputs:
                 yield index, output if isinstance(output, Refusal) else self._read_output(requests[index], output)
 
-    def stream(self, request: Request) -> Generator[str, None, None]:
+    def stream(self, request: Request) -> Generator[Reply, None, None]:
         """See `Engine.stream`."""
         prompt = self._codec.encode(request, self._loop.max_model_len)
         if isinstance(prompt, Refusal):

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from PIL import Image
 
+import raylm
 from raylm.config.inference import InferenceConfig, SamplingConfig
 from raylm.data.schema import IMAGE_MARK
 from raylm.engines.generation.protocol import Refusal, Request, TokenLogprob
@@ -66,7 +67,8 @@ def test_a_stream_hides_thinking_and_reports_errors(script: Script) -> None:
     events = [{"choices": [{"delta": {"content": part}}]} for part in parts]
     script.reply = lambda _: (200, events)
     engine = ServerBackend(InferenceConfig(model=script.url))
-    assert list(engine.stream(QUESTION)) == ["3", " < 4", " <"]
+    assert list(raylm.chat(script.url, "hello", stream=True)) == ["3", " < 4", " <"]
+    assert list(engine.stream(QUESTION))[-1].reasoning == "5?"
     events.append(error(500, "The engine died.")[1])
     with pytest.raises(ServingError, match="The engine died"):
         list(engine.stream(QUESTION))
