@@ -10,12 +10,6 @@ from raylm.config.data import wrap_in_list
 from raylm.config.serving import AUTHORITY, AbsolutePath, HostNames
 
 
-def _check_server(url: str) -> str:
-    if not re.fullmatch(rf"https?://{AUTHORITY.pattern}(/[^\s?#]*)?", url, AUTHORITY.flags):
-        raise ValueError("is not a server URL. Use the form http://127.0.0.1:8000, without a password or query")
-    return url
-
-
 def _normalize_origin(origin: str) -> str:
     """Returns an origin as a browser sends it."""
     if not re.fullmatch(rf"https?://{AUTHORITY.pattern}/?", origin, AUTHORITY.flags):
@@ -28,7 +22,7 @@ class UiConfig(BaseConfig):
     """Configuration for `raylm ui`: the runs folder, and what users of the web UI and its API may do.
 
     Example:
-        config = raylm.UiConfig(folder="runs", servers=("http://127.0.0.1:8000",), read_only=True)
+        config = raylm.UiConfig(folder="runs", read_only=True)
     """
 
     ARGUMENTS = ("folder",)
@@ -36,15 +30,9 @@ class UiConfig(BaseConfig):
     folder: AbsolutePath = Field(default="runs", validate_default=True)
     """The runs folder, where uploads and new runs are written. On a cluster, all nodes must share it."""
     read_only: bool = False
-    """Block uploads, and don't let users start or stop runs, exports, evaluations or chat servers."""
+    """Block uploads, and don't let users start or stop runs, exports, evaluations or chats."""
     models: Annotated[tuple[Location, ...], BeforeValidator(wrap_in_list)] = ()
     """The only models that users may train, as Hub IDs or folders. Default: any model on the Hugging Face Hub."""
-    servers: Annotated[tuple[Annotated[str, AfterValidator(_check_server)], ...], BeforeValidator(wrap_in_list)] = ()
-    """URLs of running servers to chat with, such as http://127.0.0.1:8000. If none of them serves a run, the web UI
-    starts its own."""
-    server_key_files: Annotated[tuple[Literal["none"] | AbsolutePath, ...], BeforeValidator(wrap_in_list)] = ()
-    """API key files for `servers`: one shared file, or one per server with `none` where no key is needed. Default:
-    OPENAI_API_KEY for OpenAI and OPENAI_BASE_URL, VLLM_API_KEY for localhost, and no key for other servers."""
     max_upload_mib: float = Field(default=512, gt=0)
     """Maximum upload size in MiB."""
     token_file: AbsolutePath | None = None

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from raylm.cluster.hardware import Hardware
+from raylm.config.engine import count_engine_gpus
 from raylm.config.inference import InferenceConfig
 from raylm.engines.defaults import CUDA_BYTES
 from raylm.engines.installation import explain_missing_vllm
@@ -108,6 +109,15 @@ def fit_to_vllm(
     if may_change_dtype and configs[-1].dtype == "float32" and any(map(has_4bit_weights, map(_read_config, configs))):
         configs = [config.model_copy(update={"dtype": _get_16bit_dtype(hardware)}) for config in configs]
     return [_add_split(config, hardware) for config in configs]
+
+
+def can_load_together(configs: Sequence[InferenceConfig], hardware: Hardware, *, in_process: bool) -> bool:
+    """Returns whether planned models fit at the same time: on one device in this process, or each on its own GPUs."""
+    if in_process:
+        room = _measure_room(hardware, configs[-1], is_here=True)
+        return sum(map(_count_weight_bytes, configs)) <= _WEIGHT_SHARE * room
+    num_gpus = max(count_engine_gpus(config.engine) for config in configs)
+    return sum(num_free // num_gpus for num_free in hardware.free_gpus) >= len(configs)
 
 
 def explain_need_for_vllm(config_json: Mapping[str, Any], *, use_gpu: bool) -> str:

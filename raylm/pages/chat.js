@@ -1,5 +1,5 @@
-// The chat of `raylm serve` and `raylm ui` (chat.html.jinja). It uses OpenAI's API, plus the route in `data-markdown`.
-// Only the web UI has that route, so that a model server's replicas spend no time on rendering.
+// The chat of `raylm serve` and `raylm ui` (chat.html.jinja). It uses OpenAI's API, or the same format at `data-reply`.
+// Only the web UI has a `data-markdown` route, so that a model server's replicas spend no time on rendering.
 
 const MARKDOWN_INTERVAL_MS = 100
 const MARKDOWN_TIMEOUT_MS = 10_000
@@ -7,7 +7,7 @@ const MARKDOWN_TIMEOUT_MS = 10_000
 // One input for one or two conversations.
 class ChatPanel extends HTMLElement {
   #conversations = []
-  #choices = {models: [], second_models: []}
+  #choices = {models: []}
   #running = null
 
   connectedCallback() {
@@ -55,7 +55,7 @@ class ChatPanel extends HTMLElement {
     const problem = this.querySelector(".chat-problem")
     try {
       const {data} = await (await call("v1/models")).json()
-      this.#setChoices({models: data, second_models: data})
+      this.#setChoices({models: data.map(({id}) => id)})
       problem.replaceChildren()
     } catch (error) {
       showError(problem, error.status === 401 ? Error("Enter a valid API key for this server.") : error)
@@ -64,7 +64,7 @@ class ChatPanel extends HTMLElement {
 
   #setChoices(choices) {
     this.#choices = choices
-    for (const conversation of this.#conversations) conversation.setModels(choices.models, choices.first)
+    for (const conversation of this.#conversations) conversation.setChoices(choices)
     this.#control("send").disabled = !choices.models.length
     if (choices.is_comparing) this.#toggleComparison()
   }
@@ -81,11 +81,9 @@ class ChatPanel extends HTMLElement {
     const [first, second] = this.#conversations
     this.#control("compare").ariaPressed = String(!second)
     if (second) return this.#conversations.pop().remove()
-    const {second_models: models, second: suggested} = this.#choices
-    const others = models.map(({id}) => id).filter(id => id !== first.model)
     const added = this.#addConversation()
     added.labelAsSecond()
-    added.setModels(models, suggested ?? others[0])
+    added.setChoices(this.#choices, this.#choices.models.find(id => id !== first.model))
   }
 
   #clear() {
@@ -161,9 +159,7 @@ class ChatConversation {
   #select
   #system
   #log
-  #models = []
   #messages = []
-  #filledSystem = ""
   #removal = new AbortController()
 
   constructor(element) {
@@ -171,7 +167,6 @@ class ChatConversation {
     this.#select = element.querySelector("select")
     this.#system = element.querySelector("textarea")
     this.#log = element.querySelector(".chat-log")
-    this.#select.onchange = () => this.#fillSystem()
   }
 
   get model() {
@@ -179,11 +174,10 @@ class ChatConversation {
   }
 
   // Keeps the current model if it is among the new ones.
-  setModels(models, preferred) {
+  setChoices({models, system}, preferred) {
     const chosen = this.model || preferred
-    this.#models = models
-    this.#select.replaceChildren(...models.map(({id}) => new Option(id, id, false, id === chosen)))
-    this.#fillSystem()
+    this.#select.replaceChildren(...models.map(id => new Option(id, id, false, id === chosen)))
+    this.#system.value ||= system ?? ""
   }
 
   labelAsSecond() {
@@ -217,13 +211,6 @@ class ChatConversation {
     if (content) messages.push(message, {role: "assistant", content})
     else prompt.classList.add("unanswered")
     return Boolean(content)
-  }
-
-  // Fills in the system prompt of the model's run, unless the user has changed the text.
-  #fillSystem() {
-    if (this.#system.value !== this.#filledSystem) return
-    this.#system.value = this.#models.find(({id}) => id === this.model)?.system ?? ""
-    this.#filledSystem = this.#system.value
   }
 
   // Applies a change, and follows it unless the user has scrolled up.
@@ -270,8 +257,9 @@ class ChatResponse {
 
   // Returns the finish reason.
   async #stream(request, signal) {
+    const route = this.element.closest("chat-panel")?.dataset.reply ?? "v1/chat/completions"
     let finishReason
-    for await (const event of readServerEvents(await call("v1/chat/completions", {json: request, signal}))) {
+    for await (const event of readServerEvents(await call(route, {json: request, signal}))) {
       if (event.error) throw Error(event.error.message)
       const [choice] = event.choices
       finishReason ??= choice?.finish_reason

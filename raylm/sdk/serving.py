@@ -171,7 +171,7 @@ def serve_ui(
         host: Address to listen on. Default: 127.0.0.1.
         port: Port to listen on. Default: 8300.
         models: The only models that users may train.
-        read_only: Don't allow uploads, or starting runs and servers.
+        read_only: Don't allow uploads, or starting runs and chats.
         settings: Any other setting (docs/configuration.md#raylm-ui).
 
     Returns:

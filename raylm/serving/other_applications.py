@@ -5,7 +5,6 @@ proxy are shared, and are set by whichever program started Serve.
 """
 
 import logging
-import secrets
 from collections.abc import Collection, Mapping
 
 from raylm.cluster.ray_internals import list_route_prefixes
@@ -38,12 +37,6 @@ def describe_application(app_name: str) -> str:
     if is_raylm_application(app_name):
         return description
     return f"{description} (not created by raylm)"
-
-
-def name_temporary_application(purpose: str) -> dict[str, str]:
-    """Returns the settings that give a short-lived application its own name and route on a shared cluster."""
-    name = f"raylm-{purpose}-{secrets.token_hex(4)}"
-    return {"app_name": name, "route_prefix": f"/{name}"}
 
 
 def check_other_applications(plan: ServePlan) -> None:

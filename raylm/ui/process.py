@@ -1,4 +1,4 @@
-"""Runs a command for the web UI: a plan, a job, a chat server, an export or an evaluation.
+"""Runs a command for the web UI: a plan, a job, a chat, an export or an evaluation.
 
 Each one behaves like `raylm … --json`: stdout has JSON objects, one per line, and stderr is a log for people. Both go
 to files rather than pipes, so a command never waits for the web UI and can outlive it.

@@ -11,7 +11,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig
 from raylm.errors import ModelError
 from raylm.evaluation.candidates import locate_models
-from raylm.inference.fit import fit_models, fit_to_vllm
+from raylm.inference.fit import can_load_together, fit_models, fit_to_vllm
 from raylm.inference.plan import GenerationLoad, plan_engines
 from raylm.models.export.record import ExportRecord
 from raylm.models.resolved import ResolvedModel
@@ -76,6 +76,17 @@ def test_a_model_that_cannot_fit_is_refused_with_advice_that_works(tmp_path: Pat
     assert fit(models, T4, load_in_4bit=True)[0].adapter == models[0].adapter
     with pytest.raises(ModelError, match="raylm serve"):
         fit(models, T4, 2, can_split=False)
+
+
+@pytest.mark.parametrize(
+    ("gpu", "count", "in_process", "expected"),
+    [(T4, 1, True, True), (RTX_4090, 1, True, False), (H100, 1, False, False), (RTX_4090, 2, False, True)],
+)
+def test_two_models_need_room_on_one_device_or_their_own_gpus(
+    tmp_path: Path, gpu: Gpu, count: int, in_process: bool, expected: bool
+) -> None:
+    configs = fit(describe_run(tmp_path, "Llama 8B", "qlora"), gpu, count)
+    assert can_load_together(configs, Hardware(gpu, (count,), (count,)), in_process=in_process) == expected
 
 
 def test_asking_for_vllm_does_not_load_an_fp32_export_that_cannot_fit(tmp_path: Path) -> None:

@@ -20,7 +20,6 @@ from raylm.models.template_defaults import read_default_system, read_default_var
 from raylm.rollouts.agents.server import resolve_template_and_parser
 from raylm.serving.templates import describe_template_mismatch
 from raylm.training.export import prepare_export_tokenizer
-from raylm.ui.chat.runs import ChatRun, read_chat_run
 from tests.support.tiny_model import AWKWARD_TEXT, CHATML, THINKING_CHATML, build_tiny_model, build_tokenizer
 
 pytestmark = pytest.mark.lengthy
@@ -151,16 +150,6 @@ def test_the_server_warns_if_vllm_ignores_the_template(model_type: str, warns: b
     (folder / "config.json").write_text(json.dumps({"model_type": model_type}))
     warning = describe_template_mismatch(ModelArgs(model=str(folder)), ExportRecord(system="Trained"), "model")
     assert bool(warning) == warns
-
-
-def test_the_web_ui_finds_an_inherited_prompt_but_follows_no_link(tmp_path: Path) -> None:
-    runs = tmp_path / "runs"
-    export(CHATML, system="Trained").save_pretrained(runs / "dpo/export")
-    (runs / "dpo/config.yaml").write_text("model: {path: sft/export}")
-    assert read_chat_run(runs, "dpo") == ChatRun(runs / "dpo", "sft/export", "Trained")
-    outside = (runs / "dpo/export").rename(tmp_path / "outside")
-    (runs / "dpo/export").symlink_to(outside)
-    assert read_chat_run(runs, "dpo") == ChatRun(runs / "dpo", "sft/export", None)
 
 
 def test_the_fallback_template_is_exported_only_if_it_was_trained() -> None:

@@ -1,17 +1,15 @@
 """The chat page of `raylm serve` in a browser, with a folder of runs as adapters."""
 
+import shutil
 from pathlib import Path
 
 import pytest
-from fastapi.testclient import TestClient
 
-from raylm.config.ui import UiConfig
-from raylm.ui.app import create_app
 from tests.serving.servers import KEY, MODEL, replica_process
 from tests.support.vllm_programs import VllmPrograms
 from tests.support.waiting import wait_until
 from tests.ui.browser import open_page
-from tests.ui.chat.support import HELLO, write_run
+from tests.ui.folders import write_run
 
 SYSTEM = "A secret of the run."
 HTML = "<img src=x onerror=alert(1)><b>bold</b>"
@@ -27,15 +25,11 @@ def test_a_later_run_is_compared_with_its_base(
     settings = [f"model={served_model_dir}", f"adapters={runs}", f"api_key_file={tmp_path / 'key'}"]
     settings += ["kv_cache_gib=0.1", "dtype=float32"]
     with replica_process(vllm, settings, tmp_path) as server:
-        write_run(runs / "polite", str(served_model_dir), system=SYSTEM, adapter=two_versions / "v2")
+        run = write_run(runs / "polite", [1.0], {"model.path": str(served_model_dir), "data.system": SYSTEM})
+        shutil.copytree(two_versions / "v2", run / "adapter")
         wait_until(lambda: f"{MODEL}:polite" in server.get("/v1/models").text, "the run is listed")
         for path in ("/", "/v1/models", "/views/chat?run=polite", "/polite/config.yaml"):
             assert SYSTEM not in server.get(path).text
-        config = UiConfig(folder=str(runs), servers=(server.url,), server_key_files=(str(tmp_path / "key"),))
-        ui = TestClient(create_app(config))
-        assert SYSTEM in ui.get("/views/chat?run=polite").text
-        response = ui.post("/v1/chat/completions", json={"model": "polite", "messages": HELLO, "max_tokens": 1})
-        assert response.json()["model"] == f"{MODEL}:polite"
 
         with open_page() as page:
             page.goto(server.url)

@@ -70,14 +70,12 @@ def read_api_key(file: str | None) -> str | None:
     """Returns a single key: the first line of `file`, else VLLM_API_KEY as in vLLM, else None.
 
     Raises:
-        ServingError: The file cannot be read, its first line is empty, or it is a YAML list of keys.
+        ServingError: The file cannot be read, or its first line is empty.
     """
     if file is None:
         return os.environ.get(KEY_VARIABLE) or None
     if file == NO_KEY:
         return None
-    if _is_yaml(file):
-        raise ServingError(f"api_key_file {file}", "is a server's list of keys.", "Use a text file with a single key.")
     lines = _read_text(file).splitlines()
     key = lines[0].strip() if lines else ""
     if not key:

@@ -1,75 +1,52 @@
-"""Chat routes. Runs are read in threads, since they may be on a slow network file system."""
+"""Chat routes."""
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Annotated
 
-from fastapi import APIRouter, Body, Request
-from fastapi.responses import HTMLResponse, JSONResponse, Response
+from fastapi import APIRouter, Body
+from fastapi.responses import HTMLResponse, StreamingResponse
 
 from raylm.config.ui import UiConfig
-from raylm.ui.chat.catalog import ModelCatalog, fetch_catalog
 from raylm.ui.chat.markdown import render_markdown
-from raylm.ui.chat.request import parse_body
-from raylm.ui.chat.runs import read_chat_run
-from raylm.ui.chat.server import ChatServer, ForwardedResponse, create_servers
 from raylm.ui.chat.view import render_chat
 from raylm.ui.commands.manager import CommandManager
+from raylm.ui.commands.spec import ReplyRequest
+from raylm.ui.folder import NotFoundError
+
+_CHUNK_BYTES = 2**16
 
 
 def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
-    """Returns the view and the forwarded routes. Raises ConfigError and ServingError for invalid servers or keys."""
-    router = APIRouter()
-    attached = create_servers(config)
-    folder = Path(config.folder)
+    """Returns the view, and the routes that its script calls."""
+    router = APIRouter(include_in_schema=False)
 
-    async def fetch_all_models() -> ModelCatalog:
-        servers = list(attached)
-        own = commands.get("serve")
-        if own and own.state == "ready":
-            servers.append(ChatServer(own.report.url, own.api_key, run_name=own.spec.run_name))
-        return await fetch_catalog(servers, folder)
+    @router.get("/views/chat")
+    def show_chat(run: str | None = None) -> HTMLResponse:
+        return HTMLResponse(render_chat(Path(config.folder).resolve(), commands, run))
 
-    @router.post("/chat/load", include_in_schema=False)
-    async def load_run(run: str, force: bool = False) -> None:
-        """Starts a server for a run, unless an attached server already has it.
-
-        Args:
-            force: Start even if an attached server doesn't respond. It may still be loading, on the same GPU.
-        """
-        catalog = await fetch_catalog(attached, folder)
-        if catalog.problems and not force:
-            return
-        chat_run = await asyncio.to_thread(read_chat_run, folder, run)
-        if not (chat_run and catalog.list_serving(chat_run)):
-            await asyncio.to_thread(commands.start, "serve", run)
-
-    @router.get("/views/chat", include_in_schema=False)
-    async def show_chat(model: str | None = None, second: str | None = None, run: str | None = None) -> HTMLResponse:
-        catalog = await fetch_all_models()
-        return HTMLResponse(
-            await asyncio.to_thread(render_chat, catalog, commands, model=model, second=second, run_name=run)
-        )
-
-    @router.post("/chat/markdown", include_in_schema=False)
+    @router.post("/chat/markdown")
     def show_markdown(text: Annotated[str, Body(embed=True)]) -> HTMLResponse:
         return HTMLResponse(render_markdown(text))
 
-    @router.get("/v1/models")
-    async def list_models() -> JSONResponse:
-        """Lists the models of all servers. `warnings` has a message for each server whose models are missing."""
-        catalog = await fetch_all_models()
-        cards = [model.card.model_dump(exclude_unset=True) | {"id": model.name} for model in catalog.models]
-        return JSONResponse({"object": "list", "data": cards, "warnings": catalog.problems})
-
-    @router.post("/v1/chat/completions")
-    async def complete_chat(request: Request) -> Response:
-        """Forwards a chat request to the server of its model."""
-        chat = parse_body(await request.body())
-        catalog = await fetch_all_models()
-        model = await asyncio.to_thread(catalog.find, chat.model)
-        chat.model = model.card.id
-        body = chat.model_dump_json(exclude_unset=True, by_alias=True)
-        return ForwardedResponse(model.server, body)
+    @router.post("/chat/reply")
+    def stream_reply(request: ReplyRequest) -> StreamingResponse:
+        chat = commands.loaded_chat
+        if chat is None or request.model not in chat.models:
+            raise NotFoundError(request.model, "isn't loaded.", "Click Chat on the run's page.")
+        return StreamingResponse(relay_reply(chat.socket, request), media_type="text/event-stream")
 
     return router
+
+
+async def relay_reply(socket: str, request: ReplyRequest) -> AsyncIterator[bytes]:
+    """Yields the chat process's events. Starlette cancels this when the browser disconnects, which stops the model."""
+    with suppress(OSError):  # the process has ended, and chat.js reports the unfinished reply
+        reader, writer = await asyncio.open_unix_connection(socket)
+        with closing(writer):
+            writer.write(request.model_dump_json().encode())
+            writer.write_eof()
+            while chunk := await reader.read(_CHUNK_BYTES):
+                yield chunk

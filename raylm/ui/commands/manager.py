@@ -1,4 +1,4 @@
-"""The commands that a web UI has started: at most one server, one export and one evaluation."""
+"""The commands that a web UI has started: at most one chat, one export and one evaluation."""
 
 import threading
 from dataclasses import dataclass
@@ -15,7 +15,14 @@ from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, MARKER, RunDir
 from raylm.storage.locks import is_locked
 from raylm.ui.commands.process import RunCommand
-from raylm.ui.commands.spec import CommandName, build_spec, describe_export_lag, locate_evaluation, read_export_time
+from raylm.ui.commands.spec import (
+    CommandName,
+    LoadedChat,
+    build_spec,
+    describe_export_lag,
+    locate_evaluation,
+    read_export_time,
+)
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK
 
 
@@ -53,15 +60,21 @@ class CommandManager:
     @property
     def holds_gpu(self) -> bool:
         """Whether a command has a GPU that a training run may be waiting for."""
-        server = self.get("serve")
-        return is_locked(self._folder / GPU_LOCK) or bool(server and server.is_active and server.report.uses_gpu)
+        chat = self.loaded_chat
+        return is_locked(self._folder / GPU_LOCK) or bool(chat and chat.uses_gpu)
+
+    @property
+    def loaded_chat(self) -> LoadedChat | None:
+        """The chat, if it's ready to reply."""
+        command = self.get("chat")
+        return command.report.chat if command and command.state == "ready" else None
 
     def get(self, name: CommandName) -> RunCommand | None:
         """Returns the latest command of a kind, unless it was stopped."""
         return self._commands.get(name)
 
     def start(self, name: CommandName, run_name: str) -> None:
-        """Starts a command unless it's already running. A new server replaces the previous one.
+        """Starts a command unless it's already running. A new chat replaces the previous one.
 
         Raises:
             RaylmError: `build_spec` rejects the run, for example because it doesn't exist.
@@ -73,12 +86,12 @@ class CommandManager:
             raise RunDirError(run_name, "is still training.", "Stop it first.")
         with self._lock:
             if not self.can_start:
-                raise RunDirError(run_name, f"can't {name} it, because the web UI is read-only or shutting down.")
+                raise RunDirError(run_name, f"can't {name}, because the web UI is read-only or shutting down.")
             previous = self.get(name)
             if previous and previous.is_active:
                 if previous.spec == spec and not previous.is_outdated:
                     return
-                if name != "serve":
+                if name != "chat":
                     problem = f"the web UI can only {name} one run at a time."
                     raise RunDirError(run_name, problem, f"Wait for {previous.spec.run_name}, then try again.")
             self.stop(name)

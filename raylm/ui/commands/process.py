@@ -4,7 +4,6 @@ The process ends when its stdin closes (worker.py), which the kernel also does i
 report are files without a name, so nothing is left behind.
 """
 
-import secrets
 import subprocess
 import tempfile
 import time
@@ -12,7 +11,6 @@ from pathlib import Path
 from typing import Literal
 
 from raylm.errors import ErrorReport
-from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.ui.commands.spec import CommandReport, CommandSpec, describe_export_lag, read_export_time
 from raylm.ui.process import read_error, read_output, read_tail, start_command
 from raylm.utils.formatting import format_duration
@@ -26,7 +24,6 @@ class RunCommand:
     def __init__(self, spec: CommandSpec) -> None:
         self.spec = spec
         self._export_time = read_export_time(spec.run)
-        self.api_key = secrets.token_urlsafe(32)
         self._is_stopping = False
         # Requests may still read these files after the command has stopped, so they close with this object.
         self._log = tempfile.TemporaryFile()  # noqa: SIM115
@@ -37,7 +34,6 @@ class RunCommand:
             stdin=subprocess.PIPE,
             stdout=self._reports,
             log=self._log,
-            variables={KEY_VARIABLE: self.api_key},
             cwd=Path("/"),  # Python and Ray's workers import from the working directory, which could be a run
             is_detached=True,
         )
@@ -48,13 +44,13 @@ class RunCommand:
 
     @property
     def state(self) -> CommandState:
-        """The current state. Only a server becomes `ready`."""
+        """The current state. Only a chat becomes `ready`."""
         exit_code = self._process.poll()
         if self._is_stopping:
             return "stopping"
         if exit_code is not None:
             return "failed" if exit_code else "done"
-        return "ready" if self.report.url else "running"
+        return "ready" if self.report.chat else "running"
 
     @property
     def is_active(self) -> bool:
@@ -79,7 +75,7 @@ class RunCommand:
     @property
     def log(self) -> str:
         """The end of the command's output."""
-        return read_tail(self._log).replace(self.api_key, "***")
+        return read_tail(self._log)
 
     @property
     def progress(self) -> str:

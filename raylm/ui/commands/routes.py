@@ -1,9 +1,8 @@
-"""The routes behind the Export, Evaluate and Unload buttons. Chat's route is in chat/routes.py."""
+"""The routes behind the Chat, Export, Evaluate and Unload buttons."""
 
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Literal
 
 from fastapi import APIRouter, FastAPI
 
@@ -22,7 +21,7 @@ def create_router(commands: CommandManager) -> APIRouter:
     router = APIRouter(prefix="/commands", lifespan=stop_at_shutdown, include_in_schema=False)
 
     @router.post("/{name}/start")
-    def start(name: Literal["export", "evaluate"], run: str) -> None:
+    def start(name: CommandName, run: str) -> None:
         commands.start(name, run)
 
     @router.post("/{name}/stop")

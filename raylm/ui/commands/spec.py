@@ -8,12 +8,14 @@ import re
 from pathlib import Path
 from typing import Literal
 
-from pydantic import AliasPath, BaseModel, Field, ValidationError
+from pydantic import AliasPath, BaseModel, Field, JsonValue, ValidationError
 
+from raylm.config.inference import SamplingConfig
 from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import ErrorReport, RunDirError
 from raylm.models.export.record import read_record
+from raylm.models.files.folder import is_adapter
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step
 from raylm.runs.resolve import resolve_model
@@ -21,10 +23,8 @@ from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, check_no_link
 from raylm.ui.folder import locate
 
-CommandName = Literal["serve", "export", "evaluate"]
+CommandName = Literal["chat", "export", "evaluate"]
 
-BASE_SUFFIX = " (base)"
-"""Ends the base model's name, so that an attached server's name for the same model stays unambiguous."""
 _HUB_ID = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 _REVISION = re.compile(r"\w[\w.+-]*(/\w[\w.+-]*)*", re.ASCII)
 
@@ -47,15 +47,33 @@ class CommandSpec(BaseModel):
         return RunDir(self.folder / self.run_name)
 
 
+class LoadedChat(BaseModel):
+    """A chat process that's ready to reply."""
+
+    socket: str
+    models: list[str]
+    """The run's name, followed by its base model's unless there's a `base_problem`."""
+    system: str | None
+    uses_gpu: bool
+    takes_turns: bool
+    """Whether only one of the models fits at a time."""
+    base_problem: str
+
+
+class ReplyRequest(SamplingConfig):
+    """A conversation for one of a chat's models, as pages/chat.js sends it."""
+
+    model: str
+    messages: list[dict[str, JsonValue]] = Field(min_length=1, fail_fast=True)
+    stream: Literal[True] = True
+
+
 class CommandReport(BaseModel):
-    """A command's progress and error, or the address of a server that is ready."""
+    """A command's progress and error, or the chat that it has loaded."""
 
     progress: str = "starting"
     error: ErrorReport | None = None
-    url: str = ""
-    uses_gpu: bool = False
-    base_problem: str = ""
-    """Why the server doesn't have the base model."""
+    chat: LoadedChat | None = None
 
 
 class _StoredBase(BaseModel):
@@ -70,7 +88,8 @@ def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpe
     if "$" in str(run.path):
         raise RunDirError(run_name, "has a $ in its path, which would be read as a variable.", "Rename the folder.")
     _check_links(folder, run, name)
-    if name != "export" and read_export_time(run) is None:
+    has_model = has_chat_model(run) if name == "chat" else read_export_time(run) is not None
+    if name != "export" and not has_model:
         raise RunDirError(run_name, "has not exported a model yet.", "Click Export on the run's page.")
     try:
         base = _StoredBase.model_validate(read_yaml(run.path / CONFIG_FILE))
@@ -94,6 +113,11 @@ def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpe
 def locate_evaluation(folder: Path, run: RunDir) -> Path:
     """Returns the `output` of a run's evaluation."""
     return folder / EVALUATIONS_FOLDER / run.path.relative_to(folder)
+
+
+def has_chat_model(run: RunDir) -> bool:
+    """Returns whether a run has exported a model, or at least an adapter."""
+    return read_export_time(run) is not None or is_adapter(str(run.adapter))
 
 
 def read_export_time(run: RunDir) -> float | None:

@@ -1,5 +1,6 @@
-"""The process that serves, exports or evaluates a run: `python -m raylm.ui.commands.worker SPEC`."""
+"""The process that chats with, exports or evaluates a run: `python -m raylm.ui.commands.worker SPEC`."""
 
+import asyncio
 import json
 import logging
 import os
@@ -50,7 +51,7 @@ def main() -> None:
             if spec.name != "export" and spec.cluster_address is None and count_usable_gpus():
                 stack.enter_context(claim_gpus(spec.folder))
             commands: dict[CommandName, Callable[[CommandSpec], None]] = {
-                "serve": partial(_serve, announce=reporter.send),
+                "chat": partial(_chat, announce=reporter.send),
                 "export": _export,
                 "evaluate": _evaluate,
             }
@@ -107,10 +108,10 @@ class _Reporter(logging.Handler):
                 self.send(CommandReport(progress=redact_secrets(getattr(record, "phase", record.getMessage()))))
 
 
-def _serve(spec: CommandSpec, announce: Callable[[CommandReport], None]) -> None:
-    from raylm.ui.commands.serve import serve_run
+def _chat(spec: CommandSpec, announce: Callable[[CommandReport], None]) -> None:
+    from raylm.ui.commands.chat import run_chat
 
-    serve_run(spec, announce)
+    asyncio.run(run_chat(spec, announce))
 
 
 def _export(spec: CommandSpec) -> None:

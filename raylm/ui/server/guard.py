@@ -19,8 +19,7 @@ from raylm.ui.errors import make_error_response
 
 _OPEN_REQUESTS = (("GET", "/"), ("GET", "/plotly.min.js"))
 """Methods and routes that need no token. A browser sends none when it loads a page, and they contain no data."""
-_CHAT_REQUEST = ("POST", "/v1/chat/completions")
-_READ_ONLY_POSTS = (_CHAT_REQUEST, ("POST", "/chat/markdown"))
+_CHAT_REQUEST = ("POST", "/chat/reply")
 _UPLOAD_REQUEST = ("POST", "/v1/files")
 _FORM_BYTES = 1024
 """Space for the parts of an upload other than the file's content."""
@@ -97,7 +96,7 @@ class AccessGuard:
             message = "The web UI token is missing or wrong. It changes on every restart unless token_file is set."
             return make_error_response(401, message, headers={"www-authenticate": 'Bearer realm="raylm ui"'})
         method, _ = request
-        if self._config.read_only and method not in ("GET", "HEAD") and request not in _READ_ONLY_POSTS:
+        if self._config.read_only and method not in ("GET", "HEAD"):
             return make_error_response(
                 403, "This web UI is read-only. The operator can restart it without --read-only."
             )

@@ -105,13 +105,6 @@ def test_a_fault_in_the_list_names_file_and_entry_and_shows_no_key(tmp_path: Pat
     assert SECRET not in str(caught.value)
 
 
-def test_a_client_cannot_send_a_list_of_keys(tmp_path: Path) -> None:
-    file = tmp_path / "keys.yaml"
-    file.write_text(f"- {{name: a, key: {SECRET}}}")
-    with pytest.raises(ServingError, match=r"is a server's list of keys\. Use a text file"):
-        read_api_key(str(file))
-
-
 def test_a_pickled_api_key_does_not_contain_the_key() -> None:
     key = ApiKey("a", hash_key("s3cret"))
     assert b"s3cret" not in pickle.dumps(key)

@@ -1,13 +1,18 @@
 """Markdown in the chat's responses."""
 
+from pathlib import Path
+
 import pytest
 from fastapi.testclient import TestClient
 
+from raylm.config.ui import UiConfig
+from raylm.ui.app import create_app
 from raylm.ui.chat.markdown import render_markdown
 from tests.pages.parsing import Page
 
 
-def test_an_unfinished_code_block_is_already_code(client: TestClient) -> None:
+def test_an_unfinished_code_block_is_already_code(tmp_path: Path) -> None:
+    client = TestClient(create_app(UiConfig(folder=str(tmp_path))))
     response = client.post("/chat/markdown", json={"text": "**a**\nb\n```\n  x < *y*"})
     assert response.headers["content-type"].startswith("text/html")
     assert response.text.startswith("<p><strong>a</strong><br>\nb</p>\n<pre><code>  x &lt; *y*")

@@ -24,32 +24,33 @@ def test_a_read_only_web_ui_starts_nothing(tmp_path: Path) -> None:
     client = TestClient(create_app(UiConfig(folder=str(tmp_path), read_only=True)))
     for view in ("run?name=a", "chat?run=a", "chat"):
         assert "data-post" not in client.get(f"/views/{view}").raise_for_status().text
-    for route in ("chat/load", "commands/export/start", "commands/evaluate/start"):
+    for route in ("commands/chat/start", "commands/export/start", "commands/evaluate/start"):
         assert "read-only" in client.post(f"/{route}?run=a").text
     assert find_workers(tmp_path) == []
 
 
 @pytest.mark.integration
-def test_there_is_one_server_and_it_ends_with_the_web_ui(tmp_path: Path) -> None:
+def test_there_is_one_chat_and_it_ends_with_the_web_ui(tmp_path: Path) -> None:
     write_exported_run(tmp_path / "a")
     write_exported_run(tmp_path / "b")
     with TestClient(create_app(UiConfig(folder=str(tmp_path)))) as client:
-        assert "chat/load?run=a" in client.get("/views/chat?run=a").text
+        assert "commands/chat/start?run=a" in client.get("/views/chat?run=a").text
         assert find_workers(tmp_path) == []
-        servers = []
+        chats = []
         for run in "aab":
-            client.post(f"/chat/load?run={run}").raise_for_status()
-            servers += wait_until(lambda: find_workers(tmp_path), "the server has a process")
-        first, same, other = servers
+            client.post(f"/commands/chat/start?run={run}").raise_for_status()
+            chats += wait_until(lambda: find_workers(tmp_path), "the chat has a process")
+        first, same, other = chats
         assert first == same != other
-        wait_until(lambda: "Try again" in client.get("/views/chat").text, "the server has failed")
-        assert client.get("/views/chat").text.count("b: has no chat template.") == 2  # also in the log
-        client.post("/chat/load?run=a")
+        wait_until(lambda: "Try again" in client.get("/views/chat").text, "the chat has failed")
+        assert client.get("/views/chat").text.count("b/export") >= 2  # in the error and the log
+        assert "commands/chat/start?run=a" in client.get("/views/chat?run=a").text
+        client.post("/commands/chat/start?run=a")
         assert "Unload" in client.get("/views/runs").text
-        client.post("/commands/serve/stop")
+        client.post("/commands/chat/stop")
         assert find_workers(tmp_path) == []
         assert "Unload" not in client.get("/views/runs").text
-        client.post("/chat/load?run=a")
+        client.post("/commands/chat/start?run=a")
     assert find_workers(tmp_path) == []
 
 
@@ -66,9 +67,9 @@ def test_a_job_waits_for_the_gpu(tmp_path: Path, tiny_model_dir: Path) -> None:
     with open_api(tmp_path, tiny_model_dir) as api, api.http:
         with claim_gpus(tmp_path):
             job = api.create(api.upload(make_chats(20)), suffix="b")
-            api.http.post("/chat/load?run=a")
+            api.http.post("/commands/chat/start?run=a")
             assert "Unload it to let training start" in api.http.get("/views/run?name=b").text
-            api.http.post("/commands/serve/stop")
+            api.http.post("/commands/chat/stop")
             assert api.client.fine_tuning.jobs.retrieve(job.id).status == "queued"
         api.wait_for(job.id, "running")
 
@@ -103,10 +104,10 @@ def test_chat_is_disabled_until_the_model_is_exported(tmp_path: Path) -> None:
     with lock_file(run.path / MARKER):
         page = client.get("/views/run?name=a").text
         assert "still being exported" in page
-        assert "chat/load" not in page
+        assert "commands/chat/start" not in page
         run.export.mkdir()
         (run.export / "config.json").write_text("{}")
-        assert "chat/load" in client.get("/views/run?name=a").text
+        assert "commands/chat/start" in client.get("/views/run?name=a").text
 
 
 def test_the_page_says_if_the_export_is_behind(tmp_path: Path) -> None:

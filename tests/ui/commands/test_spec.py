@@ -16,7 +16,7 @@ from tests.ui.commands.support import write_exported_run
 def test_the_base_is_a_hub_id_or_a_folder(tmp_path: Path, base: str) -> None:
     settings = {"model": {"path": base, "revision": "v1"}}
     (write_exported_run(tmp_path / "a") / "config.yaml").write_text(json.dumps(settings))
-    spec = build_spec(UiConfig(folder=str(tmp_path)), "serve", "a")
+    spec = build_spec(UiConfig(folder=str(tmp_path)), "chat", "a")
     assert (spec.base, spec.base_revision) == (None, None)
 
 
@@ -34,9 +34,9 @@ def test_a_name_stays_in_the_folder(tmp_path: Path) -> None:
     config = UiConfig(folder=str(write_exported_run(tmp_path / "runs" / "$HOME").parent))
     write_exported_run(tmp_path / "secret")
     with pytest.raises(NotFoundError):
-        build_spec(config, "serve", "../secret")
+        build_spec(config, "chat", "../secret")
     with pytest.raises(RunDirError, match="read as a variable"):
-        build_spec(config, "serve", "$HOME")
+        build_spec(config, "chat", "$HOME")
 
 
 def test_only_a_plain_revision_is_taken_from_a_run(tmp_path: Path) -> None:

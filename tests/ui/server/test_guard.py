@@ -34,8 +34,8 @@ add_error_handlers(APP)
 @APP.get("/")
 @APP.get("/plotly.min.js")
 @APP.get("/views/runs")
-@APP.post("/v1/chat/completions")
-@APP.delete("/v1/chat/completions")
+@APP.post("/chat/reply")
+@APP.delete("/chat/reply")
 def respond() -> str:
     return "ok"
 
@@ -66,6 +66,7 @@ def read_error(response: httpx.Response) -> tuple[int, str]:
 def test_every_route_of_the_real_application_needs_the_token(tmp_path: Path) -> None:
     app = create_app(UiConfig(folder=str(tmp_path)))
     paths = {*app.openapi()["paths"], "/", "/plotly.min.js", "/openapi.json", "/health", "/views/runs", "/absent"}
+    paths |= {"/chat/reply", "/commands/chat/start"}
     open_requests = [
         (method, path)
         for path in sorted(paths)
@@ -157,11 +158,9 @@ def test_a_malformed_host_is_refused(hosts: list[str]) -> None:
 def test_only_the_pages_own_origin_is_allowed(host: str, allowed: str, refused: str) -> None:
     settings = {"allowed_hosts": "ui.example.com", "allowed_origins": "https://Proxy.example:443/"}
     headers = {**BEARER, "host": host}
-    assert send("POST", "/v1/chat/completions", settings, headers={**headers, "origin": allowed}).status_code == 200
+    assert send("POST", "/chat/reply", settings, headers={**headers, "origin": allowed}).status_code == 200
     for method in ("POST", "OPTIONS"):
-        status, message = read_error(
-            send(method, "/v1/chat/completions", settings, headers={**headers, "origin": refused})
-        )
+        status, message = read_error(send(method, "/chat/reply", settings, headers={**headers, "origin": refused}))
         assert status == 403
         assert "allowed_origins" in message
 
@@ -170,17 +169,13 @@ def test_only_the_pages_own_origin_is_allowed(host: str, allowed: str, refused: 
     ("method", "path", "status"),
     [
         ("GET", "/views/runs", 200),
-        ("POST", "/v1/chat/completions", 200),
-        ("DELETE", "/v1/chat/completions", 403),
-        ("POST", "/v1/chat/completions/%2e%2e/files", 403),
-        ("POST", "/v1/files?/v1/chat/completions", 403),
-        ("POST", "/chat/markdown", 404),  # passes the guard
-        ("POST", "/chat/load", 403),
+        ("POST", "/chat/reply", 403),
+        ("DELETE", "/chat/reply", 403),
         ("POST", "/jobs", 403),
         ("PATCH", "/a-future-route", 403),
     ],
 )
-def test_read_only_allows_reading_and_chatting(method: str, path: str, status: int) -> None:
+def test_read_only_allows_only_reading(method: str, path: str, status: int) -> None:
     assert send(method, path, {"read_only": True}, headers=BEARER).status_code == status
 
 

@@ -37,10 +37,6 @@ def connect(url: str, token: str) -> httpx.Client:
 @pytest.mark.parametrize(
     ("key", "valid", "invalid"),
     [
-        ("servers", "http://[::1]:8000/team/v1", "127.0.0.1:8000"),
-        ("servers", "https://a.example", "file:///etc/passwd"),
-        ("servers", "https://a.example/", "https://ann:secret@a.example"),
-        ("servers", "https://a.example/v1", "https://a.example/v1?key=secret"),
         ("allowed_hosts", "a.example", "*"),
         ("allowed_hosts", "[::2]", "a.example:80"),
         ("allowed_origins", "https://a.example:8443", "null"),
@@ -50,9 +46,8 @@ def connect(url: str, token: str) -> httpx.Client:
 )
 def test_invalid_settings_are_refused(key: str, valid: str, invalid: str) -> None:
     load_config(UiConfig, {key: valid})
-    with pytest.raises(ConfigError, match=key) as caught:
+    with pytest.raises(ConfigError, match=key):
         load_config(UiConfig, {key: invalid})
-    assert "secret" not in str(caught.value)
 
 
 def test_a_token_file_is_created_for_its_owner_and_used_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -73,7 +73,9 @@ def test_a_finished_run_shows_its_progress_and_suggests_a_chat(client: TestClien
     metrics.close()
     page = show(client, "run", name="run")
     assert page.rows()["validation loss"] == ["3.5 → 1.5"]
-    assert [button["data-post"] for button in page.find("button") if button.get("class")] == ["chat/load?run=run"]
+    assert [button["data-post"] for button in page.find("button") if button.get("class")] == [
+        "commands/chat/start?run=run"
+    ]
 
 
 def test_a_finished_run_says_where_its_model_is_and_how_to_serve_it(client: TestClient, folder: Path) -> None:
