@@ -112,9 +112,9 @@ def fit_to_vllm(
 
 
 def can_load_together(configs: Sequence[InferenceConfig], hardware: Hardware, *, in_process: bool) -> bool:
-    """Returns whether planned models fit at the same time: on one device in this process, or each on its own GPUs."""
-    if in_process:
-        room = _measure_room(hardware, configs[-1], is_here=True)
+    """Returns whether planned models fit at the same time: on one device, or each on its own GPUs in a cluster."""
+    if in_process or not configs[-1].use_gpu:
+        room = _measure_room(hardware, configs[-1], is_here=in_process)
         return sum(map(_count_weight_bytes, configs)) <= _WEIGHT_SHARE * room
     num_gpus = max(count_engine_gpus(config.engine) for config in configs)
     return sum(num_free // num_gpus for num_free in hardware.free_gpus) >= len(configs)

@@ -121,6 +121,8 @@ class _ChatModels:
                     delta = {"content": part.answer, "reasoning": part.reasoning}
                     yield {"choices": [{"delta": delta, "finish_reason": part.finish_reason}]}
         except Exception as error:
+            if isinstance(error, ModelError) and not self.plans[request.model].in_process:
+                self.unload()  # its actor may have died, so the next message starts a new one
             report = report_error(error)
             logger.error("%s", report, exc_info=report.kind == BUG)
             yield {"error": {"message": str(report)}}
