@@ -11,6 +11,7 @@ import json
 import os
 import random
 import signal
+import subprocess
 import sys
 import traceback
 from collections.abc import Iterator
@@ -73,6 +74,7 @@ class AgentActor:
         asyncio.set_event_loop_policy(None)  # Ray installs uvloop, which packages such as nest_asyncio reject
         self._loop = asyncio.new_event_loop()  # for all conversations, because packages keep connections in it
         signal.signal(STOP_SIGNAL, signal.SIG_IGN)  # it can arrive during cleanup
+        _kill_process_group_at_exit()
         if sys.platform == "linux":  # daemons remain our descendants, so the runner finds them
             ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
 
@@ -117,6 +119,14 @@ class AgentActor:
         row = json.loads(assignment.row)
         reward: float | None = context.wait(agent({"prompt": row["prompt"], **row["columns"]}))
         return reward
+
+
+def _kill_process_group_at_exit() -> None:
+    """Leaves a shell that waits for this process to end. Ray 2.61 spares grandchildren when Ray itself is stopping."""
+    reader, _ = os.pipe()  # the other end closes when this process exits
+    script = f"exec 3<&0; (read line <&3; kill -KILL -{os.getpid()}) &"
+    subprocess.run(["/bin/sh", "-c", script], stdin=reader, check=True)
+    os.close(reader)
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """Runs an engine's conversations in a pool of Ray actors (actor.py).
 
 The actors share the engine's node, so its recording server only has to listen on localhost. They reserve no CPUs, which
-the training workers may all hold. When an actor or its engine exits, Ray kills the actor's process group.
+the training workers may all hold. An actor and its process group end with the engine.
 
 An actor takes seconds to start, so it's reused unless its conversation times out or leaves something running. As with
 rewards, the pool grows only while calls are waiting.

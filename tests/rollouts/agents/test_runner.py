@@ -4,6 +4,7 @@ import json
 import os
 import random
 import re
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -293,6 +294,22 @@ def test_conversations_overlap_without_free_cpus_and_end_with_their_engine(ray_c
     assert outcome == AgentOutcome(torch.rand(1, generator=torch.Generator().manual_seed(5)).item())
     assert [(one["tools"][0]["function"]["name"], one["key"]) for one in policy.requests] == [("look", "none")]
     assert [(one["model"], one["key"]) for one in paid.requests] == [("judge", "the-users-key")]
+
+
+KILLED_ACTOR = """
+import os
+from raylm.rollouts.agents.actor import AgentActor, RolloutConfig
+
+AgentActor(RolloutConfig())
+os.system("sleep 1000 >/dev/null & echo $!")
+os._exit(0)
+"""
+
+
+@pytest.mark.integration
+def test_an_actors_grandchildren_end_even_if_ray_is_gone() -> None:
+    process_id = int(subprocess.check_output([sys.executable, "-c", KILLED_ACTOR], process_group=0))
+    wait_until(partial(has_ended, process_id), "the grandchild has ended")
 
 
 def test_an_environment_that_its_actor_cannot_load_fails_its_conversation(ray_cluster: Any) -> None:
