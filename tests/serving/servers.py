@@ -208,12 +208,14 @@ def _answers(url: str) -> bool:
         return False
 
 
-def score_server_and_run(url: str, run: Path, folder: Path) -> tuple[float, float]:
+def score_server_and_run(url: str, run: Path, folder: Path, **settings: Any) -> tuple[float, float]:
     """Returns a server's loss and a run's, as docs/serving.md compares them. The results are written to `folder`."""
     rows = [
         {"prompt": "who are you?", "response": "the answer is yes."},
         {"prompt": "hello", "response": "hello world"},
     ]
-    result = raylm.evaluate(url, against=run, data=rows, metrics="nll", sample_completions=0, output=folder / "evals")
+    result = raylm.evaluate(
+        url, against=run, data=rows, metrics="nll", sample_completions=0, output=folder / "evals", **settings
+    )
     trained, served = (score.value for score in result.results[0].scores.values())
     return served, trained

@@ -27,7 +27,6 @@ import raylm
 from examples.vision.tiny import COLORS
 from raylm.cluster.connection import connect_to_ray
 from raylm.data.formats.images import as_data_url
-from raylm.engines.generation import server_backend
 from raylm.engines.vllm_engine import cpu_lacks
 from tests.serving.servers import KEY, PLAIN
 from tests.support import in_process
@@ -236,7 +235,7 @@ def check_structure(cell: Cell) -> None:
 def check_chat(cell: Cell) -> None:
     """A reply that's empty because it ends during the thinking comes with a warning."""
     for max_tokens, warns in ((16, False), (2, cell.model.run in REASONING)):
-        with patch.object(server_backend.logger, "warning") as warning:
+        with patch("raylm.inference.chat.logger.warning") as warning:
             reply = raylm.chat(cell.address, "hello", temperature=0, max_tokens=max_tokens)
         assert warning.called == (not reply) == warns
 

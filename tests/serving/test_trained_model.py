@@ -56,7 +56,8 @@ def keys(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("name", ["base:right", "base:earlier", "base:other", "base"])
 def test_only_the_trained_model_has_the_runs_loss(server: Running, runs: Path, name: str, tmp_path: Path) -> None:
-    served, trained = score_server_and_run(f"{server.url}/v1#{name}", runs / "right/adapter", tmp_path)
+    adapter = runs / "right/adapter"
+    served, trained = score_server_and_run(f"{server.url}/v1#{name}", adapter, tmp_path, tokenizer=str(adapter))
     assert (served == pytest.approx(trained, abs=1e-4)) == (name == "base:right")
 
 
