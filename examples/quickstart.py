@@ -42,7 +42,7 @@ def train() -> None:
     conversations = json.loads((HERE / "data/identity.json").read_text())["instances"]
     with raylm.connect() as ray:  # starts a local Ray
         dataset = ray.data.from_items(conversations, override_num_blocks=1)
-        run = raylm.train(
+        raylm.train(
             model=BASE,
             data=dataset,
             num_epochs=1,  # with this batch size, far fewer steps than the default, to save time
@@ -50,8 +50,6 @@ def train() -> None:
             output=RUN_DIR,
             overwrite=True,
         )
-    if run.export_dir is None:
-        sys.exit("Training was interrupted. Run the quickstart again.")
 
 
 def compare() -> None:

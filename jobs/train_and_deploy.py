@@ -32,9 +32,8 @@ def main(args: argparse.Namespace) -> None:
             output=f"{args.output}/fine-tuned",
             resume="auto",
         )
-        if run.signal or run.stopped:
-            print("Not deployed: training was stopped. Submit the job again to resume.", file=sys.stderr)
-            sys.exit(128 + run.signal if run.signal else 1)
+        if run.stopped:
+            sys.exit(f"Not deployed: training stopped early because {run.stopped}.")
 
         comparison = raylm.evaluate(run, data=args.test_data, use_gpu=args.use_gpu, output=f"{args.output}/evals")
         print(comparison)

@@ -17,6 +17,7 @@ from raylm.config.load import dump_yaml, is_yaml_file, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, DoesNotFitError, ErrorReport
 from raylm.schemas import list_schemas, locate_schema
+from raylm.sdk.training import start_or_resume_sweep
 from raylm.storage.urls import hide_secrets, redact_secrets
 from raylm.utils.silence import log_when_silent
 
@@ -125,9 +126,9 @@ def _sweep(options: Namespace) -> int:
     if options.dry_run:
         _print_outline(options.config, options.overrides, as_json=options.json)
         return 0
-    with _exit_cleanly():
-        result = raylm.sweep(
-            options.config, options.overrides, resume=options.resume, retry_failed=options.retry_failed
+    with _exit_cleanly(), log_when_silent():
+        result = start_or_resume_sweep(
+            options.config, options.overrides, {}, resume=options.resume, retry_failed=options.retry_failed
         )
     all_failed = result.best is None and "failed" in result.states and not result.signal
     output = hide_secrets(dataclasses.asdict(result))

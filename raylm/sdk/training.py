@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -92,6 +93,7 @@ def train(
         CheckpointError: The checkpoint to resume from is corrupt, or was saved with different settings.
         ClusterError: The cluster cannot be reached, or lacks resources.
         TrainingError: The run cannot continue, for example because the loss is not finite.
+        KeyboardInterrupt: After Ctrl-C, once progress is saved. SIGTERM raises `SystemExit(143)` instead.
 
     Example:
         run = raylm.train(model="Qwen/Qwen3-0.6B", data=frame, method="lisa", num_epochs=2)
@@ -122,7 +124,9 @@ def train(
     loaded = add_callbacks(load_with_objects(TrainConfig, config, overrides, keywords), callbacks)
     from raylm.training.run import run_training
 
-    return run_training(loaded)
+    result = run_training(loaded)
+    _exit_if_interrupted(result)
+    return result
 
 
 @api_function
@@ -233,18 +237,13 @@ def sweep(
         ConfigError: A sweep or trial setting is invalid.
         RunDirError: `output` cannot be written, or belongs to another sweep.
         ClusterError: The cluster cannot be reached, or has no room for a trial.
+        KeyboardInterrupt: After Ctrl-C, once progress is saved. SIGTERM raises `SystemExit(143)` instead.
 
     Example:
         space = {"learning_rate": {"loguniform": [1e-5, 1e-3]}}
         result = raylm.sweep(base="run.yaml", space=space, trials=8)
         print(result.settings, result.trials_dataframe)
     """
-    from raylm.config.base import read_resume
-    from raylm.config.load import is_yaml_file
-    from raylm.config.sweep import SweepConfig
-    from raylm.data.sources.objects import load_with_objects
-    from raylm.errors import ConfigError
-
     keywords = drop_defaults(
         model=model,
         data=data,
@@ -257,6 +256,26 @@ def sweep(
         scheduler=scheduler,
         **settings,
     )
+    result = start_or_resume_sweep(config, overrides, keywords, resume=resume, retry_failed=retry_failed)
+    _exit_if_interrupted(result)
+    return result
+
+
+def start_or_resume_sweep(
+    config: Source | SweepConfig,
+    overrides: Overrides,
+    keywords: Mapping[str, Any],
+    *,
+    resume: bool | Model | None,
+    retry_failed: bool,
+) -> SweepResult:
+    """Runs `sweep`, but also returns its result after a signal, so that the command can print it."""
+    from raylm.config.base import read_resume
+    from raylm.config.load import is_yaml_file
+    from raylm.config.sweep import SweepConfig
+    from raylm.data.sources.objects import load_with_objects
+    from raylm.errors import ConfigError
+
     resume = read_resume(resume)
     if retry_failed and not resume:
         raise ConfigError(
@@ -380,3 +399,13 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> Abstract
     from raylm.cluster.connection import connect_to_ray
 
     return connect_to_ray(address, num_cpus=num_cpus or count_cores() + 1)
+
+
+def _exit_if_interrupted(result: TrainResult | SweepResult) -> None:
+    """Passes on the signal that was held back to save a checkpoint, so that a loop doesn't start its next run."""
+    if result.signal is None:
+        return
+    logger.warning("interrupted by %s\n%s", signal.Signals(result.signal).name, result)  # it says how to resume
+    if result.signal == signal.SIGINT:
+        raise KeyboardInterrupt
+    raise SystemExit(128 + result.signal)

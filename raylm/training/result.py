@@ -81,7 +81,7 @@ class TrainResult(ReadableResult):
     is_reward_model: bool = False
     """Whether the exported model scores completions instead of writing them."""
     signal: int | None = None
-    """The signal that arrived during training: 2 for Ctrl-C, 15 for SIGTERM, or None. A script should then exit."""
+    """For `--json`: 2 after Ctrl-C, 15 after SIGTERM, or None. `raylm.train` raises instead of returning these."""
     best_step: int | None = None
     """Step of the best checkpoint by `checkpoint.metric`, or None if the last step has no score to compare with."""
 

@@ -57,7 +57,7 @@ class SweepResult(ReadableResult):
         best_config: Path of best.yaml, a training configuration with its hyperparameters.
         export_dir: Folder of its exported model.
         export_failed: Whether `export_best` asked for that model, but it couldn't be written.
-        signal: The signal that interrupted it: 2 for Ctrl-C, 15 for SIGTERM, or None.
+        signal: For `--json`: 2 after Ctrl-C, 15 after SIGTERM, or None. `raylm.sweep` raises instead.
 
     Example:
         result = raylm.sweep("sweep.yaml")

@@ -139,7 +139,7 @@ def test_a_wrong_step_gets_a_message_about_steps(run_here: Run) -> None:
 def test_a_sweep_without_a_result_is_no_success(run_here: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     values = {field.name: None for field in dataclasses.fields(SweepResult)}
     result = SweepResult(**{**values, "results": "results.csv", "states": {"failed": 2}})
-    monkeypatch.setattr("raylm.sweep", lambda *_, **__: result)
+    monkeypatch.setattr("raylm.cli.training.start_or_resume_sweep", lambda *_, **__: result)
     for output in ([], ["--json"]):
         done = run_here("sweep", "s.yaml", *output)
         assert done.returncode == 2
@@ -159,7 +159,9 @@ def test_an_incomplete_sweep_is_no_success(
     changes: dict[str, Any], code: int, run_here: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result = SweepResult("sweep", "eval/loss", "min", {"finished": 2}, "results.csv", interrupted=False)
-    monkeypatch.setattr("raylm.sweep", lambda *_, **__: dataclasses.replace(result, **changes))
+    monkeypatch.setattr(
+        "raylm.cli.training.start_or_resume_sweep", lambda *_, **__: dataclasses.replace(result, **changes)
+    )
     assert run_here("sweep", "s.yaml").returncode == code
 
 
