@@ -45,7 +45,7 @@ class StoreOnce(argparse.Action):
 def add_group(commands: Commands, name: str, summary: str) -> Commands:
     """Adds the command group `raylm NAME …` and returns it."""
     group = commands.add_parser(name, help=summary)
-    group.set_defaults(command=group)
+    group.set_defaults(command=group, summary=summary)
     return group.add_subparsers(title="commands", metavar="COMMAND")
 
 
@@ -64,7 +64,7 @@ def add_command(
     description = f"{summary[0].upper()}{summary[1:]}."
     command = commands.add_parser(name, help=summary, description=description, allow_abbrev=False)
     command.add_argument("--json", action="store_true", help="print the result as one JSON object on stdout")
-    command.set_defaults(run=run, command=command, example=f"{command.prog} {example}".strip())
+    command.set_defaults(run=run, command=command, summary=summary, example=f"{command.prog} {example}".strip())
     return command
 
 

@@ -31,7 +31,14 @@ from raylm.utils.display import make_log_formatter
 
 _JSON_OPTIONS = ("--json", "--json=true", "json=true")
 """Spellings to look for in a command line that can't be parsed."""
-# In the order of `raylm --help`.
+_GROUPS = {
+    "main commands": ("train", "chat", "evaluate", "sweep", "serve"),
+    "before training": ("data", "plan", "config", "optim"),
+    "runs": ("ui", "runs", "report", "explain"),
+    "models": ("export", "adapter", "vocab", "deploy"),
+    "batch inference": ("generate", "score", "judge"),
+}
+"""How `raylm --help` lists the commands."""
 _COMMANDS = (
     training.add,
     chat.add,
@@ -152,11 +159,11 @@ class _Parser(argparse.ArgumentParser):
             raise argparse.ArgumentError(action, f"unknown value {value!r}. {remedy}")
 
 
-def _format_list(title: str, descriptions: dict[str, str]) -> str:
-    width = shutil.get_terminal_size().columns - 2
-    indent = " " * 24
+def _format_list(title: str, descriptions: dict[str, str], column: int = 24) -> str:
+    width = max(shutil.get_terminal_size().columns - 2, 2 * column)
+    indent = " " * column
     lines = [
-        textwrap.fill(text, width, initial_indent=f"  {name} ".ljust(len(indent)), subsequent_indent=indent)
+        textwrap.fill(text, width, initial_indent=f"  {name} ".ljust(column), subsequent_indent=indent)
         for name, text in descriptions.items()
     ]
     return "\n".join([f"{title}:", *lines, ""])
@@ -164,11 +171,19 @@ def _format_list(title: str, descriptions: dict[str, str]) -> str:
 
 def _build_parser() -> argparse.ArgumentParser:
     parser: argparse.ArgumentParser = _Parser(
-        prog="raylm", description="Fine-tune, evaluate and serve large language models on Ray.", allow_abbrev=False
+        prog="raylm",
+        usage="%(prog)s COMMAND ...",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
     )
     parser.set_defaults(command=parser, example="raylm train MODEL data=chats.jsonl output=runs/mine")
     parser.add_argument("--version", action="version", version=f"raylm {raylm.__version__}")
-    commands = parser.add_subparsers(title="commands", metavar="COMMAND")
+    commands = parser.add_subparsers(prog="raylm", metavar="COMMAND", help=argparse.SUPPRESS)
     for add in _COMMANDS:
         add(commands)
+    lists = [
+        _format_list(title, {name: commands.choices[name].get_default("summary") for name in names}, column=14)
+        for title, names in _GROUPS.items()
+    ]
+    parser.description = "\n".join(["Fine-tune, evaluate and serve large language models on Ray.\n", *lists])
     return parser

@@ -269,3 +269,10 @@ def test_each_help_starts_with_an_example() -> None:
     helps = {command.prog: command.format_help() for command in iter_commands(entry._build_parser())}
     assert all(text.startswith(f"example: {name}") for name, text in helps.items())
     assert re.search(r"\n  learning_rate +Peak learning rate\.\n", helps["raylm train"])
+
+
+def test_the_help_leads_with_the_main_commands_and_lists_each_once() -> None:
+    parser = entry._build_parser()
+    listed = re.findall(r"^  (\w+)  ", parser.format_help(), re.MULTILINE)
+    assert listed[:5] == ["train", "chat", "evaluate", "sweep", "serve"]
+    assert sorted(listed) == sorted({command.prog.split()[1] for command in iter_commands(parser)})
