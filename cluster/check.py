@@ -32,11 +32,11 @@ from raylm.cluster.connection import connect_to_ray
 from raylm.cluster.ray_internals import read_free_resources
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.errors import RaylmError, RunDirError, first_line, last_line
+from raylm.errors import RaylmError, RunDirError, first_line, join_names, last_line
 from raylm.runs.run_dir import locate_run_dir, resolve_storage_uri
 from raylm.storage.remote_path import delete_path, make_folder, parse_path
 from raylm.training.launch.nodes import choose_interface
-from raylm.utils.formatting import align_columns, format_count, join_names
+from raylm.utils.formatting import align_columns, format_count
 
 if TYPE_CHECKING:
     import torch

@@ -7,6 +7,15 @@ traceback. Arguments are passed to `Exception` unchanged so that errors can be p
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+_MAX_NAMES = 20
+
+
+def join_names(names: Iterable[str]) -> str:
+    """Returns `a, b, c`. Long lists end with `and 5 more`."""
+    listed = list(names)
+    more = len(listed) - _MAX_NAMES
+    return ", ".join(listed[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+
 
 def suggest_name(name: str, known: Iterable[str]) -> str:
     """Returns a hint for an unknown name: the closest match, or else the list of known names."""
@@ -14,7 +23,7 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
 
     names = list(known)
     matches = difflib.get_close_matches(name, names, n=1)
-    return f"Did you mean {matches[0]}?" if matches else f"Choose one of {', '.join(names)}."
+    return f"Did you mean {matches[0]}?" if matches else f"Choose one of {join_names(names)}."
 
 
 def suggest_extra(extra: str) -> str:

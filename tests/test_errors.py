@@ -3,6 +3,7 @@ import pickle
 import pytest
 
 from raylm import errors
+from raylm.errors import suggest_name
 
 
 def test_a_message_says_where_what_and_what_to_do() -> None:
@@ -26,3 +27,9 @@ def test_the_reason_in_another_library_s_error() -> None:
     assert errors.first_line(ValueError()) == "ValueError"
     assert errors.last_line("Traceback:\n  line 3\nKeyError: 'x'\n\n") == "KeyError: 'x'"
     assert errors.last_line(OSError()) == ""
+
+
+def test_a_long_list_of_choices_is_cut_short_but_searched_in_full() -> None:
+    known = [f"task{number}" for number in range(1000)]
+    assert suggest_name("unrelated", known).count("task") == 20
+    assert "task999" in suggest_name("tsk999", known)

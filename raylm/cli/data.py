@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 import raylm
 from raylm.cli.arguments import MODEL_HELP, Commands, add_command, add_group, add_settings, format_override
 from raylm.cluster.ray_jobs import check_outlasts_job
-from raylm.errors import ConfigError, DataError
+from raylm.errors import ConfigError, DataError, join_names
 from raylm.storage.urls import to_local_path
-from raylm.utils.formatting import format_count, join_names
+from raylm.utils.formatting import format_count
 from raylm.utils.silence import log_when_silent
 
 if TYPE_CHECKING:

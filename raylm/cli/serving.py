@@ -11,9 +11,8 @@ from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.config.load import load_config
 from raylm.config.names import qualify_name
 from raylm.config.serving import ServeConfig
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, join_names
 from raylm.storage.urls import hide_secrets
-from raylm.utils.formatting import join_names
 
 
 def add(commands: Commands) -> None:

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from raylm.cluster.ray_internals import matches_labels
-from raylm.errors import ClusterError
-from raylm.utils.formatting import format_count, join_names
+from raylm.errors import ClusterError, join_names
+from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 

@@ -34,7 +34,7 @@ from raylm.config.names import (
     qualify_name,
     suggest_setting,
 )
-from raylm.errors import ConfigError, SettingFault
+from raylm.errors import ConfigError, SettingFault, join_names
 from raylm.storage.urls import hide_secrets, to_local_path
 
 Overrides = Sequence[str] | Mapping[str, Any]
@@ -355,7 +355,7 @@ def _explain(
         if fault["type"] == "extra_forbidden":
             names = [part for part in path if isinstance(part, str)]
             known = list(section_class.model_fields) if section_class else []
-            hint = suggest_setting(config_class, names, known) or f"Known keys: {', '.join(known)}."
+            hint = suggest_setting(config_class, names, known) or f"Known keys: {join_names(known)}."
             unknown.setdefault(hint, []).append(key)
         elif fault["type"] == "missing":
             hint = f"Add {key}=…" if find_field(config_class, key) else ""
@@ -414,7 +414,7 @@ def _get_nested(tree: Mapping[str, Any], key: str) -> Any:
 
 def _describe_expectation(fault: Mapping[str, Any], section_class: type[BaseConfig] | None) -> str:
     """Describes what a value should be. If a section was expected, lists the keys of `section_class`."""
-    section_keys = ", ".join(section_class.model_fields) if section_class else ""
+    section_keys = join_names(section_class.model_fields) if section_class else ""
     texts = {
         "model_type": f"expected a section with keys {section_keys}",
         "dict_type": "expected a mapping",

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.evaluation import HARNESS, TaskConfig
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.errors import ConfigError, DataError, first_line, suggest_extra, suggest_name
+from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_extra, suggest_name
 from raylm.evaluation.tasks import Question, read_questions
 from raylm.utils.formatting import format_count
 
@@ -43,7 +43,7 @@ def read_task(
     members = _load_harness_tasks(name, task.data.path.removeprefix(HARNESS), folder)
     kinds = {(member.OUTPUT_TYPE, str(member.config.generation_kwargs)) for member in members}
     if len(kinds) > 1:
-        names = ", ".join(sorted(member.task_name for member in members))
+        names = join_names(sorted(member.task_name for member in members))
         raise ConfigError(f"task {name}", "is a group of different kinds of tasks.", f"Evaluate its tasks: {names}.")
     questions: list[Question] = []
     for member, indices in _select_rows(members, limit):

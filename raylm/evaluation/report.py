@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import Literal
 
 from raylm.config.evaluation import ANSWER_METRICS
-from raylm.errors import DataError
+from raylm.errors import DataError, join_names
 from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.statistics import (
     METRICS,
@@ -20,7 +20,7 @@ from raylm.evaluation.statistics import (
     estimate_metric,
 )
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
-from raylm.utils.formatting import align_columns, format_count, join_names
+from raylm.utils.formatting import align_columns, format_count
 
 Unused = dict[str, dict[str, list[UnusedRows]]]
 """Task -> model -> the rows for which it has no result."""

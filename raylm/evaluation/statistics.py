@@ -12,7 +12,7 @@ from typing import Literal
 
 import numpy as np
 
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, join_names
 from raylm.evaluation.results import RowResult
 
 Z = 1.959964
@@ -89,7 +89,7 @@ def check_metrics(requested: Sequence[str], available: Collection[str]) -> None:
     """Raises ConfigError for a metric that no task has."""
     for name in requested:
         if name not in available:
-            remedy = f"Use one of: {', '.join(sorted(available))}."
+            remedy = f"Use one of: {join_names(sorted(available))}."
             if name == "accuracy" and "reward" not in available:
                 remedy = "For the share of correct answers to your data, set metrics=exact_match."
             raise ConfigError("metrics", f"none of these tasks or datasets has {name}.", remedy)

@@ -25,9 +25,8 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.data.tokenization.prompts import serialize_reward_arguments
 from raylm.engines.generation.protocol import add_system_prompt
-from raylm.errors import ConfigError, DataError, first_line, suggest_name
+from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_name
 from raylm.storage.filesystem import format_path, get_scheme
-from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
 

@@ -8,8 +8,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from raylm.errors import join_names
 from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE, compute_mcnemar_p_value
-from raylm.utils.formatting import format_count, join_names
+from raylm.utils.formatting import format_count
 
 Verdict = Literal["better", "worse", "within noise", "cannot tell"]
 

@@ -16,7 +16,7 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.errors import ModelError
+from raylm.errors import ModelError, join_names
 from raylm.models.files.folder import has_score_head, resolve_model_folder
 from raylm.models.files.generation_config import check_generation_config
 from raylm.models.files.weight_files import check_conversion
@@ -93,7 +93,7 @@ def check_classifier(use: ModelUse) -> "PretrainedConfig":
     if use.label not in labels and (use.label or len(labels) > 1):
         problem = f"has no label {use.label}." if use.label else "is a classifier with several labels."
         fix = f"Write it as rewards.path={path} rewards.label=NAME" if use.role is REWARD_MODEL else "Set label=NAME"
-        raise ModelError(path, problem, f"{fix}, where NAME is the label to reward: {', '.join(labels)}.")
+        raise ModelError(path, problem, f"{fix}, where NAME is the label to reward: {join_names(labels)}.")
     return model_config
 
 

@@ -4,7 +4,7 @@ from typing import NoReturn
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec, supports_strategy
+from raylm.optim.registry import get_optimizer_spec, supports_strategy
 
 
 def check_optimizer_use(config: TrainConfig) -> None:
@@ -19,8 +19,7 @@ def check_optimizer_use(config: TrainConfig) -> None:
         raise ConfigError("optimizer.name", f"{name} can't be combined with {setting}.", remedy)
 
     if not supports_strategy(name, config.strategy):
-        usable = ", ".join(other for other in OPTIMIZERS if supports_strategy(other, config.strategy))
-        remedy = f"Set training.strategy to single, ddp or fsdp, or use another optimizer: {usable}."
+        remedy = "Set training.strategy to single, ddp or fsdp, or find another optimizer with `raylm optim list`."
         refuse(f"training.strategy={config.strategy}, which gives no access to its averaged weights", remedy)
     if spec.from_full_weight and config.fsdp.shard_size:
         refuse("fsdp.shard_size: it gathers full matrices from all ranks", "Set fsdp.shard_size=null, or use adamw.")

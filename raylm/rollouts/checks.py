@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, join_names
 from raylm.models.files.folder import locate_model
 from raylm.rollouts.agents.protocol import AgentInfo
 from raylm.user_code.imports import load_function
@@ -77,7 +77,7 @@ def check_reward_arguments(config: RolloutConfig, row: str, unavailable: Mapping
             if parameter.default is parameter.empty:
                 reason = f"it is not passed: {reasons[name]}" if name in reasons else "the dataset has no such column"
                 problem = f"{source.path} requires the argument {name}, but {reason}."
-                raise ConfigError("rollout.rewards", problem, f"Available: {', '.join(available)}.")
+                raise ConfigError("rollout.rewards", problem, f"Available: {join_names(available)}.")
             if name in reasons:
                 logger.warning("The argument %s of %s keeps its default value: %s.", name, source.path, reasons[name])
 

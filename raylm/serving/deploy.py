@@ -15,7 +15,7 @@ from raylm.cluster.connection import connect_to_ray, is_local, is_on_cluster
 from raylm.cluster.discovery import LOCAL, make_no_cluster_error
 from raylm.cluster.ray_internals import list_route_prefixes
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
-from raylm.errors import ClusterError, ServingError
+from raylm.errors import ClusterError, ServingError, join_names
 from raylm.runs.progress import show_phases
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application, make_surge_options
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock
@@ -39,7 +39,6 @@ from raylm.serving.status import (
 )
 from raylm.serving.upgrade import check_upgrade
 from raylm.utils.display import ReadableResult
-from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 
 from raylm.cluster.ray_internals import list_route_prefixes
 from raylm.config.serving import ServeConfig
-from raylm.errors import ServingError
+from raylm.errors import ServingError, join_names
 from raylm.serving.plan import ServePlan, warn_if_open
 from raylm.serving.proxy import HttpProxy, find_proxy
 from raylm.serving.running_plan import find_target_plan, is_raylm_application, list_raylm_applications
@@ -33,7 +33,7 @@ def describe_application(app_name: str) -> str:
     if route_prefix := list_route_prefixes().get(app_name):
         description += f" at {route_prefix}"
     if plan := find_target_plan(app_name):
-        return f"{description} (serves {', '.join(plan.names)})"
+        return f"{description} (serves {join_names(plan.names)})"
     if is_raylm_application(app_name):
         return description
     return f"{description} (not created by raylm)"

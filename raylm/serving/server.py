@@ -14,7 +14,7 @@ from raylm.cluster.connection import connect_to_ray, describe_connecting, is_loc
 from raylm.config.serving import DEFAULT_APP_NAME, ModelArgs, ServeConfig
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_vllm
-from raylm.errors import ServingError
+from raylm.errors import ServingError, join_names
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.models.template_defaults import read_default_system
 from raylm.runs.progress import show_phases
@@ -39,7 +39,6 @@ from raylm.serving.status import (
     wait_for_application,
 )
 from raylm.utils.display import ReadableResult
-from raylm.utils.formatting import join_names
 from raylm.utils.silence import log_when_silent
 
 logger = logging.getLogger(__name__)

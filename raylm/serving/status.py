@@ -8,11 +8,10 @@ from typing import TYPE_CHECKING
 from raylm.cluster.ray_internals import is_serve_running, read_from_cluster, write_to_cluster
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.engines.defaults import log_context_length
-from raylm.errors import ServingError, last_line
+from raylm.errors import ServingError, join_names, last_line
 from raylm.serving.engine_args import get_served_name
 from raylm.serving.plan import ServePlan
 from raylm.utils.activity import report_activity
-from raylm.utils.formatting import join_names
 
 if TYPE_CHECKING:
     from ray.serve import Application

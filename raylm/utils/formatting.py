@@ -4,15 +4,8 @@ import re
 import textwrap
 from collections.abc import Sequence
 
-_MAX_NAMES = 20
 _LABEL_WIDTH = 16
 _TEXT_WIDTH = 80 - _LABEL_WIDTH
-
-
-def join_names(names: Sequence[str]) -> str:
-    """Returns `a, b, c`. Long lists end with `and 5 more`."""
-    more = len(names) - _MAX_NAMES
-    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
 
 
 def format_count(number: float, noun: str) -> str:

@@ -1,6 +1,7 @@
 """Formatting of counts and lists."""
 
-from raylm.utils.formatting import align_columns, format_count, format_duration, join_names
+from raylm.errors import join_names
+from raylm.utils.formatting import align_columns, format_count, format_duration
 
 
 def test_one_is_no_plural() -> None:

@@ -24,11 +24,11 @@ from pydantic import JsonValue
 
 from raylm.data.schema import IMAGE_MARK, Message, RowProblem, parse_image_reference
 from raylm.data.templates.segments import Segment
-from raylm.errors import ModelError, RaylmError, first_line
+from raylm.errors import ModelError, RaylmError, first_line, join_names
 from raylm.storage.files import LFS_POINTER, is_lfs_pointer
 from raylm.storage.filesystem import describe_io_error, format_path, get_object_key, get_scheme, with_key
 from raylm.storage.streams import open_object
-from raylm.utils.formatting import format_count, join_names
+from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
     from PIL import Image, ImageFile

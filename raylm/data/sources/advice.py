@@ -15,8 +15,8 @@ from raylm.data.formats.renaming import rename_columns
 from raylm.data.schema import LayoutProblem, load_json
 from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile, read_sample
-from raylm.errors import DataError
-from raylm.utils.formatting import format_count, join_names
+from raylm.errors import DataError, join_names
+from raylm.utils.formatting import format_count
 
 COLUMN_SYNTAX = {
     SUPERVISED: "`columns.prompt=NAME columns.response=NAME`, `columns.messages=NAME` or `columns.text=NAME`",

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raylm.cluster.ray_jobs import is_in_job_folder, suggest_upload
 from raylm.data.schema import RowProblem
-from raylm.errors import DataError
+from raylm.errors import DataError, join_names
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
@@ -31,7 +31,6 @@ from raylm.storage.filesystem import (
 from raylm.storage.hub_files import HUB_SCHEME, get_commit, list_hub_files, split_hub_url
 from raylm.storage.remote_path import RemotePath
 from raylm.storage.streams import open_object, read_version
-from raylm.utils.formatting import join_names
 
 README = "README.md"
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}

@@ -19,7 +19,7 @@ from raylm.config.load import Overrides, load_config
 from raylm.config.names import find_field, find_section_class, qualify_name
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, join_names
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -165,7 +165,7 @@ class _ObjectFinder:
         data_object = DataObject(setting, index, value, section.get("columns", {}))
         if isinstance(value, Mapping):  # a DatasetDict
             remedy = f"Choose one, such as dataset[{str(next(iter(value), 'train'))!r}]."
-            raise ConfigError(data_object.where, f"has the splits {', '.join(map(str, value))}.", remedy)
+            raise ConfigError(data_object.where, f"has the splits {join_names(map(str, value))}.", remedy)
         for name in ("config", "split", "revision", "sheet"):
             if section.get(name) is not None:
                 remedy = "Remove it, and select the rows in Python."

@@ -17,10 +17,9 @@ from raylm.data.sources.documents import DATASET_BLOCKS
 from raylm.data.sources.files import README, Listing, expand_path, fingerprint_file, get_suffix
 from raylm.data.sources.readers import READERS, TEXT_SUFFIXES, WORKBOOK_SUFFIXES, ReadOptions, count_rows
 from raylm.data.sources.splits import SAVED_STATE, Layout, guess_split, read_layout
-from raylm.errors import DataError, first_line
+from raylm.errors import DataError, first_line, join_names
 from raylm.storage.hub_files import download_small_parquet, prepare_dataset
 from raylm.utils.display import warn_once
-from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
 
@@ -124,7 +123,7 @@ def _choose_split(source: SourceConfig, folder: Listing, layout: Layout, *, for_
     remedy = f"Choose one, as in {{path: {folder.where}, split: {example}}}, or set the path to a file or a pattern."
     if layout.others:
         remedy = f"{_suggest_patterns(folder, layout)} Otherwise, set `split`."
-    raise DataError(folder.where, f"{problem}. Its splits: {', '.join(layout.splits)}.", remedy)
+    raise DataError(folder.where, f"{problem}. Its splits: {join_names(layout.splits)}.", remedy)
 
 
 def _select_term(
@@ -133,7 +132,7 @@ def _select_term(
     """Returns the rows of one term of a split expression, such as `test` or `train[:10%]`."""
     name, _, bounds = term.partition("[")
     if name not in splits:
-        raise DataError(folder.where, f"has no split {name!r}.", f"Set `split` to one of: {', '.join(splits)}.")
+        raise DataError(folder.where, f"has no split {name!r}.", f"Set `split` to one of: {join_names(splits)}.")
     paths = [folder.locate(file) for file in splits[name]]
     if not paths:
         problem = f"the split {name} has no files of a supported type ({', '.join(READERS)})."

@@ -6,7 +6,7 @@ import io
 from decimal import Decimal
 
 from raylm.data.schema import RowProblem
-from raylm.errors import suggest_name
+from raylm.errors import join_names, suggest_name
 
 
 def export_sheet(content: bytes, name: str | None) -> io.StringIO:
@@ -30,7 +30,7 @@ def export_sheet(content: bytes, name: str | None) -> io.StringIO:
         raise RowProblem("has no rows below a header.", "Put the column names in the sheet's first row.")
     if len(sheets) > 1:
         remedy = f'Choose one, as in {{path: FILE, sheet: "{sheets[0].name}"}}, or hide the others in Excel.'
-        raise RowProblem(f"has several sheets with data: {', '.join(sheet.name for sheet in sheets)}.", remedy)
+        raise RowProblem(f"has several sheets with data: {join_names(sheet.name for sheet in sheets)}.", remedy)
     rows = sheets[0].to_python(skip_empty_area=False)
     for (top, column), (bottom, _) in sheets[0].merged_cell_ranges:
         for cells in rows[top + 1 : bottom + 1]:

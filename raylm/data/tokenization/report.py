@@ -24,9 +24,9 @@ from raylm.data.sources.readers import format_position, name_row
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
-from raylm.errors import DataError
+from raylm.errors import DataError, join_names
 from raylm.storage.filesystem import format_path
-from raylm.utils.formatting import format_count, join_names
+from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 

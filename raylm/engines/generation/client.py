@@ -20,9 +20,9 @@ from pydantic import BaseModel
 
 from raylm.config.inference import InferenceConfig
 from raylm.engines.generation.protocol import Refusal
-from raylm.errors import ConfigError, ServingError, first_line, suggest_name
+from raylm.errors import ConfigError, ServingError, first_line, join_names, suggest_name
 from raylm.storage.urls import is_loopback_url, is_server_url
-from raylm.utils.formatting import format_count, join_names
+from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
     from openai import APIError

@@ -12,7 +12,7 @@ from raylm.config.base import flatten
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import find_digest
-from raylm.errors import ConfigError, ModelError, RunDirError
+from raylm.errors import ConfigError, ModelError, RunDirError, join_names
 from raylm.models.export.record import read_record
 from raylm.models.files.folder import derive_model_name
 from raylm.runs.attempts import read_attempts
@@ -23,7 +23,7 @@ from raylm.runs.run_dir import CONFIG_FILE, FAILURE_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.storage.remote_path import AnyPath, to_location
 from raylm.storage.urls import hide_secrets
-from raylm.utils.formatting import align_columns, format_value, join_names
+from raylm.utils.formatting import align_columns, format_value
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from raylm.cluster.ray_internals import stream_over_grpc
+from raylm.errors import join_names
 from raylm.serving.gateway.forward import ForwardedRequest, forward_response, make_forwarded_request
 from raylm.serving.ingress import add_admission
 from raylm.serving.middleware.admission import AdmissionSettings
@@ -40,7 +41,6 @@ from raylm.serving.middleware.asgi import (
     send_json,
 )
 from raylm.serving.plan import ServePlan
-from raylm.utils.formatting import join_names
 from raylm.utils.ttl_cache import TtlCache
 
 if TYPE_CHECKING:

@@ -16,14 +16,13 @@ from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import expand_path
 from raylm.data.sources.readers import READERS
-from raylm.errors import ClusterError, RaylmError
+from raylm.errors import ClusterError, RaylmError, join_names
 from raylm.runs.run_dir import RunDir, resolve_storage_uri
 from raylm.storage.filesystem import ARROW_SCHEMES, get_scheme
 from raylm.storage.remote_path import RemotePath
 from raylm.training.job import Resources
 from raylm.training.launch.nodes import list_rollout_demands, make_unshared_error
 from raylm.training.resume.code_fingerprints import list_code_files
-from raylm.utils.formatting import join_names
 
 
 def check_cluster(config: TrainConfig, run: RunDir, resources: Resources) -> None:

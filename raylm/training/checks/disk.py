@@ -12,13 +12,13 @@ from raylm.cluster.connection import call_on_nodes, is_on_cluster
 from raylm.cluster.placement import list_nodes
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MAX_AUTO_EVALUATIONS
-from raylm.errors import RaylmError, RunDirError
+from raylm.errors import RaylmError, RunDirError, join_names
 from raylm.models.files.folder import fetch_model_files, list_model_files
 from raylm.models.files.weight_sizes import read_weight_sizes
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, list_checkpoints, parse_checkpoint_step
 from raylm.runs.run_dir import RunDir
 from raylm.storage.filesystem import get_scheme
-from raylm.utils.formatting import format_count, format_gib, join_names
+from raylm.utils.formatting import format_count, format_gib
 
 
 @dataclass(frozen=True, slots=True)

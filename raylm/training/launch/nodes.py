@@ -22,11 +22,11 @@ from raylm.cluster.ray_internals import read_free_resources
 from raylm.config.engine import count_engine_gpus
 from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, first_line
+from raylm.errors import ClusterError, first_line, join_names
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import Resources
 from raylm.utils.cores import count_cores, read_requested_threads
-from raylm.utils.formatting import format_count, join_names
+from raylm.utils.formatting import format_count
 
 _CONNECT_S = 20
 _SHARED_FOLDER_DELAY_S = 90.0

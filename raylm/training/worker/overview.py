@@ -9,9 +9,10 @@ import torch
 import torch.distributed as dist
 
 from raylm.config.train import TrainConfig
+from raylm.errors import join_names
 from raylm.storage.filesystem import format_path
 from raylm.training.job import Launcher, WorkerJob
-from raylm.utils.formatting import format_count, format_labeled, join_names
+from raylm.utils.formatting import format_count, format_labeled
 
 logger = logging.getLogger(__name__)
 
