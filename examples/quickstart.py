@@ -90,3 +90,5 @@ if __name__ == "__main__":
         main()
     except RaylmError as error:
         sys.exit(f"error: {error}")
+    except KeyboardInterrupt:
+        sys.exit("Interrupted. Run the quickstart again.")
