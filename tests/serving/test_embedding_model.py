@@ -13,7 +13,7 @@ from tests.support.vllm_programs import VllmPrograms
 
 
 @pytest.mark.slow
-def test_an_embedding_model_starts_but_cannot_be_verified_or_evaluated(
+def test_an_embedding_model_starts_but_cannot_be_evaluated(
     vllm: VllmPrograms, served_model_dir: Path, tmp_path: Path
 ) -> None:
     run = train_and_export(served_model_dir, tmp_path / "run", "training.max_steps=1")
