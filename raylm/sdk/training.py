@@ -61,6 +61,8 @@ def train(
     A reward, loss, environment or agent can be the function or class itself. Pass it again to resume
     (docs/training.md#functions-as-python-objects).
 
+    Ctrl-C saves a checkpoint and then raises `KeyboardInterrupt`. SIGTERM does the same with `SystemExit(143)`.
+
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `TrainConfig`.
         overrides: More settings, for dotted keys: a mapping, or `["key=value"]` as on the command line.
@@ -93,7 +95,6 @@ def train(
         CheckpointError: The checkpoint to resume from is corrupt, or was saved with different settings.
         ClusterError: The cluster cannot be reached, or lacks resources.
         TrainingError: The run cannot continue, for example because the loss is not finite.
-        KeyboardInterrupt: After Ctrl-C, once progress is saved. SIGTERM raises `SystemExit(143)` instead.
 
     Example:
         run = raylm.train(model="Qwen/Qwen3-0.6B", data=frame, method="lisa", num_epochs=2)
@@ -213,6 +214,8 @@ def sweep(
 ) -> SweepResult:
     """Searches for the best hyperparameters with Ray Tune, training one model per trial and keeping the best.
 
+    Ctrl-C saves a checkpoint and then raises `KeyboardInterrupt`. SIGTERM does the same with `SystemExit(143)`.
+
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `SweepConfig`.
         overrides: More settings, as in `train`. Training settings apply to all trials.
@@ -237,7 +240,6 @@ def sweep(
         ConfigError: A sweep or trial setting is invalid.
         RunDirError: `output` cannot be written, or belongs to another sweep.
         ClusterError: The cluster cannot be reached, or has no room for a trial.
-        KeyboardInterrupt: After Ctrl-C, once progress is saved. SIGTERM raises `SystemExit(143)` instead.
 
     Example:
         space = {"learning_rate": {"loguniform": [1e-5, 1e-3]}}
