@@ -232,12 +232,12 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
     """Starts a run of about one epoch over copies of a piece, as `raylm.train` does, but without workers."""
     import ray
 
-    from raylm.runs.run_dir import open_run_dir
+    from raylm.training import attempt
     from raylm.training.data.datasets import prepare_data
     from raylm.training.data.feeder import run_feeder
     from raylm.training.job import Resources
     from raylm.training.resolve import resolve
-    from raylm.training.resume.start import begin_attempt, check_resume
+    from tests.support.auto import choose_cpu_layout
 
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=piece.file.parent)))
@@ -253,9 +253,9 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
             "training": {"max_steps": max_steps, "global_batch_size": GLOBAL_BATCH_SIZE},
         }
         resolved = resolve(load_config(TrainConfig, sections, settings))
-        run = stack.enter_context(open_run_dir(resolved.config))
-        prepared = prepare_data(resolved, run.start, folder)
-        job = begin_attempt(resolved, run, check_resume(resolved, run), prepared, Resources())
+        run = stack.enter_context(attempt.open_run(resolved))
+        prepared = prepare_data(resolved, run.dir.start, folder)
+        job = attempt.begin_attempt(run, prepared, choose_cpu_layout(run.config, prepared.table), Resources())
         order = prepared.order
         fetch = stack.enter_context(run_feeder(job, prepared)) if prepared.needs_feeder else None
         first_window = ray.put((prepared.table, order))

@@ -14,6 +14,7 @@ RAYLM_SHARED, it also counts Banking77's passes per step. The last line of stdou
 import json
 import os
 import statistics
+import sys
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -22,6 +23,8 @@ import numpy as np
 import pyarrow as pa
 from transformers import LlamaConfig
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.passes import Pass, PassOptions, plan_passes
@@ -29,9 +32,9 @@ from raylm.data.batching.reader import StepReader
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.prefix_tree import count_tree_tokens, sort_by_prefix
 from raylm.data.tokenization.table import Example, SourceWeights, TokenTable, gather_examples
-from raylm.training.data.auto_steps import choose_steps
-from raylm.training.data.run_length import plan_order
+from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.passes import advise_batch_size, make_pass_options
+from tests.support.auto import fill_auto
 
 NUM_ROWS = 1_000_000
 ATTENTION_TOKENS = 57_000
@@ -119,8 +122,8 @@ def measure_workload(name: str, workload: Workload) -> dict[str, dict[str, float
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d", "data.max_seq_len": workload.max_seq_len})
     table = build_window(workload, config.max_seq_len)
     scale = NUM_ROWS / workload.window_rows
-    config = choose_steps(config, table, scale=scale)
-    order = plan_order(config, table, scale=scale)
+    config = fill_auto(config, table, scale=scale)
+    order = plan_order(choose_steps(config, table), table, scale=scale)
     results = {}
     for num_gpus in (8, 64, 512):
         options = replace(make_pass_options(config, LlamaConfig(), shares_prefixes=True), world_size=num_gpus)
@@ -140,8 +143,8 @@ def measure_banking77(folder: Path) -> dict[str, float]:
     settings = {"model.path": "HuggingFaceTB/SmolLM2-135M-Instruct", "data.train": [source], "data.sample": 0.063}
     resolved = resolve(load_config(TrainConfig, settings), needs_weights=False)
     table, _ = tokenize_files(resolved.config.data.train, resolved.config.data, resolved.tokenizer)
-    config = choose_steps(resolved.config, table)
-    order = plan_order(config, table)
+    config = fill_auto(resolved.config, table)
+    order = plan_order(choose_steps(config, table), table)
     return simulate(table, order, make_pass_options(config, LlamaConfig(), shares_prefixes=True), order.num_steps)
 
 

@@ -381,11 +381,12 @@ class TrainConfig(BaseConfig):
         training = self.training.model_copy(update={"strategy": strategy, "micro_batch_tokens": micro_batch_tokens})
         return self.model_copy(update={"cluster": cluster, "training": training})
 
-    def copy_layout(self, other: "TrainConfig") -> Self:
-        """Returns a copy with another configuration's workers, strategy and pass size."""
-        return self.replace_layout(
-            other.cluster.num_workers, other.training.strategy, other.training.micro_batch_tokens
-        )
+    def replace_auto(self, **values: float | None) -> Self:
+        """Returns a copy with these values for the `training` settings that are `auto`."""
+        training = self.training
+        chosen = {name: value for name, value in values.items() if value and getattr(training, name) == "auto"}
+        unlimited = {"num_epochs": None} if training.num_epochs == "auto" and training.max_steps else {}
+        return self.model_copy(update={"training": training.model_copy(update=chosen | unlimited)})
 
     def restore_auto(self, requested: "TrainConfig") -> Self:
         """Returns a copy that says `auto` wherever `requested` does."""

@@ -138,7 +138,7 @@ class TrainerConfig(BaseConfig):
 
     @property
     def batch_size(self) -> int:
-        """`global_batch_size`, once the data has been measured (training/data/auto_steps.py)."""
+        """`global_batch_size`, once the data has been measured (training/data/steps.py)."""
         assert self.global_batch_size != "auto"
         return self.global_batch_size
 
@@ -151,11 +151,6 @@ class TrainerConfig(BaseConfig):
     def epoch_limit(self) -> float | None:
         """`num_epochs` if it's a number."""
         return None if self.num_epochs == "auto" else self.num_epochs
-
-    @property
-    def max_epochs(self) -> float:
-        """Maximum number of passes over the data. Each has at least one step."""
-        return self.epoch_limit or self.max_steps or 1
 
     @property
     def checkpointing_interval(self) -> int:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from raylm.config.shared import NumWorkers
 from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import read_meta
@@ -53,6 +54,24 @@ class Resources:
             return 1.0
         name = "GPU" if self.use_gpu else "CPU"
         return self.per_worker[name] / node[name]
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """How a run is spread over its machines. This changes results only by rounding, so each attempt chooses again.
+
+    Attributes:
+        engine_gpu_share: See Resources.
+    """
+
+    num_workers: NumWorkers
+    strategy: str
+    micro_batch_tokens: int
+    engine_gpu_share: float = 1.0
+
+    def apply(self, config: TrainConfig) -> TrainConfig:
+        """Returns the configuration with these workers, strategy and pass size."""
+        return config.replace_layout(self.num_workers, self.strategy, self.micro_batch_tokens)
 
 
 @dataclass(frozen=True, slots=True)

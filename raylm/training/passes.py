@@ -16,7 +16,7 @@ from raylm.models.load import load_model_config
 from raylm.models.rope import depends_on_batch
 from raylm.objectives.module import find_model_obstacle
 from raylm.objectives.roles import find_setting_obstacle
-from raylm.training.data.auto_steps import MIN_STEPS
+from raylm.training.data.steps import MIN_STEPS
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel

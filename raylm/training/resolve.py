@@ -1,14 +1,14 @@
 """Resolves a run's configuration once: paths, storage, model commit, files, date and code.
 
 Later stages all use the ResolvedRun, so a new file in a folder or a new commit on the Hub can't make them disagree.
-`resolve` also runs the checks that need no heavy imports.
+`resolve` also runs the checks that need no heavy imports, and `resolve_with_tokenizer` runs the rest.
 """
 
 import os
 import re
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -40,7 +40,7 @@ from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
 from raylm.storage.filesystem import get_scheme
 from raylm.training.callbacks.load import load_callback
-from raylm.training.resume.code_fingerprints import digest_code
+from raylm.training.resume.fingerprint import digest_code
 from raylm.training.resume.pins import HubPins, pin_defaults
 from raylm.training.resume.point import find_origin, find_resumed_attempt
 from raylm.user_code.imports import load_function
@@ -67,7 +67,7 @@ class ResolvedRun:
     parents: Mapping[str, ResolvedModel]
     """What training starts from, by setting: `model.path`, and `lora.adapter` if it's set."""
     agent_ignores_columns: bool = False
-    """Whether `rollout.environment` gets no columns of the rows. `check_before_start` imports it and sets this."""
+    """Whether `rollout.environment` gets no columns of the rows. `resolve_with_tokenizer` imports it and sets this."""
 
 
 def resolve(
@@ -106,7 +106,7 @@ def resolve(
 
     config = resolve_learning_rate(pins.pin_models(config))
     config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"name": config.schedule_name})})
-    if not config.objective.is_online:  # online lengths need the tokenizer, so `check_before_start` chooses them
+    if not config.objective.is_online:  # online lengths need the tokenizer, so `resolve_with_tokenizer` chooses them
         config = resolve_lengths(config)
     model = config.model
     folder = resolve_model_folder(model.path, needs_weights=needs_weights)
@@ -117,6 +117,55 @@ def resolve(
         warn_if_parent_changed(parent.name)
     code = digest_code(config)
     return ResolvedRun(config, tokenizer, train_files, eval_files, code, pins.commits, requested, parents)
+
+
+def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
+    """Chooses the thinking switch and rollout lengths that suit the data, and checks that the model, its tokenizer and
+    the settings fit together. Raises RaylmError if they don't."""
+    config = resolved.config
+    from raylm.data.templates.resolve import warn_about_unknown_variables
+    from raylm.data.thinking import resolve_thinking
+    from raylm.data.tokenization.source import build_row_tokenizer
+    from raylm.models.export.save import check_savable
+    from raylm.optim.build import check_optimizer
+    from raylm.training.checks.method import check_compiler
+    from raylm.training.checks.models import check_embedding, check_models, check_tokenizers
+    from raylm.training.export import prepare_export_tokenizer
+
+    check_optimizer(config.optimizer)
+    model = config.model
+    model_config = check_models(resolve_lengths(config))
+    if config.training.compile:
+        check_compiler()
+    has_tools = False
+    if config.rollout:
+        from raylm.rollouts.checks import check_rewards
+
+        environment = check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards)
+        has_tools = bool(environment.tools)
+        resolved = replace(resolved, agent_ignores_columns=environment.ignores_columns)
+    source = resolved.tokenizer
+    tokenizer = source.load()
+    if has_tools:
+        from raylm.rollouts.agents.server import resolve_template_and_parser
+
+        if resolve_template_and_parser(tokenizer, config.data)[1] is None:
+            problem = "has tools, but the chat template omits them or writes calls in an unknown format."
+            raise ConfigError("rollout.environment", problem, "Set a different data.template, such as qwen3.")
+    build_row_tokenizer(resolved.train_files, config.data, source, tokenizer)
+    warn_about_unknown_variables(config.data.template, tokenizer, model.path, config.data.chat_template_kwargs)
+    config = resolve_thinking(config, resolved.train_files, source, tokenizer)
+    if config.rollout:
+        from raylm.rollouts.lengths import choose_rollout_lengths
+
+        splits = [resolved.train_files, resolved.eval_files] if config.objective.is_online else [resolved.eval_files]
+        config = choose_rollout_lengths(config, splits, source, tokenizer, context=find_context(config))
+    check_tokenizers(config, model_config, tokenizer, resolved.train_files)
+    tokenizer, _ = prepare_export_tokenizer(config, tokenizer)
+    check_embedding(config, tokenizer, model_config, model.path)
+    if config.export.enabled:
+        check_savable(model.path, model_config.save_pretrained, tokenizer.save_pretrained)
+    return replace(resolved, config=config)
 
 
 def resolve_lengths(config: TrainConfig) -> TrainConfig:

@@ -11,8 +11,8 @@ from raylm.data.cache import compute_key
 from raylm.errors import ConfigError
 from raylm.runs.metrics import EVENTS_FILE
 from raylm.runs.progress import watch_run
-from raylm.training.data.auto_steps import replace_auto
 from raylm.training.data.datasets import PreparedData, fingerprint_data, prepare_data
+from raylm.training.data.steps import choose_steps
 from raylm.training.resolve import ResolvedRun
 from raylm.training.resume.fingerprint import fingerprint_inputs
 from raylm.training.resume.score_name import digest_scored_rows
@@ -23,16 +23,15 @@ logger = logging.getLogger(__name__)
 
 _MAX_DATASETS = 16
 """Datasets that stay in memory. Trials read any others from the cache."""
-_LENGTH_SETTINGS = {"global_batch_size", "num_epochs", "max_steps"}
 _SPEED_METRICS = ("train/tokens_per_second", "train/mfu", "train/step_s", "train/data_wait_s")
 
-FitTrial = Callable[[Settings, PreparedData], None]
+FitTrial = Callable[[Settings, TrainConfig, PreparedData], None]
 
 
 class SweepData:
     """The prepared datasets of a sweep."""
 
-    def __init__(self, samples: Samples, scratch: Path, fit_trial: FitTrial = lambda settings, data: None) -> None:
+    def __init__(self, samples: Samples, scratch: Path, fit_trial: FitTrial = lambda *sample: None) -> None:
         """Prepares the data of sample trials, and passes each to `fit_trial`.
 
         Raises:
@@ -55,20 +54,20 @@ class SweepData:
         for settings, resolved in samples:
             key = compute_data_key(resolved.config)
             (scratch / key).mkdir(exist_ok=True)
-            data = self._datasets.get(key)
-            if data is None or replace(data, config=resolved.config).needs_counts:
+            config = resolved.config
+            data = self._reuse(config)
+            if data is None:
                 with watch_run(scratch / key):
                     data = prepare_data(resolved, scratch / key, scratch)
-            if resolved.config.training.global_batch_size == "auto":
-                batch_size = data.resolve_auto(resolved.config).training.batch_size
-                self._batch_size = min(batch_size, self._batch_size or batch_size)
-            if varies_batch_size and resolved.config.training.num_epochs == "auto":
-                training = resolved.config.training.model_copy(update={"global_batch_size": "auto"})
-                default = data.resolve_auto(resolved.config.model_copy(update={"training": training}))
-                self._num_epochs = max(self._num_epochs, default.training.epoch_limit or 0)
-            self._check_rows(settings, replace_auto(resolved.config, global_batch_size=self._batch_size), data)
-            fit_trial(settings, replace(data, config=resolved.config))
-            self._fingerprints.append((resolved.config, fingerprint_data(data.dataset, data.table)))
+            if config.training.global_batch_size == "auto":
+                self._batch_size = min(data.steps.batch_size, self._batch_size or data.steps.batch_size)
+            if varies_batch_size and config.training.num_epochs == "auto":
+                training = config.training.model_copy(update={"global_batch_size": "auto"})
+                default = choose_steps(config.model_copy(update={"training": training}), data.table, scale=data.scale)
+                self._num_epochs = max(self._num_epochs, default.num_epochs or 0)
+            self._check_rows(settings, config.replace_auto(global_batch_size=self._batch_size), data)
+            fit_trial(settings, config, data)
+            self._fingerprints.append((config, fingerprint_data(data.dataset, data.table)))
             if len(self._datasets) < _MAX_DATASETS:
                 self._datasets[key] = data
 
@@ -84,14 +83,21 @@ class SweepData:
         """Returns a trial's data, like `prepare_data`. Raises ConfigError if its score wouldn't be comparable."""
         self._check_parents(resolved)
         key = compute_data_key(resolved.config)
-        config = replace_auto(resolved.config, global_batch_size=self._batch_size, num_epochs=self._num_epochs)
-        resolved = replace(resolved, config=config)
-        if key in self._datasets and not (data := replace(self._datasets[key], config=resolved.config)).needs_counts:
+        config = resolved.config.replace_auto(global_batch_size=self._batch_size, num_epochs=self._num_epochs)
+        if data := self._reuse(config):
             shutil.copytree(self._scratch / key, folder, ignore=shutil.ignore_patterns(EVENTS_FILE), dirs_exist_ok=True)
         else:
-            data = prepare_data(resolved, folder, scratch)
-        self._check_rows(settings, resolved.config, data)
+            data = prepare_data(replace(resolved, config=config), folder, scratch)
+        self._check_rows(settings, config, data)
         return data
+
+    def _reuse(self, config: TrainConfig) -> PreparedData | None:
+        """Returns a prepared dataset with this trial's steps, unless the trial has to read rows that it lacks."""
+        data = self._datasets.get(compute_data_key(config))
+        if data is None:
+            return None
+        data = replace(data, steps=choose_steps(config, data.table, scale=data.scale))
+        return None if data.needs_counts else data
 
     def _check_parents(self, resolved: ResolvedRun) -> None:
         for setting, now in resolved.parents.items():
@@ -104,8 +110,9 @@ class SweepData:
         metric = config.checkpoint.metric
         digest = digest_scored_rows(config, data)
         if metric.startswith("train/") and metric not in _SPEED_METRICS:  # it's measured on single batches
-            length = data.resolve_auto(config).training.model_dump(include=_LENGTH_SETTINGS)
-            digest = compute_key(data.table.compute_digest(), config.data.shuffle, config.run.seed, length)
+            steps = choose_steps(config, data.table, scale=data.scale)
+            length = (steps.batch_size, steps.num_epochs, steps.max_steps)
+            digest = compute_key(data.table.compute_digest(), steps.shuffle, steps.seed, length)
         self._scored_rows = self._scored_rows or digest
         if digest != self._scored_rows:
             raise ConfigError(

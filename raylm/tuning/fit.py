@@ -1,12 +1,14 @@
 """Gives a sweep's trials the fewest GPUs that they fit on, so that as many as possible run at a time."""
 
 from dataclasses import replace
+from pathlib import Path
 
 from raylm.config.train import TrainConfig
+from raylm.runs.run_dir import RunDir
 from raylm.training.data.datasets import PreparedData
 from raylm.training.job import Resources
 from raylm.training.planning.hardware import Machines, find_machines
-from raylm.training.planning.shortage import fit_run
+from raylm.training.planning.shortage import plan_layout
 from raylm.tuning.space import Settings
 from raylm.tuning.trial_configs import TrialConfigs, name_trial_in_errors
 
@@ -17,17 +19,19 @@ def find_trial_machines(config: TrainConfig, resources: Resources) -> Machines:
     return replace(machines, free_gpus=machines.total_gpus)
 
 
-def fit_sample(configs: TrialConfigs, machines: Machines, settings: Settings, data: PreparedData) -> None:
-    """Checks that a trial fits in memory, and chooses the worker count for similar trials if it's `auto`.
+def fit_sample(
+    configs: TrialConfigs, machines: Machines, settings: Settings, config: TrainConfig, data: PreparedData
+) -> None:
+    """Checks that a trial fits in memory and on disk, and chooses the worker count for similar trials if it's `auto`.
 
     Raises:
         DoesNotFitError: The weights, gradients and optimizer state alone are too large.
+        RunDirError: The download and the checkpoints don't fit on the workers' disks.
     """
-    config = data.config
     is_auto = configs.has_auto_workers(settings) and machines.gpu is not None
     if is_auto:
         config = config.replace_layout("auto", config.training.strategy, config.training.micro_batch_tokens)
     with name_trial_in_errors(settings):
-        fit = fit_run(config, data.workload, machines, fewest=True)
-    if fit and is_auto:
-        configs.require_workers(settings, fit.memory.workers)
+        layout = plan_layout(config, data, machines, RunDir(Path(config.run.output)), fewest=True)
+    if is_auto and isinstance(layout.num_workers, int):
+        configs.require_workers(settings, layout.num_workers)

@@ -18,7 +18,6 @@ from raylm.runs.progress import watch_export
 from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.urls import hide_secrets
-from raylm.training.data.auto_steps import replace_auto
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.trial_configs import TrialConfigs
@@ -155,7 +154,7 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     if attempts := read_attempts(run_dir):  # on its own, the trial might not choose the sweep's batch size and epochs
         chosen = attempts[-1].settings["training"]
         num_epochs = chosen["num_epochs"] if "training.global_batch_size" in configs.config.space else None
-        config = replace_auto(config, global_batch_size=chosen["global_batch_size"], num_epochs=num_epochs)
+        config = config.replace_auto(global_batch_size=chosen["global_batch_size"], num_epochs=num_epochs)
     write_atomically(path, heading + dump_yaml(config))
     link = RunDir(configs.sweep_dir / BEST_LINK)
     link.path.symlink_to(run_dir.relative_to(configs.sweep_dir))

@@ -20,20 +20,17 @@ from raylm.errors import RaylmError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step, read_meta
 from raylm.runs.control import REQUESTED, STOP_FILE, pause_at_step
-from raylm.runs.metrics import EventsWriter, read_step_metrics
-from raylm.runs.run_dir import RunDir, open_run_dir
+from raylm.runs.metrics import read_step_metrics
+from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import set_up_worker_logging
-from raylm.storage.locks import work_folder
+from raylm.training.attempt import OpenRun, begin_attempt, open_run
 from raylm.training.checks.cluster import check_device
-from raylm.training.data.feeder import feed_workers
-from raylm.training.job import Launcher, Resources, WorkerResult
-from raylm.training.launch import ray_train
+from raylm.training.job import Resources, WorkerResult
 from raylm.training.launch.failures import describe_failure, find_lasting_error, record_failure
-from raylm.training.launch.in_process import train_in_process
 from raylm.training.launch.startup import import_model_code
 from raylm.training.planning.hardware import Machines
 from raylm.training.result import write_end_event
-from raylm.training.resume.start import begin_attempt, check_resume
+from raylm.training.run import launch
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.resources import trains_in_actor
 from raylm.tuning.space import Settings
@@ -146,31 +143,21 @@ class RunningTrial:
         import_model_code(config, owns_process=True)
         resolved = configs.check_trial(config, trial.settings)
         check_device(config, on_gpu=resources.use_gpu)
-        from raylm.training.planning.shortage import fit_run  # imports PyTorch
+        from raylm.training.planning.shortage import plan_layout  # imports PyTorch
 
         with ExitStack() as stack:
-            run = stack.enter_context(open_run_dir(resolved.config, wait_s=_LOCK_TIMEOUT_S))
-            EventsWriter(run.start).write_start(time.time())
-            resume_point = check_resume(resolved, run)
-            self._data = data.load(trial.settings, resolved, run.start, stack.enter_context(work_folder(run.scratch)))
-            fit = fit_run(self._data.config, self._data.workload, machines)
-            job = begin_attempt(resolved, run, resume_point, self._data, resources, fit.config if fit else None)
-            self._job = replace(job, is_trial=True)
-            pause_at_step(run.path, self._step + 1)
-            self._training = _TRAINING_THREAD.submit(self._train, stack.pop_all())
+            run = stack.enter_context(open_run(resolved, wait_s=_LOCK_TIMEOUT_S))
+            self._data = data.load(trial.settings, resolved, run.dir.start, run.scratch)
+            layout = plan_layout(run.config, self._data, machines, run.dir)
+            layout = replace(layout, engine_gpu_share=resources.engine_gpu_share)  # the sweep has divided its GPUs
+            self._job = replace(begin_attempt(run, self._data, layout, resources), is_trial=True)
+            pause_at_step(run.dir.path, self._step + 1)
+            self._training = _TRAINING_THREAD.submit(self._train, run, machines, stack.pop_all())
 
-    def _train(self, run_lock: ExitStack) -> WorkerResult:
-        job = self._job
-        with run_lock, feed_workers(job, self._data) as worker_data:
-            if trains_in_actor(job.config):
-                result = train_in_process(job, worker_data, Launcher("the Ray Tune trial's process"))
-            else:
-                from ray.train.torch import TorchTrainer
-
-                trainer = TorchTrainer(ray_train.train_func, **ray_train.configure_trainer(job, worker_data))
-                with ray_train.supervise(trainer, job):
-                    result = ray_train.collect_result(job, trainer.fit())
-            write_end_event(job.run, result)
+    def _train(self, run: OpenRun, machines: Machines, run_lock: ExitStack) -> WorkerResult:
+        with run_lock:
+            result = launch(run, self._job, self._data, machines, in_process=trains_in_actor(self._job.config))
+            write_end_event(run.dir, result)
         return result
 
     def advance(self) -> None:

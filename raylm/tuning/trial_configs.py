@@ -25,8 +25,7 @@ from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
 from raylm.runs.attempts import read_attempts
 from raylm.runs.trackers.uploader import check_trackers
-from raylm.training.checks.run import check_before_start
-from raylm.training.resolve import ResolvedRun, resolve
+from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.tuning.resources import count_local_cpus
 from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point
 from raylm.tuning.trials import locate_trial, read_trials
@@ -284,7 +283,7 @@ class TrialConfigs:
         with name_trial_in_errors(settings):
             resolved = resolve(config, commits=self._commits)
             if relevant_settings not in self._checked:
-                self._checked[relevant_settings] = check_before_start(resolved)
+                self._checked[relevant_settings] = resolve_with_tokenizer(resolved)
         checked = self._checked[relevant_settings]
         chosen = checked.config.data.model_dump(include={"chat_template_kwargs", "max_seq_len"})
         data = resolved.config.data.model_copy(update=chosen)

@@ -16,7 +16,7 @@ from raylm.runs import changes
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.checks.cluster import list_worker_inputs
 from raylm.training.resolve import check_settings, make_inputs_absolute
-from raylm.training.resume.code_fingerprints import digest_code
+from raylm.training.resume.fingerprint import digest_code
 
 REQUIRED = {"model.path": "m", "data.train": "d"}
 MARKED = {

@@ -25,7 +25,7 @@ from raylm.data.sources.objects import load_with_objects
 from raylm.errors import ConfigError
 from raylm.training.callbacks.load import load_callback
 from raylm.training.resolve import make_paths_absolute
-from raylm.training.resume.code_fingerprints import digest_code
+from raylm.training.resume.fingerprint import digest_code
 from raylm.tuning.resume import check_functions, check_same_sweep
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.user_code.imports import load_function

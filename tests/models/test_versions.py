@@ -15,8 +15,7 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_model, load_model_config
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from raylm.training.checks.run import check_before_start
-from raylm.training.resolve import resolve
+from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.published_models import NEWER_FORMS, Published, compare_with_base
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
@@ -67,7 +66,7 @@ def test_lora_needs_no_setting_and_the_export_matches_the_trainer(
     caplog.set_level(logging.INFO, "raylm")
     settings = ["training.method=lora", f"data.train={write_dataset(PAIRS)}", "export.enabled=true"]
     config = make_config(newer_model, tmp_path / "run", *settings, "export.dtype=fp32")
-    check_before_start(resolve(config))
+    resolve_with_tokenizer(resolve(config))
     run_in_process(config, ROWS)
     assert f"attention implementation: {'segments' if newer_model.name == 'lfm3' else 'sdpa'}" in caplog.text
 

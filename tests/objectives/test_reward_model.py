@@ -25,9 +25,8 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
-from raylm.training.checks.run import check_before_start
 from raylm.training.export import export_checkpoint
-from raylm.training.resolve import resolve
+from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.support.tiny_model import CHATML
 from tests.training.support import ONE_PASS, PairRows, make_config, run_in_process
 
@@ -129,7 +128,7 @@ def test_a_reward_model_has_no_output_layer_to_train(tiny_model_dir: Path, write
     AutoTokenizer.from_pretrained(tiny_model_dir).save_pretrained(tmp_path / "scorer")
     config = make_config(tmp_path / "scorer", tmp_path / "run", f"data.train={write_dataset([('a', 'b')])}")
     with pytest.raises(ModelError, match="is a reward model, which has no output layer"):
-        check_before_start(resolve(config))
+        resolve_with_tokenizer(resolve(config))
 
 
 def test_padding_never_changes_the_score_of_an_exported_model(

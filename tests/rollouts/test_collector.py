@@ -44,7 +44,7 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog, log_actor_to_events
-from raylm.training.data.run_length import plan_order
+from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.job import WorkerJob
 from raylm.training.worker.main import train_worker
 from tests.support.worker_data import GivenData
@@ -250,7 +250,7 @@ def make_collector(config: TrainConfig) -> tuple[RolloutCollector, Any]:
     table, _ = tokenize_files(config.data.train, config.data, source, prompts=PromptOptions(100, NO_REWARDS))
     engine = Engine()
     Path(config.run.output).mkdir(exist_ok=True)
-    steps = StepReader(table, plan_order(config, table))
+    steps = StepReader(table, plan_order(choose_steps(config, table), table))
     return RolloutCollector(config, Path(config.run.output), steps, [engine], table), engine
 
 

@@ -20,8 +20,7 @@ from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
 from raylm.data.tokenization.table import TokenTable
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.storage.safetensors_header import encode_header
-from raylm.training.data.auto_steps import choose_steps
-from raylm.training.data.run_length import plan_order
+from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.data.workload import Workload
 from raylm.training.launch.nodes import plan_resources
 from raylm.training.planning.fit import Fit

@@ -14,6 +14,7 @@ from uuid import uuid4
 import torch
 
 from raylm.config.train import TrainConfig
+from tests.support.auto import fill_auto
 from tests.training.support import Rows, make_plan
 
 TIMEOUT_S = 240
@@ -120,13 +121,12 @@ def train_rank(
     is set. Rank 0 then exports, as the driver would."""
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
-    from raylm.training.data.auto_steps import choose_steps
     from raylm.training.job import WorkerJob
     from raylm.training.launch.export_task import export_trained_model
     from raylm.training.worker.data import WorkerData
     from raylm.training.worker.main import train_worker
 
-    config = choose_steps(config, rows.to_table())
+    config = fill_auto(config, rows.to_table())
     plan = make_plan(config, rows)
     run = RunDir(Path(config.run.output))
     run.path.mkdir(parents=True, exist_ok=True)

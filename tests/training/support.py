@@ -26,12 +26,12 @@ from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.run_dir import MARKER, RunDir, dump_stored_settings
-from raylm.training.data.auto_steps import choose_steps
-from raylm.training.data.run_length import plan_order
+from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.job import Report, WorkerJob
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.resume.fingerprint import fingerprint_inputs
 from raylm.training.worker.main import train_worker
+from tests.support.auto import fill_auto
 from tests.support.settings import PLAIN_FULL
 from tests.support.worker_data import GivenData, build_table
 
@@ -155,8 +155,8 @@ def run_in_process(
     from raylm.runs.metrics import read_metrics
 
     table = rows.to_table()
-    config = choose_steps(config, table)
-    plan = plan_order(config, table)
+    config = fill_auto(config, table)
+    plan = plan_order(choose_steps(config, table), table)
     run = RunDir(Path(config.run.output))
     run.path.mkdir(parents=True, exist_ok=True)
     (run.path / MARKER).touch()

@@ -9,9 +9,8 @@ from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.models.files.folder import read_json
 from raylm.models.files.weight_files import resolve_weights_folder
-from raylm.training.checks.run import check_before_start
 from raylm.training.planning.footprint import build_meta_module
-from raylm.training.resolve import resolve
+from raylm.training.resolve import resolve, resolve_with_tokenizer
 from raylm.training.worker.model_files import fetch_models
 from raylm.weights.merge import run_merge
 from tests.support.conversations import PAIRS, WriteDataset
@@ -35,7 +34,7 @@ def test_checks_convert_nothing_and_exports_have_the_converted_form(
     run = tmp_path / "run"
     settings = ("training.method=lora", "training.max_steps=1", "export.enabled=true", "export.dtype=bf16")
     config = make_config(base, run, *settings, f"data.train={write_dataset(PAIRS)}")
-    check_before_start(resolve(config))
+    resolve_with_tokenizer(resolve(config))
     module, _ = build_meta_module(config, "bf16")
     assert {weight.itemsize for weight in module.parameters() if weight.ndim == 3} == {2}
     assert not (tmp_path / "cache/raylm/models").exists()

@@ -15,8 +15,7 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.runs.run_dir import RunDir
-from raylm.training.checks.run import check_before_start
-from raylm.training.resolve import make_paths_absolute, resolve
+from raylm.training.resolve import make_paths_absolute, resolve, resolve_with_tokenizer
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -92,7 +91,7 @@ def test_qlora_continues_from_the_adapter_of_a_run(tiny_model_dir: Path, tmp_pat
 
 def test_settings_come_from_the_adapter(tiny_model_dir: Path, adapter: Path, tmp_path: Path) -> None:
     config = make_paths_absolute(_config(tiny_model_dir, tmp_path, f"lora.adapter={adapter}", "lora.rank=4"))
-    check_before_start(resolve(config))
+    resolve_with_tokenizer(resolve(config))
     lora = config.lora
     assert (lora.rank, lora.alpha, lora.dropout, lora.target_modules) == (4, 12, 0.1, ("q_proj", "up_proj"))
     (tmp_path / "config.yaml").write_text(dump_yaml(config))
@@ -140,7 +139,7 @@ def test_an_adapter_of_another_model_is_refused_before_weights_load(adapter: Pat
     save_file({}, other / "model.safetensors")
     config = make_paths_absolute(_config(other, tmp_path, f"lora.adapter={adapter}"))
     with pytest.raises(ModelError, match=r"adapter: does not fit "):
-        check_before_start(resolve(config))
+        resolve_with_tokenizer(resolve(config))
 
 
 @pytest.fixture(scope="module")
@@ -156,7 +155,7 @@ def gpt2(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_linear_modules_of_gpt2_can_be_named(gpt2: Path, tmp_path: Path) -> None:
     options = ("lora.target_modules=[c_attn]", "lora.rank_pattern={attn.c_attn: 8}")
-    check_before_start(resolve(_config(gpt2, tmp_path, *options)))
+    resolve_with_tokenizer(resolve(_config(gpt2, tmp_path, *options)))
 
 
 def test_an_adapter_of_gpt2_can_be_continued(gpt2: Path, tmp_path: Path) -> None:
@@ -164,4 +163,4 @@ def test_an_adapter_of_gpt2_can_be_continued(gpt2: Path, tmp_path: Path) -> None
     own = _save(
         tmp_path / "own", gpt2, target_modules=["c_attn", "mlp.c_proj"], fan_in_fan_out=True, rank_pattern={"q_proj": 8}
     )
-    check_before_start(resolve(_config(gpt2, tmp_path, f"lora.adapter={own}")))
+    resolve_with_tokenizer(resolve(_config(gpt2, tmp_path, f"lora.adapter={own}")))

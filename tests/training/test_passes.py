@@ -17,7 +17,7 @@ from raylm.runs.row_log import TRAINED
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.data.datasets import PreparedData, prepare_data
-from raylm.training.data.run_length import plan_order
+from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.job import WorkerJob
 from raylm.training.passes import warn_about_idle_workers, warn_about_split_turns
 from raylm.training.resolve import resolve
@@ -297,7 +297,7 @@ def test_following_the_advice_for_idle_workers_ends_the_warning(
     def warn(*more: str) -> str:
         caplog.clear()
         config = make_config(tiny_model_dir, Path("run"), *settings, *more)
-        warn_about_idle_workers(config, table, plan_order(config, table))
+        warn_about_idle_workers(config, table, plan_order(choose_steps(config, table), table))
         return caplog.text
 
     warning = warn()

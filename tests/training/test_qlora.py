@@ -22,8 +22,7 @@ from raylm.models.structure import get_decoder_blocks
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.build import make_module
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from raylm.training.checks.run import check_before_start
-from raylm.training.resolve import resolve
+from raylm.training.resolve import resolve, resolve_with_tokenizer
 from raylm.weights.merge import run_merge
 from tests.models.bnb_reference import dequantize_model
 from tests.support.conversations import PAIRS
@@ -129,7 +128,7 @@ def test_a_bnb_4bit_base_is_trained_as_published_and_exported(
     load_tokenizer(str(tiny_model_dir)).save_pretrained(base)
     settings = [f"data.train={write_dataset(PAIRS)}", "export.enabled=true", "lora.rank=4", ONE_PASS]
     config = make_config(base, tmp_path / "run", "training.method=qlora", *settings)
-    check_before_start(resolve(config))
+    resolve_with_tokenizer(resolve(config))
     run_in_process(config, ROWS)
     run_merge(tmp_path / "run/adapter", tmp_path / "merged", None)
 
@@ -162,4 +161,4 @@ def test_bases_that_are_quantized_in_another_way_are_refused(
         json.dumps({**config, "quantization_config": {"quant_method": "gptq", "bits": 4}})
     )
     with pytest.raises(ModelError, match=r"is quantized \(gptq\).* Use the original model"):
-        check_before_start(resolve(make_config(base, tmp_path / "run", f"data.train={write_dataset(PAIRS)}")))
+        resolve_with_tokenizer(resolve(make_config(base, tmp_path / "run", f"data.train={write_dataset(PAIRS)}")))

@@ -108,7 +108,7 @@ def test_a_search_over_the_batch_size_does_not_change_the_epochs(
     samples = load_sweep(sweep | {"space": {key: {"choice": [2, 16]}}}).check()
     data = SweepData(samples, tmp_path)
     trials = [data.load(*sample, tmp_path / "trial", tmp_path) for sample in samples]
-    assert [trial.resolve_auto(trial.config).training.num_epochs for trial in trials] == [epochs, epochs]
+    assert [trial.steps.num_epochs for trial in trials] == [epochs, epochs]
 
 
 def test_a_shuffled_trial_does_not_reuse_the_windows_of_an_unshuffled_one(

@@ -9,6 +9,7 @@ import pytest
 from raylm.cluster.hardware import Gpu
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
+from raylm.training.data.steps import choose_steps
 from raylm.tuning.fit import fit_sample
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.support.machines import MODELS, describe_machines, describe_run, describe_workload
@@ -18,7 +19,7 @@ from tests.support.machines import MODELS, describe_machines, describe_run, desc
 def test_each_method_gets_the_fewest_gpus_that_fit(
     tmp_path: Path, resources: dict[str, Any], expected: list[int]
 ) -> None:
-    base = describe_run(MODELS["Llama 8B"] | {"num_hidden_layers": 4, "vocab_size": 4096}, tmp_path)
+    base = describe_run(MODELS["Llama 8B"] | {"num_hidden_layers": 4, "vocab_size": 4096}, tmp_path, "on_shortage=warn")
     sweep = {
         "base": base.model_dump(mode="json", exclude_unset=True),
         "space": {"training.method": {"choice": ["lora", "full"]}},
@@ -27,6 +28,7 @@ def test_each_method_gets_the_fewest_gpus_that_fit(
     }
     configs = TrialConfigs(load_config(SweepConfig, sweep), tmp_path / "sweep")
     for settings in configs.build_grid():
-        data = SimpleNamespace(config=configs.build(0, settings), workload=describe_workload(base))
-        fit_sample(configs, describe_machines(Gpu("card", 12 * 2**30), 8), settings, data)
+        workload = describe_workload(base)
+        data = SimpleNamespace(workload=workload, order=workload.order, steps=choose_steps(base, workload.table))
+        fit_sample(configs, describe_machines(Gpu("card", 12 * 2**30), 8), settings, configs.build(0, settings), data)
     assert [configs.build(0, settings).cluster.num_workers for settings in configs.build_grid()] == expected

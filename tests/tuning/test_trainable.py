@@ -1,5 +1,6 @@
 """A trial's training run and its reports, in this process."""
 
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -7,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raylm.errors import TrainingError
+from raylm.errors import HostMemoryError, RunDirError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.control import NO_IMPROVEMENT, TIME_LIMIT
 from raylm.training.job import Resources
@@ -94,3 +95,24 @@ def test_a_trial_without_a_finite_metric_fails(
 ) -> None:
     with pytest.raises(TrainingError, match=message):
         start(Trial(0, {RATE: rate}), overrides).advance()
+
+
+def test_a_trial_is_refused_if_its_checkpoints_do_not_fit_on_the_disk(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usage = shutil.disk_usage(tmp_path)._replace(free=1000)
+    monkeypatch.setattr("shutil.disk_usage", lambda path: usage)
+    with pytest.raises(RunDirError) as caught:
+        start(Trial(0, {}), {})
+    assert caught.value.where.startswith(str(tmp_path / "sweep/trials/0000/checkpoints"))
+    assert not read_attempts(tmp_path / "sweep/trials/0000")
+
+
+def test_a_trial_that_runs_out_of_memory_gets_the_planners_advice(start: Start, tmp_path: Path) -> None:
+    file = tmp_path / "hungry.py"
+    file.write_text("import raylm\nclass Hungry(raylm.Callback):\n    def start(self, run): bytearray(2**60)\n")
+    settings = {"training.micro_batch_tokens": 4096, "training.global_batch_size": 256}
+    running = start(Trial(0, {}), {"training.callbacks": [f"{file}:Hungry"], **settings})
+    with pytest.raises(HostMemoryError) as caught:
+        running.advance()
+    assert "training.micro_batch_tokens=1024" in caught.value.remedy

@@ -22,7 +22,7 @@ from raylm.storage.filesystem import ARROW_SCHEMES, get_scheme
 from raylm.storage.remote_path import RemotePath
 from raylm.training.job import Resources
 from raylm.training.launch.nodes import list_rollout_demands, make_unshared_error
-from raylm.training.resume.code_fingerprints import list_code_files
+from raylm.training.resume.fingerprint import list_code_files
 
 
 def check_cluster(config: TrainConfig, run: RunDir, resources: Resources) -> None:

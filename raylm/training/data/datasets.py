@@ -44,8 +44,7 @@ from raylm.runs.run_dir import (
 )
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import format_path
-from raylm.training.data.auto_steps import choose_steps
-from raylm.training.data.run_length import build_order, estimate_order, plan_order
+from raylm.training.data.steps import Steps, build_order, choose_steps, estimate_order, plan_order
 from raylm.training.data.workload import Workload
 from raylm.training.resolve import ResolvedRun
 from raylm.utils.formatting import format_count, format_labeled
@@ -61,7 +60,7 @@ _MAX_STORED_ROWS = 1000
 class PreparedData:
     """The data that a run reads before its first step."""
 
-    config: TrainConfig
+    steps: Steps
     dataset: WindowedDataset
     """The training rows. In online RL, they are prompts."""
     table: TokenTable
@@ -89,10 +88,6 @@ class PreparedData:
         """About how many times more examples an epoch has than the first window."""
         return self.dataset.estimate_scale(self.table)
 
-    def resolve_auto(self, config: TrainConfig) -> TrainConfig:
-        """Returns the configuration with the batch size, epochs and pass size that `auto` chooses for this data."""
-        return choose_steps(config, self.table, scale=self.scale)
-
     @property
     def needs_counts(self) -> bool:
         """Whether the number of steps is unknown until the other windows have been read."""
@@ -101,10 +96,9 @@ class PreparedData:
     @cached_property
     def order(self) -> BatchOrder:
         """Which examples each step trains on."""
-        config = self.resolve_auto(self.config)
         if self.counts:
-            return replace(build_order(config, self._count_epoch), num_windows=len(self.counts))
-        order = plan_order(config, self.table) if self.is_fully_read else self._estimate_order()
+            return replace(build_order(self.steps, self._count_epoch), num_windows=len(self.counts))
+        order = plan_order(self.steps, self.table) if self.is_fully_read else self._estimate_order()
         assert order is not None, "the windows have not been counted"
         return order
 
@@ -139,8 +133,7 @@ class PreparedData:
         write_atomically(run.path / SUMMARY_FILE, json.dumps(summary, indent=1))
 
     def _estimate_order(self) -> BatchOrder | None:
-        config = self.resolve_auto(self.config)
-        return estimate_order(config, self.table, scale=self.scale, num_windows=len(self.dataset.windows))
+        return estimate_order(self.steps, self.table, scale=self.scale, num_windows=len(self.dataset.windows))
 
     def _count_epoch(self, epoch: int) -> int:
         dataset = self.dataset
@@ -193,10 +186,12 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, run: Run
         later_windows = (table for table, _ in reader.read_all(first=1))
         sample = reader.read_sample() if len(dataset.windows) > 1 else window
         held_out, eval_table = select_held_out(window, data_config.eval_ratio, later_windows, sample=sample)
-    data = PreparedData(config, dataset, *select_training_rows(config, window, report, held_out), held_out)
+    table, report = select_training_rows(config, window, report, held_out)
+    steps = choose_steps(config, table, scale=dataset.estimate_scale(table))
+    data = PreparedData(steps, dataset, table, report, held_out)
     if data.needs_counts:
         counted = _load_counts(data, run, folder) if run and config.training.resume else None
-        data = counted or _count_windows(data, reader, folder)
+        data = counted or _count_windows(config, data, reader, folder)
     data.report.check(
         "data.train",
         on_bad_row=data_config.on_bad_row,
@@ -217,9 +212,9 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, run: Run
     num_rows = format_count(len(np.unique(eval_table.rows)), "row")
     logger.info("%s", format_labeled([("validation", f"{num_rows}, held out from the data")]))
     if config.objective.spec.row_kind in (SUPERVISED, PAIRS, PROMPTS):
-        _write_held_out(data, held_out, eval_table, folder / HELD_OUT_FILE)
+        _write_held_out(config, data, held_out, eval_table, folder / HELD_OUT_FILE)
     one_set = replace(eval_table.weights, sources=np.zeros_like(eval_table.weights.sources))
-    return _add_evaluation(data, replace(eval_table, weights=one_set))
+    return _add_evaluation(config, data, replace(eval_table, weights=one_set))
 
 
 def open_reader(
@@ -279,20 +274,22 @@ def _show_progress(folder: Path, text: str) -> None:
     EventsWriter(folder).write(Phase.TOKENIZING, label=f"{Phase.TOKENIZING} {text}")
 
 
-def _write_held_out(data: PreparedData, held_out: HeldOutRows, table: TokenTable, file: Path) -> None:
+def _write_held_out(
+    config: TrainConfig, data: PreparedData, held_out: HeldOutRows, table: TokenTable, file: Path
+) -> None:
     """Saves the evaluated rows as text, so that any model can be scored on them. If there are many, it keeps those
     with the lowest hashes."""
     keys, first_sequences = np.unique(make_row_keys(table.stored["file"], table.stored["index"]), return_index=True)
     order = np.argsort(held_out.get_hashes(table)[first_sequences], kind="stable")
     source = data.dataset.piece_source
     rows = source.read_rows(data.dataset.pieces, keys[order[:_MAX_STORED_ROWS]])
-    if data.config.objective.is_online:
+    if config.objective.is_online:
         write_atomically(file, format_prompt_rows(rows, source.files))
     else:
         write_atomically(file, format_standalone_rows(rows, source.files, source.config.role_map))
 
 
-def _count_windows(data: PreparedData, reader: WindowReader, folder: Path) -> PreparedData:
+def _count_windows(config: TrainConfig, data: PreparedData, reader: WindowReader, folder: Path) -> PreparedData:
     """Reads, checks and counts all windows after the first, and stores the result for `_load_counts`."""
     logger.info("data.train: reading all %s to count the steps", format_count(len(data.dataset.windows), "window"))
     report = data.report
@@ -300,8 +297,8 @@ def _count_windows(data: PreparedData, reader: WindowReader, folder: Path) -> Pr
     digests = [data.table.compute_digest()]
     for window, window_report in reader.read_all(first=1):
         window_report.write_rejected(folder / REJECTED_FILE, append=True)
-        window_report.check_malformed(data.config.data.on_bad_row)
-        table, window_report = select_training_rows(data.config, window, window_report, data.held_out)
+        window_report.check_malformed(config.data.on_bad_row)
+        table, window_report = select_training_rows(config, window, window_report, data.held_out)
         counts.append(table.count_examples())
         digests.append(table.compute_digest())
         report = report.add(window_report)
@@ -328,7 +325,7 @@ def _load_counts(data: PreparedData, run: RunDir, folder: Path) -> PreparedData 
 
 
 def _compute_counts_key(data: PreparedData) -> str:
-    settings = data.config.data.model_dump(mode="json", exclude={"train", "eval", "cache", "template"})
+    settings = data.dataset.settings.config.model_dump(mode="json", exclude={"train", "eval", "cache", "template"})
     return compute_key(fingerprint_data(data.dataset, data.table), settings)
 
 
@@ -386,7 +383,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
                 "data.eval", f"no row has a usable prompt: {report.describe()}", "Remove the rollout section."
             )
         data = replace(data, prompts=prompts)
-    return _add_evaluation(data, table)
+    return _add_evaluation(config, data, table)
 
 
 def _warn_about_overlap(eval_digests: np.ndarray, train_digests: np.ndarray, unit: str) -> None:
@@ -395,10 +392,10 @@ def _warn_about_overlap(eval_digests: np.ndarray, train_digests: np.ndarray, uni
         logger.warning("%s of data.eval are also in data.train, so eval/loss is too low", overlap)
 
 
-def _add_evaluation(data: PreparedData, table: TokenTable) -> PreparedData:
-    if data.config.objective.is_online:
+def _add_evaluation(config: TrainConfig, data: PreparedData, table: TokenTable) -> PreparedData:
+    if config.objective.is_online:
         return replace(data, prompts=table)
-    check_validation_sets(data.config, table)
+    check_validation_sets(config, table)
     return replace(data, evaluation=table)
 
 

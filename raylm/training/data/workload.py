@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from raylm.config.train import TrainConfig
+from raylm.config.trainer import MIN_AUTO_PASS_TOKENS
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable
 
@@ -77,3 +78,11 @@ class Workload:
         if config.rollout and config.objective.is_online:
             num_sequences = config.rollout.num_generations
         return num_examples * num_sequences * self.find_longest(config)
+
+
+def choose_pass_tokens(config: TrainConfig, table: TokenTable) -> int:
+    """Returns `micro_batch_tokens`, or else the smallest automatic size. On GPUs, the planner may raise that."""
+    if config.training.micro_batch_tokens != "auto":
+        return config.training.micro_batch_tokens
+    longest = config.max_seq_len if config.objective.is_online else int(table.lengths.max(initial=0))
+    return max(MIN_AUTO_PASS_TOKENS, longest)

@@ -28,12 +28,12 @@ def fits_in_process(config: TrainConfig) -> bool:
     return not (find_local_gpus() if cluster.use_gpu == "auto" else cluster.use_gpu)
 
 
-def train_in_process(job: WorkerJob, data: WorkerData, launcher: Launcher = THIS_PROCESS) -> WorkerResult:
+def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     """Trains as the only worker. If that fails, marks the run as failed and raises the error."""
     import torch
 
     from raylm.training.worker.main import train_worker
-    from raylm.utils.device import check_gpu
+    from raylm.utils.device import check_gpu, release_freed_memory
 
     if job.resources.use_gpu:
         check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
@@ -48,14 +48,16 @@ def train_in_process(job: WorkerJob, data: WorkerData, launcher: Launcher = THIS
         log_to_events(job.run.path, rank=0, is_driver=True),
     ):
         store_history = partial(upload_history, job.run)
-        return train_worker(
+        result = train_worker(
             job,
             data,
             device,
             rank=0,
             world_size=1,
-            launcher=launcher,
+            launcher=Launcher("the Ray Tune trial's process") if job.is_trial else THIS_PROCESS,
             is_node_preempted=lambda: is_on_cluster() and is_node_draining(),
             host_share=host_share,
             store_history=store_history,
         )
+    release_freed_memory()  # or the export's memory would come on top of it
+    return result

@@ -34,13 +34,14 @@ def advise_settings(config: TrainConfig, workload: Workload, machines: Machines)
     return tight[0] if tight else {}
 
 
-def advise_after_failure(config: TrainConfig, workload: Workload, failed: Fit, *, on_host: bool) -> Settings:
-    """Returns overrides that need less memory than a choice that has run out of it, whatever its plan said."""
-    machines = failed.machines
+def advise_after_failure(
+    config: TrainConfig, workload: Workload, machines: Machines, tried: TrainConfig, *, on_host: bool
+) -> Settings:
+    """Returns overrides that need less memory than `tried`, which has run out of it, whatever its plan said."""
     fewest_tokens = max(MIN_AUTO_PASS_TOKENS, workload.find_longest(config))
-    if workload.count_pass_tokens(failed.config) > fewest_tokens and on_host != machines.use_gpu:
+    if workload.count_pass_tokens(tried) > fewest_tokens and on_host != machines.use_gpu:
         return {"training.micro_batch_tokens": str(fewest_tokens)}
-    failed = choose_fit(failed.config, workload, machines, traces_cpu=True)
+    failed = choose_fit(tried, workload, machines, traces_cpu=True)
     if machines.gpu and not on_host:
         num_bytes = min(failed.limit_bytes, round((1 - MARGIN) * failed.peak_bytes))
         machines = replace(machines, gpu=replace(machines.gpu, memory_bytes=num_bytes))

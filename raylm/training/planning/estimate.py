@@ -13,9 +13,8 @@ from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.structure import unwrap_model
 from raylm.training.checks.cluster import check_device
-from raylm.training.data.auto_steps import choose_steps, describe_choice
 from raylm.training.data.datasets import check_validation_sets, make_prompt_options
-from raylm.training.data.run_length import plan_order, warn_about_run_length
+from raylm.training.data.steps import choose_steps, describe_choice, plan_order, warn_about_run_length
 from raylm.training.data.workload import Workload
 from raylm.training.passes import (
     PassEstimate,
@@ -61,15 +60,15 @@ def plan_training(
     data = estimate_dataset(config.data.train, config.data, source, where="data.train", prompts=prompts)
     data.report.check_kind("data.train", config.objective)
     requested = config
-    config = choose_steps(requested, data.table, scale=data.scale)
     if config.data.eval:
         evaluated = estimate_dataset(config.data.eval, config.data, source, where="data.eval", prompts=prompts)
         if evaluated.exact:
             check_validation_sets(config, evaluated.table)
-    order = plan_order(config, data.table, scale=data.scale)
+    chosen_steps = choose_steps(config, data.table, scale=data.scale)
+    order = plan_order(chosen_steps, data.table, scale=data.scale)
     workload = Workload(data.tokenized, order, is_complete=data.exact)
     fit = choose_fit(requested, workload, machines)
-    config = resolve_checkpointing(config.copy_layout(fit.config), device)
+    config = resolve_checkpointing(chosen_steps.apply(fit.config), device)
     workers = config.cluster.max_workers
     limit = machines.compute_limit(workers)
     precision = fit.footprint.precision

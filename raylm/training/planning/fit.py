@@ -22,8 +22,8 @@ from raylm.models.load import load_model_config, select_attention
 from raylm.objectives.load import choose_training_precision
 from raylm.objectives.roles import find_setting_obstacle
 from raylm.optim.checks import check_optimizer_use
-from raylm.training.data.auto_steps import choose_pass_tokens
-from raylm.training.data.workload import Workload
+from raylm.training.data.workload import Workload, choose_pass_tokens
+from raylm.training.job import Layout
 from raylm.training.passes import MAX_QUIET_IDLING, estimate_passes, make_pass_options
 from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
 from raylm.training.planning.footprint import Footprint, load_footprint
@@ -59,6 +59,13 @@ class Fit:
     memory: Memory
     required_bytes: int
     engine: EngineMemory
+
+    @property
+    def layout(self) -> Layout:
+        """The choice itself."""
+        training = self.config.training
+        engine_gpu_share = self.machines.engine_gpu_share if self.engine.is_shared else 1.0
+        return Layout(self.config.cluster.num_workers, training.strategy, training.pass_tokens, engine_gpu_share)
 
     @property
     def limit_bytes(self) -> int:
@@ -164,7 +171,7 @@ class _Search:
 
     def __init__(self, config: TrainConfig, workload: Workload, machines: Machines) -> None:
         self._has_auto_passes = config.training.micro_batch_tokens == "auto"
-        self._config = choose_pass_tokens(config, workload.table)
+        self._config = config.replace_auto(micro_batch_tokens=choose_pass_tokens(config, workload.table))
         self._workload = workload
         self._machines = machines
         self._model_config = load_model_config(config.model)

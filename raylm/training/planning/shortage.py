@@ -13,7 +13,8 @@ from raylm.runs.changes import MAY_CHANGE, matches
 from raylm.runs.run_dir import RunDir
 from raylm.training.checks.disk import find_disk_shortage
 from raylm.training.data.datasets import PreparedData
-from raylm.training.data.workload import Workload
+from raylm.training.data.workload import Workload, choose_pass_tokens
+from raylm.training.job import Layout, WorkerJob
 from raylm.training.launch.failures import record_failure
 from raylm.training.planning.advice import Settings, advise_after_failure, advise_settings, list_overrides
 from raylm.training.planning.fit import Fit, choose_fit
@@ -24,6 +25,29 @@ from raylm.utils.formatting import format_count, format_gib, format_labeled
 logger = logging.getLogger(__name__)
 
 _TRY_ANYWAY = "To try anyway, set cluster.on_shortage=warn."
+
+
+def plan_layout(
+    config: TrainConfig,
+    data: PreparedData,
+    machines: Machines,
+    run: RunDir,
+    *,
+    fewest: bool = False,
+    resumes: bool = False,
+) -> Layout:
+    """Chooses a run's layout, and checks that its memory and disks suffice. See `fit_run` for the options.
+
+    Raises:
+        DoesNotFitError: The weights, gradients and optimizer state alone are too large.
+        RunDirError: The download, the checkpoints and the export don't fit on the workers' disks.
+    """
+    fit = fit_run(config, data.workload, machines, fewest=fewest, resumes=resumes)
+    if fit is None:
+        num_tokens = choose_pass_tokens(config, data.table)
+        return Layout(config.cluster.num_workers, config.training.strategy, num_tokens, machines.engine_gpu_share)
+    _check_disks(fit, data, run)
+    return fit.layout
 
 
 def fit_run(
@@ -70,18 +94,6 @@ def fit_run(
     return fit
 
 
-def check_disks(fit: Fit, run: RunDir, num_steps: int) -> None:
-    """Raises RunDirError if the download, the checkpoints and the export don't fit on the workers' disks."""
-    checkpoint_bytes, export_bytes = estimate_file_bytes(fit.config, fit.footprint.module)
-    if run.uri:  # the export downloads the checkpoint's weights
-        export_bytes += FP32 * fit.footprint.num_trainable
-    shortage = find_disk_shortage(
-        fit.config, run, checkpoint_bytes=checkpoint_bytes, export_bytes=export_bytes, num_steps=num_steps
-    )
-    if shortage:
-        refuse_or_warn(shortage, fit.config)
-
-
 def refuse_or_warn(shortage: RaylmError, config: TrainConfig) -> None:
     """Raises an error about too little memory or disk space, or only logs it with `cluster.on_shortage=warn`."""
     if config.cluster.on_shortage == "error":
@@ -102,22 +114,37 @@ def describe_memory(fit: Fit) -> str:
 
 
 @contextmanager
-def advise_when_out_of_memory(data: PreparedData, fit: Fit | None, run: RunDir) -> Iterator[None]:
-    """Adds settings that need less memory to an OutOfMemoryError in the block."""
+def advise_when_out_of_memory(
+    config: TrainConfig, job: WorkerJob, workload: Workload, machines: Machines
+) -> Iterator[None]:
+    """Adds settings that need less memory to an OutOfMemoryError in the block. They're changes to `config`."""
     try:
         yield
     except OutOfMemoryError as error:
         on_host = isinstance(error, HostMemoryError)
         settings: Settings = {}
         with suppress(Exception):  # as in `fit_run`
-            settings = advise_after_failure(data.config, data.workload, fit, on_host=on_host) if fit else {}
+            if machines.has_known_size:
+                settings = advise_after_failure(config, workload, machines, job.config, on_host=on_host)
         overrides = " ".join(list_overrides(settings))
         if _needs_new_run(settings):
             error.replace_remedy(f"To need less, start a new run with {overrides}.")
         elif settings:
             error.replace_remedy(f"To need less, continue with {overrides} training.resume=auto.")
-        with record_failure(run):
+        with record_failure(job.run):
             raise
+
+
+def _check_disks(fit: Fit, data: PreparedData, run: RunDir) -> None:
+    config = data.steps.apply(fit.config)
+    checkpoint_bytes, export_bytes = estimate_file_bytes(config, fit.footprint.module)
+    if run.uri:  # the export downloads the checkpoint's weights
+        export_bytes += FP32 * fit.footprint.num_trainable
+    shortage = find_disk_shortage(
+        config, run, checkpoint_bytes=checkpoint_bytes, export_bytes=export_bytes, num_steps=data.order.num_steps
+    )
+    if shortage:
+        refuse_or_warn(shortage, config)
 
 
 def _make_refusal(config: TrainConfig, workload: Workload, fit: Fit, *, resumes: bool) -> DoesNotFitError:

@@ -1,1 +1,1 @@
-"""Starts or resumes a run, and makes sure that a resumed run is still the same run."""
+"""Finds where a run resumes, and makes sure that a resumed run is still the same run."""

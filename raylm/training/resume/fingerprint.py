@@ -1,7 +1,7 @@
 """The fingerprint of a run: a digest of each input, keyed by the setting that names it.
 
 Each attempt stores it, so that inputs may move but not change (`Attempt.compare`). The user's code and reward models
-may change, and have their own digests (code_fingerprints.py). A list of the data's pieces lets a failed resume say
+may change, and have their own digests (`digest_code`). A list of the data's pieces lets a failed resume say
 which rows changed.
 """
 
@@ -10,6 +10,8 @@ from contextlib import suppress
 from itertools import zip_longest
 from pathlib import Path
 
+from raylm.config.base import Mark
+from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import LoraConfig
 from raylm.data.cache import compute_key
@@ -20,7 +22,9 @@ from raylm.models.files.folder import read_json, resolve_model_folder
 from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.runs.fingerprint import (
+    Code,
     Model,
+    digest_rewards,
     fingerprint_adapter,
     fingerprint_content,
     fingerprint_engine_files,
@@ -29,6 +33,7 @@ from raylm.runs.fingerprint import (
 from raylm.runs.run_dir import PIECES_FILE, RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath
+from raylm.user_code.code_files import find_code_files
 
 
 def fingerprint_inputs(config: TrainConfig) -> dict[str, str]:
@@ -62,6 +67,20 @@ def fingerprint_export_inputs(config: TrainConfig, *, with_weights: bool) -> dic
         settings = adopt_adapter_settings(LoraConfig(adapter=adapter))
         fingerprint["lora.adapter (config)"] = compute_key(settings.model_dump(exclude={"adapter"}))
     return fingerprint
+
+
+def digest_code(config: TrainConfig) -> dict[str, str]:
+    """Returns a digest for each setting that names code or a reward model. Moving the files doesn't change it."""
+    digests = {setting: fingerprint_content(Code(names)) for setting, names in read_marked(config, Mark.CODE).items()}
+    if config.rollout and config.rollout.rewards:
+        digests["rollout.rewards"] = digest_rewards(config.rollout.rewards)
+    return digests
+
+
+def list_code_files(config: TrainConfig) -> list[Path]:
+    """Returns the code files that the settings name by path. Ray ships modules with the job's folder."""
+    names = [name for names in read_marked(config, Mark.CODE).values() for name in names]
+    return [file for name in names if Path(name).is_absolute() for file in find_code_files(name)]
 
 
 def write_piece_list(run: RunDir, dataset: WindowedDataset) -> None:

@@ -11,7 +11,6 @@ from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.models.files.folder import resolve_commit
 from raylm.runs.attempts import Attempt
 from raylm.storage.hub_files import get_commit
-from raylm.training.data.auto_steps import replace_auto
 
 
 def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
@@ -28,8 +27,8 @@ def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
     rollout = config.rollout
     if rollout and rollout.max_tokens == "auto" and stored.get("rollout"):
         rollout = rollout.model_copy(update={"max_tokens": stored["rollout"]["max_tokens"]})
-    return replace_auto(
-        config.model_copy(update={"data": data, "optimizer": optimizer, "rollout": rollout}),
+    config = config.model_copy(update={"data": data, "optimizer": optimizer, "rollout": rollout})
+    return config.replace_auto(
         global_batch_size=stored["training"]["global_batch_size"],
         num_epochs=stored["training"]["num_epochs"],
     )

@@ -15,8 +15,7 @@ from raylm.errors import ModelError
 from raylm.models.export.save import export_model
 from raylm.models.load import load_model
 from raylm.models.tokenizer import load_tokenizer
-from raylm.training.checks.run import check_before_start
-from raylm.training.resolve import resolve
+from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.support.tiny_model import build_tiny_model
 
 DEFAULT = {"do_sample": True, "temperature": 0.3, "top_p": 0.9}
@@ -95,7 +94,7 @@ def test_files_that_would_stop_the_export_are_refused_before_the_start(
     config = TrainConfig.model_validate(
         {"model": {"path": str(base)}, "data": {"train": [{"path": str(tmp_path / "rows.jsonl")}], "max_seq_len": 64}}
     )
-    check_before_start(resolve(config))
+    resolve_with_tokenizer(resolve(config))
     if content is None:
         template = (base / "chat_template.jinja").read_text()
         (base / "chat_template.jinja").unlink()
@@ -104,4 +103,4 @@ def test_files_that_would_stop_the_export_are_refused_before_the_start(
     else:
         (base / file).write_text(content)
     with pytest.raises(ModelError, match=message):
-        check_before_start(resolve(config))
+        resolve_with_tokenizer(resolve(config))

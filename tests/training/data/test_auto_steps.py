@@ -10,10 +10,10 @@ from raylm.config.objective import OBJECTIVES, ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import dump_stored_settings
-from raylm.training.data.auto_steps import choose_steps, describe_choice
-from raylm.training.data.run_length import plan_order
+from raylm.training.data.steps import choose_steps, describe_choice, plan_order
 from raylm.training.resume.pins import pin_defaults
 from tests.data.support import make_length_table
+from tests.support.auto import fill_auto
 
 BANKING = make_length_table([50] * 632)
 Choice = tuple[int | str, float | str | None, int | str]
@@ -44,7 +44,7 @@ def get_choice(config: TrainConfig) -> Choice:
 def test_the_batch_grows_with_the_data_up_to_half_a_million_tokens(
     num_examples: int, length: int, expected: Choice
 ) -> None:
-    assert get_choice(choose_steps(load(), make_length_table([length]), scale=num_examples)) == expected
+    assert get_choice(fill_auto(load(), make_length_table([length]), scale=num_examples)) == expected
 
 
 @pytest.mark.parametrize("length", [16, 1024, 32_768])
@@ -73,7 +73,7 @@ def test_more_data_never_means_smaller_batches_or_far_fewer_steps(length: int) -
     ],
 )
 def test_explicit_values_win_and_workers_and_limits_change_nothing(settings: str, expected: Choice) -> None:
-    stored = dump_stored_settings(choose_steps(load(settings), BANKING))
+    stored = dump_stored_settings(fill_auto(load(settings), BANKING))
     assert get_choice(load_config(TrainConfig, stored)) == expected
 
 
@@ -83,7 +83,7 @@ def test_explicit_values_win_and_workers_and_limits_change_nothing(settings: str
 def test_every_offline_objective_follows_the_same_rule(name: str) -> None:
     config = load(f"objective.name={name} {'objective.teacher=t' if name == 'distill' else ''}")
     epochs = 2.7 if name in ("sft", "distill") else 2
-    assert get_choice(choose_steps(config, make_length_table([50] * 300))) == (4, epochs, 1024)
+    assert get_choice(fill_auto(config, make_length_table([50] * 300))) == (4, epochs, 1024)
 
 
 @pytest.mark.parametrize(("num_prompts", "num_steps"), [(1, 100), (100, 100), (300, 100), (790, 100), (7473, 935)])
@@ -96,11 +96,11 @@ def test_online_training_takes_eight_prompts_for_at_least_100_steps(num_prompts:
 def test_an_epoch_includes_weights_and_unread_windows_but_not_split_turns() -> None:
     table = make_length_table([7, 0, 0] * 150)
     table = replace(table, weights=replace(table.weights, by_source=np.array([0.5])))
-    assert get_choice(choose_steps(load(), table, scale=4)) == (4, 2.7, 1024)
+    assert get_choice(fill_auto(load(), table, scale=4)) == (4, 2.7, 1024)
 
 
 def test_the_logged_overrides_reproduce_the_choice() -> None:
-    chosen = choose_steps(load(), BANKING)
+    chosen = fill_auto(load(), BANKING)
     assert get_choice(load(describe_choice(load(), chosen))) == (8, 2.6, 1024)
     assert not describe_choice(chosen, chosen)
 
@@ -109,5 +109,5 @@ def test_the_logged_overrides_reproduce_the_choice() -> None:
     ("settings", "epochs"), [("", 2.6), ("training.num_epochs=6", 6), ("training.max_steps=999", None)]
 )
 def test_a_resumed_run_keeps_its_steps_and_can_be_extended(settings: str, epochs: float | None) -> None:
-    earlier = dump_stored_settings(choose_steps(load(), BANKING))
+    earlier = dump_stored_settings(fill_auto(load(), BANKING))
     assert get_choice(pin_defaults(load(settings), Attempt(0, 0, 1, earlier, {}))) == (8, epochs, "auto")

@@ -18,7 +18,7 @@ from raylm.errors import DataError
 from raylm.runs.progress import RunProgress
 from raylm.runs.run_dir import RunDir
 from raylm.training.data.datasets import PreparedData, make_reference_caches, prepare_data
-from raylm.training.data.run_length import plan_order
+from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.resolve import resolve
 from tests.data.support import make_texts, write_rows
 from tests.support.conversations import PAIRS
@@ -87,7 +87,7 @@ def test_a_pair_stays_together_and_is_read_once_for_its_reference(
     settings = [f"data.train=[{{path: {write_dataset(pairs)}, format: preference}}]", "objective.name=dpo"]
     config = make_config(tiny_model_dir, tmp_path, *settings, "training.max_steps=2")
     store = prepare(config, tmp_path).table
-    plan = plan_order(config, store)
+    plan = plan_order(choose_steps(config, store), store)
     found: dict[int, float] = {}
     for batch in StepReader(store, plan).iter_steps():
         pairs_of_batch = gather_sequences(store, batch.rows)

@@ -195,7 +195,8 @@ def test_a_run_within_its_first_window_needs_no_feeder(start: Start, max_steps: 
 
 def test_a_window_must_have_the_tokens_that_were_counted(start: Start, tmp_path: Path) -> None:
     data, _ = start({})
-    checker = WindowChecker(FeederJob(data.config, RunDir(tmp_path), data.dataset, None, None, ("other",) * 5))
+    config = make_config(Path("unused"), tmp_path)
+    checker = WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, None, None, ("other",) * 5))
     with pytest.raises(DataError, match=r"window 2: produced different tokens.*counts\.json"):
         checker.prepare(1)
 

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from raylm.training.data.run_length import (
+from raylm.training.data.steps import (
+    choose_steps,
     describe_steps,
     estimate_order,
     note_small_dataset,
@@ -30,7 +31,7 @@ TABLE = make_length_table([64] * 96)
 )
 def test_max_steps_without_num_epochs_repeats_the_data(settings: list[str], steps: int) -> None:
     config = make_config(Path("m"), Path("r"), *settings)
-    plan = plan_order(config, TABLE)
+    plan = plan_order(choose_steps(config, TABLE), TABLE)
     assert plan.num_steps == steps
     assert describe_steps(plan) == f"6 steps per epoch, 16 examples per step, {steps} steps in total"
 
@@ -53,12 +54,17 @@ def test_the_steps_of_several_windows_are_counted_only_for_a_reason_and_if_the_e
 ) -> None:
     """Three windows, so an epoch has 18 steps."""
     length = [f"training.num_epochs={num_epochs}", f"training.max_steps={max_steps}"]
-    assert estimate_order(make_config(Path("m"), Path("r"), *length), TABLE, scale=3, num_windows=3).num_steps == steps
+    assert (
+        estimate_order(
+            choose_steps(make_config(Path("m"), Path("r"), *length), TABLE), TABLE, scale=3, num_windows=3
+        ).num_steps
+        == steps
+    )
     config = make_config(Path("m"), Path("r"), *length, reason)
-    order = estimate_order(config, TABLE, scale=3, num_windows=3)
+    order = estimate_order(choose_steps(config, TABLE), TABLE, scale=3, num_windows=3)
     assert (order is not None) == is_estimated
     if order is None:
-        order = plan_order(config, TABLE, scale=3)
+        order = plan_order(choose_steps(config, TABLE), TABLE, scale=3)
     about = "about " if is_estimated else ""
     assert describe_steps(order) == f"{about}18 steps per epoch, 16 examples per step, {steps} steps in total"
     assert sum(order.steps_per_epoch) >= steps
@@ -93,12 +99,17 @@ def test_short_runs_and_long_warm_ups_are_reported(
 
 @pytest.mark.parametrize(("epochs", "steps", "num_begun"), [(0.001, 1, 1), (0.5, 5, 1), (1.1, 11, 2), (2.25, 23, 3)])
 def test_a_fraction_of_an_epoch_is_rounded_up_to_whole_steps(epochs: float, steps: int, num_begun: int) -> None:
-    order = plan_order(make_config(Path("m"), Path("r"), f"training.num_epochs={epochs}"), make_length_table([8] * 150))
+    order = plan_order(
+        choose_steps(make_config(Path("m"), Path("r"), f"training.num_epochs={epochs}"), make_length_table([8] * 150)),
+        make_length_table([8] * 150),
+    )
     assert (order.num_steps, order.steps_per_epoch) == (steps, (10,) * num_begun)
 
 
 def test_max_steps_plans_no_epoch_it_never_reaches() -> None:
-    order = plan_order(make_config(Path("m"), Path("r"), "training.num_epochs=9", "training.max_steps=7"), TABLE)
+    order = plan_order(
+        choose_steps(make_config(Path("m"), Path("r"), "training.num_epochs=9", "training.max_steps=7"), TABLE), TABLE
+    )
     assert (order.num_steps, order.steps_per_epoch) == (7, (6, 6))
 
 

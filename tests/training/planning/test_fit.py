@@ -78,7 +78,7 @@ def test_a_run_that_fits_takes_the_gpus_it_has_work_for(
     config = describe(*settings)
     fit = choose_fit(config, describe_workload(config, num_rows), machines)
     assert get_choice(fit) == expected
-    assert fit.config.copy_layout(config).model_dump() == config.model_dump(), "nothing else depends on the hardware"
+    assert fit.layout.apply(config) == fit.config, "nothing else depends on the hardware"
 
 
 @pytest.mark.parametrize(
@@ -202,7 +202,9 @@ def test_the_advice_after_running_out_of_memory_needs_less_on_the_same_machines(
     workload = describe_workload(config, 1000 if len(settings) == 2 else 50_000)
     failed = choose_fit(config, workload, cards(79, gpus))
     advised = load_config(
-        TrainConfig, config, list_overrides(advise_after_failure(config, workload, failed, on_host=False))
+        TrainConfig,
+        config,
+        list_overrides(advise_after_failure(config, workload, failed.machines, failed.config, on_host=False)),
     )
     assert advised.training.method == method
     assert choose_fit(advised, workload, failed.machines).peak_bytes < 0.95 * trace_exactly(failed, workload).peak
@@ -302,5 +304,6 @@ def test_an_online_refusal_has_advice_that_fits(
 
 def test_after_running_out_of_memory_the_engine_gets_its_own_gpu(describe: Describe) -> None:
     config = describe(*GRPO, "micro_batch_tokens=1024")
-    advice = advise_after_failure(config, describe_workload(config), fit_online(config, 24, 2), on_host=False)
+    failed = fit_online(config, 24, 2)
+    advice = advise_after_failure(config, describe_workload(config), failed.machines, failed.config, on_host=False)
     assert not fit_online(describe(*GRPO, *list_overrides(advice)), 24, 2).engine.is_shared

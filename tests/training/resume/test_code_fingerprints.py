@@ -8,7 +8,7 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.training.checks.cluster import list_worker_inputs
-from raylm.training.resume.code_fingerprints import digest_code
+from raylm.training.resume.fingerprint import digest_code
 from tests.support.tiny_model import build_tiny_model
 
 FILES = {

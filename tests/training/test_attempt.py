@@ -21,14 +21,13 @@ from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import MetricsWriter
-from raylm.runs.run_dir import open_run_dir
 from raylm.runs.storage import keep_history_stored
-from raylm.storage.locks import work_folder
+from raylm.training.attempt import begin_attempt, open_run
 from raylm.training.checks.run import check_run
 from raylm.training.data.datasets import prepare_data
 from raylm.training.job import Resources, WorkerJob
 from raylm.training.resolve import ResolvedRun
-from raylm.training.resume.start import begin_attempt, check_resume
+from tests.support.auto import choose_cpu_layout
 from tests.support.fake_hub import FakeHub
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
@@ -46,10 +45,9 @@ def write_rows(file: Path, word: str, count: int = 8) -> None:
 
 
 def begin(resolved: ResolvedRun) -> WorkerJob:
-    with open_run_dir(resolved.config) as run, work_folder(run.scratch) as scratch:
-        point = check_resume(resolved, run)
-        data = prepare_data(resolved, run.start, scratch, run=run)
-        return begin_attempt(resolved, run, point, data, Resources())
+    with open_run(resolved) as run:
+        data = prepare_data(resolved, run.dir.start, run.scratch, run=run.dir)
+        return begin_attempt(run, data, choose_cpu_layout(run.config, data.table), Resources())
 
 
 @pytest.fixture

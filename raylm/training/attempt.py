@@ -7,11 +7,14 @@ run directory change, so a refused attempt changes nothing.
 import logging
 import shutil
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
 
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
+from raylm.data.batching.sampler import BatchOrder
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.resolve import name_files
 from raylm.data.templates.resolve import log_fallback_template
@@ -29,11 +32,11 @@ from raylm.runs.changes import SAME_STEPS
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import EventsWriter, Phase
 from raylm.runs.parents import link_parent, use_links
-from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
+from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings, open_run_dir
 from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
+from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
-from raylm.training.data.auto_steps import describe_choice
 from raylm.training.data.datasets import (
     ROWS_KEY,
     PreparedData,
@@ -41,8 +44,8 @@ from raylm.training.data.datasets import (
     fingerprint_unordered_rows,
     make_reference_caches,
 )
-from raylm.training.data.run_length import describe_steps, warn_about_run_length
-from raylm.training.job import Resources, WorkerJob
+from raylm.training.data.steps import describe_choice, describe_steps, warn_about_run_length
+from raylm.training.job import Layout, Resources, WorkerJob
 from raylm.training.resolve import ResolvedRun
 from raylm.training.result import has_all_results, read_end_event
 from raylm.training.resume.copies import check_lazy_objects
@@ -58,85 +61,98 @@ from raylm.utils.formatting import format_labeled
 logger = logging.getLogger(__name__)
 
 
-def check_resume(resolved: ResolvedRun, run: RunDir) -> ResumePoint:
-    """Returns where the run starts. Raises RaylmError if its settings don't match the attempt that it continues."""
-    point = find_resume_point(resolved.config, run)
-    _check_unchanged(resolved, run, point, fingerprint_inputs(resolved.config))
-    return point
+@dataclass(frozen=True, slots=True)
+class OpenRun:
+    """A run whose directory is locked, but hasn't been changed yet.
+
+    Attributes:
+        scratch: A folder for uncached rows, which is deleted when the run ends.
+        start_time: Unix time from which `training.max_time_s` counts.
+    """
+
+    resolved: ResolvedRun
+    dir: RunDir
+    resume_point: ResumePoint
+    scratch: Path
+    start_time: float
+
+    @property
+    def config(self) -> TrainConfig:
+        """The resolved settings. Those that depend on the data or the machines are still `auto`."""
+        return self.resolved.config
 
 
-def is_finished(
-    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData, objects: Sequence[DataObject]
-) -> bool:
+@contextmanager
+def open_run(resolved: ResolvedRun, *, start_time: float | None = None, wait_s: float = 0.0) -> Iterator[OpenRun]:
+    """Locks the run directory until the block ends, waiting up to `wait_s`, and finds where the run starts.
+
+    Raises:
+        RaylmError: The directory can't be used, or the settings don't match the attempt that the run continues.
+    """
+    config = resolved.config
+    start_time = start_time or time.time()
+    with open_run_dir(config, wait_s=wait_s) as run_dir:
+        EventsWriter(run_dir.start).write_start(start_time)
+        point = find_resume_point(config, run_dir)
+        point.check(run_dir, dump_stored_settings(config), fingerprint_inputs(config))
+        with work_folder(run_dir.scratch) as scratch:
+            yield OpenRun(resolved, run_dir, point, scratch, start_time)
+
+
+def is_finished(run: OpenRun, data: PreparedData, objects: Sequence[DataObject]) -> bool:
     """Returns whether a resumed run has nothing left to train, export or send to its trackers.
 
     Raises:
         CheckpointError: No step is left, but the model was trained with other settings or rows. That includes the rows
             of `objects`, the datasets passed from Python.
     """
+    point = run.resume_point
     if not point.history:
         return False
-    config = data.resolve_auto(resolved.config)
-    last = [*point.history, *read_attempts(run.path)][-1]
-    resolved = replace(resolved, config=config)
-    attempt = _describe_attempt(resolved, point, data, number=last.number)
+    config = data.steps.apply(run.config)
+    last = [*point.history, *read_attempts(run.dir.path)][-1]
+    attempt = _describe_attempt(run, config, data, number=last.number)
     if attempt.unordered_rows and attempt.unordered_rows == last.unordered_rows:  # only new attempts need the order
         attempt = replace(attempt, fingerprint={**attempt.fingerprint, ROWS_KEY: last.fingerprint[ROWS_KEY]})
-    end = read_end_event(run) or {}
+    end = read_end_event(run.dir) or {}
     has_ended = end.get("steps") == point.step
     has_steps_left = data.order.has_step(point.step, point.epoch)
     if has_steps_left and not (has_ended and _stays_stopped(end.get("reason"), last, attempt)):
         return False
-    _check_unchanged(resolved, run, point, attempt.fingerprint, data)
-    _check_same_training(run, point, attempt, was_stopped=has_steps_left)
-    check_lazy_objects(objects, config, run)
+    _check_unchanged(run, attempt, data)
+    _check_same_training(run.dir, point, attempt, was_stopped=has_steps_left)
+    check_lazy_objects(objects, config, run.dir)
     wants_same_model = attempt.score_name == last.score_name and attempt.settings["export"] == last.settings["export"]
-    return has_ended and wants_same_model and has_all_results(config, run) and not has_unsent_metrics(config, run.path)
+    is_complete = has_ended and wants_same_model and has_all_results(config, run.dir)
+    return is_complete and not has_unsent_metrics(config, run.dir.path)
 
 
-def begin_attempt(
-    resolved: ResolvedRun,
-    run: RunDir,
-    point: ResumePoint,
-    data: PreparedData,
-    resources: Resources,
-    layout: TrainConfig | None = None,
-) -> WorkerJob:
-    """Records a new attempt in the locked run directory, and returns the workers' job.
+def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: Resources) -> WorkerJob:
+    """Merges the chosen steps and layout into the workers' job, and records a new attempt in the run directory.
 
     The attempt stores what `auto` chose. config.yaml keeps `auto`, so it still works with other settings.
-
-    Args:
-        layout: Has the chosen workers, strategy and pass size. Each attempt chooses them again.
 
     Raises:
         CheckpointError: The data doesn't match the attempt that it continues.
     """
-    from raylm.training.passes import warn_about_idle_workers
-
-    config = data.resolve_auto(data.config.copy_layout(layout or data.config))
+    config = layout.apply(data.steps.apply(run.config))
+    resources = replace(resources, engine_gpu_share=layout.engine_gpu_share)
     if not config.cluster.is_elastic:
         resources = replace(resources, num_workers=config.cluster.max_workers)
-    if choice := describe_choice(resolved.requested, config, short_names=True):
-        logger.info("%s", format_labeled([("auto", choice)]))
-    resolved = replace(resolved, config=config)
-    logger.info("%s", format_labeled([("steps", describe_steps(data.order))]))
-    warn_about_run_length(config, data.order.num_steps)
-    warn_about_idle_workers(config, data.table, data.order)
-    earlier = read_attempts(run.path) if config.training.resume else []
-    attempt = _describe_attempt(resolved, point, data, number=len(earlier))
-    _check_unchanged(resolved, run, point, attempt.fingerprint, data)
-    job = replace(_make_job(resolved, run, point, data, attempt), resources=resources)
-    if attempt.uses_fallback_template:
-        log_fallback_template(hide_secrets(config.model.path))
-    _log_resume(job, point, earlier, has_steps_left=data.order.has_step(point.step, point.epoch))
-    take_over(run)
-    begin_run(config.restore_auto(resolved.requested), run)
-    append_attempt(run.path, attempt)
+    _log_choices(run.resolved.requested, config, data)
+    earlier = read_attempts(run.dir.path) if config.training.resume else []
+    attempt = _describe_attempt(run, config, data, number=len(earlier))
+    _check_unchanged(run, attempt, data)
+    job = _make_job(run, config, data, attempt, resources)
+    _log_resume(job, run.resume_point, earlier, data.order)
+
+    take_over(run.dir)
+    begin_run(config.restore_auto(run.resolved.requested), run.dir)
+    append_attempt(run.dir.path, attempt)
     _clear_outdated_windows(job, len(data.dataset.windows))
-    write_piece_list(run, data.dataset)
-    data.write_summary(run, data.report)
-    EventsWriter(run.path).write(Phase.STARTING_WORKERS)
+    write_piece_list(run.dir, data.dataset)
+    data.write_summary(run.dir, data.report)
+    EventsWriter(run.dir.path).write(Phase.STARTING_WORKERS)
     return job
 
 
@@ -180,25 +196,13 @@ def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt, *, w
     )
 
 
-def _check_unchanged(
-    resolved: ResolvedRun,
-    run: RunDir,
-    point: ResumePoint,
-    fingerprint: Mapping[str, str],
-    data: PreparedData | None = None,
-) -> None:
-    """Raises CheckpointError if a run does not fit the attempt that it continues.
-
-    Args:
-        data: To name the rows that have changed.
-    """
-    settings = dump_stored_settings(resolved.config)
+def _check_unchanged(run: OpenRun, attempt: Attempt, data: PreparedData) -> None:
+    """Raises CheckpointError, with the rows that have changed, if an attempt can't continue the earlier one."""
+    point = run.resume_point
     try:
-        point.check(run, settings, fingerprint)
+        point.check(run.dir, attempt.settings, attempt.fingerprint)
     except CheckpointError as error:
-        if data is None:
-            raise
-        earlier_run = point.checkpoint.parent.parent if point.origin and point.checkpoint else run.store
+        earlier_run = point.checkpoint.parent.parent if point.origin and point.checkpoint else run.dir.store
         change = describe_changed_piece(earlier_run, data.dataset)
         raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
 
@@ -214,8 +218,9 @@ def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
         marker.touch()
 
 
-def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedData, *, number: int) -> Attempt:
-    config = resolved.config
+def _describe_attempt(run: OpenRun, config: TrainConfig, data: PreparedData, *, number: int) -> Attempt:
+    resolved = run.resolved
+    point = run.resume_point
     return Attempt(
         number=number,
         first_step=point.step,
@@ -249,23 +254,36 @@ def _describe_datasets(prepared: PreparedData) -> Iterator[DatasetRecord]:
 
 
 def _make_job(
-    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData, attempt: Attempt
+    run: OpenRun, config: TrainConfig, data: PreparedData, attempt: Attempt, resources: Resources
 ) -> WorkerJob:
-    config = resolved.config
     # Workers read no data files, and Ray shows their arguments in its dashboard.
     data_config = DataConfig.model_validate(hide_secrets(config.data.model_dump(mode="json")))
     return WorkerJob(
         config=config.model_copy(update={"data": data_config}),
-        run=run,
+        run=run.dir,
         num_steps=data.order.num_steps,
         steps_per_epoch=data.order.steps_per_epoch,
-        start_from=point.checkpoint,
-        attempts=(*point.history, replace(attempt, files=())),
-        reference_caches=make_reference_caches(config, run),
+        start_from=run.resume_point.checkpoint,
+        start_time=run.start_time,
+        resources=resources,
+        attempts=(*run.resume_point.history, replace(attempt, files=())),
+        reference_caches=make_reference_caches(config, run.dir),
     )
 
 
-def _log_resume(job: WorkerJob, point: ResumePoint, earlier: list[Attempt], *, has_steps_left: bool) -> None:
+def _log_choices(requested: TrainConfig, config: TrainConfig, data: PreparedData) -> None:
+    from raylm.training.passes import warn_about_idle_workers
+
+    if choice := describe_choice(requested, config, short_names=True):
+        logger.info("%s", format_labeled([("auto", choice)]))
+    logger.info("%s", format_labeled([("steps", describe_steps(data.order))]))
+    warn_about_run_length(config, data.order.num_steps)
+    warn_about_idle_workers(config, data.table, data.order)
+    if data.report.uses_fallback_template:
+        log_fallback_template(hide_secrets(config.model.path))
+
+
+def _log_resume(job: WorkerJob, point: ResumePoint, earlier: list[Attempt], order: BatchOrder) -> None:
     """Logs what has changed since the last attempt, and the step with which the run continues."""
     attempt = job.attempts[-1]
     before = [*point.history, *earlier]
@@ -276,6 +294,6 @@ def _log_resume(job: WorkerJob, point: ResumePoint, earlier: list[Attempt], *, h
         return
     previous_num_steps = before[-1].num_steps if before else None
     progress = f"all {point.step} steps are done"
-    if has_steps_left:
+    if order.has_step(point.step, point.epoch):
         progress = describe_resume(job.config, point.step, job.num_steps, previous_num_steps)
     logger.info("resuming from %s: %s", point.checkpoint, progress)

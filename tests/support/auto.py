@@ -1,0 +1,17 @@
+"""Fills in `auto` for tests and benchmarks that start a worker without the driver."""
+
+from raylm.config.train import TrainConfig
+from raylm.data.tokenization.table import TokenTable
+from raylm.training.data.steps import choose_steps
+from raylm.training.data.workload import choose_pass_tokens
+from raylm.training.job import Layout
+
+
+def choose_cpu_layout(config: TrainConfig, table: TokenTable) -> Layout:
+    """Returns the layout of a run that has enough memory on CPUs."""
+    return Layout(config.cluster.num_workers, config.training.strategy, choose_pass_tokens(config, table))
+
+
+def fill_auto(config: TrainConfig, table: TokenTable, *, scale: float = 1) -> TrainConfig:
+    """Returns the workers' configuration for `scale` times as much data as `table`."""
+    return choose_cpu_layout(config, table).apply(choose_steps(config, table, scale=scale).apply(config))
