@@ -56,7 +56,7 @@ from .evaluation.judge import JudgeResult as JudgeResult
 from .evaluation.run import EvaluationResult as EvaluationResult
 from .inference.generate import GenerateResult as GenerateResult
 from .inference.score import ScoreResult as ScoreResult
-from .runs.reports.explain import ExplainedRow as ExplainedRow
+from .reports.explain import ExplainedRow as ExplainedRow
 from .sdk.chat import chat as chat
 from .sdk.inference import compare as compare
 from .sdk.inference import evaluate as evaluate

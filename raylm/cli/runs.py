@@ -149,7 +149,7 @@ def _explain(options: Namespace) -> None:
 
 
 def _list_runs(options: Namespace) -> None:
-    from raylm.runs.reports.listing import (
+    from raylm.reports.listing import (
         SORT_KEYS,
         compare_runs,
         find_origin,
@@ -179,7 +179,7 @@ def _list_runs(options: Namespace) -> None:
 
 
 def _write_report(options: Namespace) -> None:
-    from raylm.runs.reports.run_report import write_run_report
+    from raylm.reports.run_report import write_run_report
     from raylm.runs.storage import open_existing_run
 
     with open_existing_run(options.run_dir) as run:

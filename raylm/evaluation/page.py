@@ -11,7 +11,7 @@ from raylm.errors import DataError
 from raylm.evaluation.duplicates import DuplicateReport
 from raylm.evaluation.report import TaskResult, build_results_table, collect_answers, find_unused, format_notes
 from raylm.evaluation.results import Results, name_folder
-from raylm.pages.render import render, write_report
+from raylm.reports.pages.render import render, write_report
 from raylm.storage.files import write_atomically
 
 REPORT_DATA_FILE = "report.json"

@@ -7,10 +7,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from raylm.reports.explain import extract_prompt_text
 from raylm.rollouts.advantages import has_signal
 from raylm.rollouts.batches import index_rollouts
 from raylm.rollouts.scores import describe_reward_sources, describe_rewards
-from raylm.runs.reports.explain import extract_prompt_text
 
 _SAMPLE_END_CHARS = 300
 """How much of a long text's start and end to show. The answer usually comes last."""

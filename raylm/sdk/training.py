@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raylm.config.load import Overrides
     from raylm.config.sweep import SweepConfig
     from raylm.config.train import TrainConfig
-    from raylm.runs.reports.explain import ExplainedRow
+    from raylm.reports.explain import ExplainedRow
     from raylm.training.callbacks import Callback
     from raylm.training.export import ExportResult
     from raylm.training.planning.plan import Plan
@@ -372,7 +372,7 @@ def explain(
         for row in raylm.explain("runs/mine", step=40):
             print(row.row, row.loss, row.text)
     """
-    from raylm.runs.reports.explain import explain_run
+    from raylm.reports.explain import explain_run
 
     return explain_run(os.fspath(run_dir), step=step, row=row, count=count, trust_remote_code=trust_remote_code)
 

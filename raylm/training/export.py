@@ -37,6 +37,7 @@ from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
+from raylm.reports.model_card import write_model_card
 from raylm.runs.attempts import find_first_comparable_step
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
@@ -51,7 +52,6 @@ from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import State, check_weight_shapes
 from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_metrics, read_start_time
 from raylm.runs.progress import watch_export
-from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import store_model
 from raylm.runs.untrusted import replace_model_trust

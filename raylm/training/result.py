@@ -10,6 +10,8 @@ from raylm.config.train import TrainConfig
 from raylm.models.export.record import RECORD_FILE, parse_record
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.folder import has_score_head, read_json
+from raylm.reports.outcome import describe_outcome
+from raylm.reports.run_report import sum_phase_seconds, write_run_report
 from raylm.runs.attempts import find_first_comparable_step, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.control import REQUESTED, TIME_LIMIT
@@ -22,8 +24,6 @@ from raylm.runs.metrics import (
     read_metrics,
     read_metrics_dataframe,
 )
-from raylm.runs.reports.outcome import describe_outcome
-from raylm.runs.reports.run_report import sum_phase_seconds, write_run_report
 from raylm.runs.run_dir import CONFIG_FILE, SUMMARY_FILE, RunDir
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, delete_path, parse_path, retry, to_location

@@ -4,7 +4,7 @@ from fastapi import FastAPI
 from fastapi.responses import HTMLResponse, Response
 
 from raylm.config.ui import UiConfig
-from raylm.pages.render import read_chart_library, render, render_document
+from raylm.reports.pages.render import read_chart_library, render, render_document
 from raylm.ui.chat import routes as chat
 from raylm.ui.commands import routes as commands
 from raylm.ui.commands.manager import CommandManager
@@ -13,7 +13,13 @@ from raylm.ui.fine_tuning import routes as fine_tuning
 from raylm.ui.new_run import routes as new_run
 from raylm.ui.views import routes as views
 
-_SCRIPTS = ("pages/charts.js", "ui/views/views.js", "ui/new_run/new_run.js", "pages/chat.js", "ui/shell.js")
+_SCRIPTS = (
+    "reports/pages/charts.js",
+    "ui/views/views.js",
+    "ui/new_run/new_run.js",
+    "reports/pages/chat.js",
+    "ui/shell.js",
+)
 
 
 def create_app(config: UiConfig) -> FastAPI:

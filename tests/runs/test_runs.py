@@ -6,8 +6,8 @@ import pytest
 
 from raylm.config.load import dump_yaml
 from raylm.errors import RunDirError
+from raylm.reports.listing import compare_runs, format_differences, format_runs_table, summarize_runs
 from raylm.runs.metrics import EventsWriter
-from raylm.runs.reports.listing import compare_runs, format_differences, format_runs_table, summarize_runs
 from tests.training.support import Rows, make_config, run_in_process
 
 

@@ -19,9 +19,9 @@ from raylm.data.schema import RowProblem
 from raylm.data.templates.resolve import load_chat_template
 from raylm.errors import DataError, RunDirError
 from raylm.models.tokenizer import load_tokenizer
+from raylm.reports.explain import _iterate_rollout_rows
+from raylm.reports.run_report import write_run_report
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
-from raylm.runs.reports.explain import _iterate_rollout_rows
-from raylm.runs.reports.run_report import write_run_report
 from raylm.runs.run_dir import RunDir
 from raylm.runs.untrusted import replace_model_trust
 from raylm.ui.app import create_app

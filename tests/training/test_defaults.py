@@ -9,8 +9,8 @@ import raylm
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.optim.schedules import count_warmup_steps
+from raylm.reports.listing import compare_runs
 from raylm.runs.attempts import read_attempts
-from raylm.runs.reports.listing import compare_runs
 from raylm.training.resolve import resolve
 from tests.support import in_process
 from tests.support.conversations import PAIRS, write_conversations

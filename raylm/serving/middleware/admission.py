@@ -16,7 +16,7 @@ from typing import Any
 from starlette.datastructures import Headers
 
 from raylm.config.serving import LimitsConfig, ServeArgs
-from raylm.pages.render import render, render_document
+from raylm.reports.pages.render import render, render_document
 from raylm.serving.middleware.access_log import log_request
 from raylm.serving.middleware.api_keys import ApiKey, authenticate, read_api_keys
 from raylm.serving.middleware.asgi import (
@@ -370,5 +370,5 @@ class RequestContext:
 @cache
 def _render_chat_page() -> bytes:
     """Returns the chat page. Everybody can open it, so it is the same for all servers and contains no data."""
-    body = f"<main>{render('pages/chat.html.jinja')}</main>"
-    return render_document("raylm", body, scripts=["pages/chat.js"], is_served=True).encode()
+    body = f"<main>{render('reports/pages/chat.html.jinja')}</main>"
+    return render_document("raylm", body, scripts=["reports/pages/chat.js"], is_served=True).encode()

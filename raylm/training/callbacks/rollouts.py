@@ -17,6 +17,7 @@ import torch
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import DataError, LateDataError, UnscoredError
 from raylm.optim.build import get_averaging_beta
+from raylm.reports.outcome import describe_wasted_rollouts
 from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.engine import PolicyWeights, choose_weights_folder
 from raylm.rollouts.metrics import compute_rollout_metrics, format_sample
@@ -24,7 +25,6 @@ from raylm.rollouts.records import save_rollouts, set_rollouts_aside
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import JsonLine, Phase
-from raylm.runs.reports.outcome import describe_wasted_rollouts
 from raylm.storage.locks import work_folder
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.passes import get_pass_options

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from raylm.pages.render import render
+from raylm.reports.pages.render import render
 from raylm.runs.run_dir import RunDir
 from raylm.ui.commands.manager import CommandManager
 from raylm.ui.commands.spec import has_chat_model

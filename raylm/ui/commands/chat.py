@@ -1,7 +1,7 @@
 """Runs `raylm chat` for the web UI, with a run and its base model.
 
 It listens on a Unix socket in a folder that only this user can enter. Each connection carries one `ReplyRequest`, and
-gets back the events that pages/chat.js reads. Closing the connection stops the model.
+gets back the events that reports/pages/chat.js reads. Closing the connection stops the model.
 """
 
 import asyncio

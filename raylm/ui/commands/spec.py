@@ -61,7 +61,7 @@ class LoadedChat(BaseModel):
 
 
 class ReplyRequest(SamplingConfig):
-    """A conversation for one of a chat's models, as pages/chat.js sends it."""
+    """A conversation for one of a chat's models, as reports/pages/chat.js sends it."""
 
     model: str
     messages: list[dict[str, JsonValue]] = Field(min_length=1, fail_fast=True)

@@ -16,7 +16,7 @@ from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
 from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import RaylmError
-from raylm.pages.render import render
+from raylm.reports.pages.render import render
 from raylm.ui.fine_tuning.fields import LABELS, add_form_labels
 from raylm.ui.fine_tuning.jobs import FineTuneJob, choose_run_dir, find_job
 from raylm.ui.fine_tuning.recipes import DEFAULT_RECIPE, LORA_RECIPES, RECIPES, get_default_recipe, list_models

@@ -10,9 +10,9 @@ from typing import Generic, Literal, TypeVar
 
 from raylm.errors import RaylmError
 from raylm.evaluation.page import REPORT_DATA_FILE, read_evaluation_report
+from raylm.reports.curves import Series, read_series
+from raylm.reports.listing import RunSummary, summarize_run
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
-from raylm.runs.reports.curves import Series, read_series
-from raylm.runs.reports.listing import RunSummary, summarize_run
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.run_dir import MARKER as RUN_MARKER
 from raylm.storage.locks import is_locked

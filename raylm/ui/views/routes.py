@@ -15,13 +15,13 @@ from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.evaluation.page import TEMPLATE, read_evaluation_report
 from raylm.models.files.folder import derive_model_name
-from raylm.pages.render import render
+from raylm.reports.curves import build_panels
+from raylm.reports.explain import explain_run
+from raylm.reports.listing import compare_runs
+from raylm.reports.overview import RunState, read_overview
+from raylm.reports.pages.render import render
+from raylm.reports.run_report import NUM_OUTLIERS, render_run_details
 from raylm.runs.metrics import Phase, describe_phase, read_events
-from raylm.runs.reports.curves import build_panels
-from raylm.runs.reports.explain import explain_run
-from raylm.runs.reports.listing import compare_runs
-from raylm.runs.reports.overview import RunState, read_overview
-from raylm.runs.reports.run_report import NUM_OUTLIERS, render_run_details
 from raylm.runs.run_dir import MARKER
 from raylm.tuning.run import SWEEP_FILE
 from raylm.ui.commands.manager import CommandManager
@@ -110,7 +110,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
     def show_outliers(name: str) -> str:
         with IMPORT_LOCK:
             rows = explain_run(catalog.locate("run", name), count=NUM_OUTLIERS)
-        return render("runs/reports/outliers.html.jinja", outlier_rows=rows, linked_name=name)
+        return render("reports/outliers.html.jinja", outlier_rows=rows, linked_name=name)
 
     @router.get("/curves")
     def send_curves(names: RunNames, first: int | None = None, last: int | None = None) -> Response:

@@ -17,8 +17,8 @@ from raylm.config.load import load_config
 from raylm.config.metrics import TrackerName
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
+from raylm.reports.run_report import write_run_report
 from raylm.runs.metrics import EventsWriter, read_metrics
-from raylm.runs.reports.run_report import write_run_report
 from raylm.runs.trackers import uploader
 from raylm.runs.trackers.uploader import check_trackers, send_metrics
 from raylm.storage.urls import redact_secrets

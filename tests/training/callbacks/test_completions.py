@@ -8,9 +8,9 @@ import torch
 
 from raylm.config.load import dump_yaml
 from raylm.errors import ConfigError
+from raylm.reports.run_report import write_run_report
 from raylm.rollouts.engine import PolicyWeights
 from raylm.runs.checkpoints.layout import read_meta
-from raylm.runs.reports.run_report import write_run_report
 from tests.training.support import PairRows, Rows, make_config, run_in_process
 
 

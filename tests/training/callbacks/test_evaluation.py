@@ -15,8 +15,8 @@ from raylm.config.load import load_config
 from raylm.data.batching.batch import PackedBatch
 from raylm.data.tokenization.table import SourceWeights
 from raylm.errors import ConfigError, DataError
+from raylm.reports.run_report import write_run_report
 from raylm.runs.checkpoints.layout import list_checkpoints
-from raylm.runs.reports.run_report import write_run_report
 from raylm.training.callbacks.base import Run, StepResult
 from raylm.training.callbacks.interval import Interval
 from raylm.training.data.datasets import check_validation_sets

@@ -8,7 +8,7 @@ from fastapi.testclient import TestClient
 from raylm.config.ui import UiConfig
 from raylm.ui.app import create_app
 from raylm.ui.chat.markdown import render_markdown
-from tests.pages.parsing import Page
+from tests.reports.pages.parsing import Page
 
 
 def test_an_unfinished_code_block_is_already_code(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from raylm.runs.attempts import Attempt, append_attempt
 from raylm.runs.metrics import EventsWriter
 from raylm.storage.locks import lock_file
 from raylm.ui.fine_tuning.job_folder import JobFolder
-from tests.pages.parsing import Page
+from tests.reports.pages.parsing import Page
 from tests.ui.api import open_api
 from tests.ui.folders import write_job, write_run
 

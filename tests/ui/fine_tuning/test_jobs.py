@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 import raylm
-from raylm.pages.render import _create_environment
+from raylm.reports.pages.render import _create_environment
 from raylm.runs.metrics import read_metrics
 from raylm.ui.fine_tuning.jobs import find_job, find_job_of_run
 from tests.support.processes import find_processes

@@ -15,7 +15,7 @@ from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.ui.fine_tuning.jobs import find_job
 from raylm.ui.new_run.routes import _compute_plan
-from tests.pages.parsing import NASTY, Page
+from tests.reports.pages.parsing import NASTY, Page
 from tests.ui.api import Api, connect, make_chats, make_pairs, occupy_machine, open_api
 from tests.ui.folders import write_job
 

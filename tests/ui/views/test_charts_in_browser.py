@@ -8,9 +8,9 @@ import pytest
 from playwright.sync_api import Page, expect
 
 import raylm
-from raylm.pages.charts import MAX_POINTS
+from raylm.reports.pages.charts import MAX_POINTS
+from raylm.reports.run_report import write_run_report
 from raylm.runs.metrics import MetricsWriter
-from raylm.runs.reports.run_report import write_run_report
 from tests.support.ports import free_port
 from tests.ui.browser import click_point, locate_point, open_page
 from tests.ui.folders import write_run

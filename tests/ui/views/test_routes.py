@@ -18,7 +18,7 @@ from raylm.storage.locks import lock_file
 from raylm.tuning.trials import Trial, TrialReport, write_trial
 from raylm.ui.app import create_app
 from tests.evaluation.support import store_duplicates
-from tests.pages.parsing import NASTY, Page
+from tests.reports.pages.parsing import NASTY, Page
 from tests.ui.commands.support import write_exported_run
 from tests.ui.folders import write_run
 

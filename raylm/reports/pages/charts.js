@@ -1,6 +1,6 @@
 // <raylm-curves>: charts of metrics over steps, with hover, smoothing, and a zoom that all of them share.
 //
-// data-panels: the charts as JSON (runs/reports/curves.py).
+// data-panels: the charts as JSON (reports/curves.py).
 // data-src: instead, their URL. It is requested again after a zoom, and after a "refresh" event.
 // A click on a point sends the event "pickstep" with its run and step.
 

@@ -15,10 +15,10 @@ from raylm.data.sources.copies import find_digest
 from raylm.errors import ConfigError, ModelError, RunDirError, join_names
 from raylm.models.export.record import read_record
 from raylm.models.files.folder import derive_model_name
+from raylm.reports.curves import read_series
+from raylm.reports.overview import LAST_PHASES, find_last_step, find_state, select_latest
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events, read_start_time
-from raylm.runs.reports.curves import read_series
-from raylm.runs.reports.overview import LAST_PHASES, find_last_step, find_state, select_latest
 from raylm.runs.run_dir import CONFIG_FILE, FAILURE_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.storage.remote_path import AnyPath, to_location

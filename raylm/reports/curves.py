@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.json
 
 from raylm.config.metrics import REWARD_SOURCE_METRIC
-from raylm.pages.charts import ChartLine, thin_line
+from raylm.reports.pages.charts import ChartLine, thin_line
 from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE, read_metrics
 
 _PANELS = {

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from raylm.pages.render import _create_environment, format_cell, read_chart_library, render_document
-from tests.pages.parsing import NASTY, Page
+from raylm.reports.pages.render import _create_environment, format_cell, read_chart_library, render_document
+from tests.reports.pages.parsing import NASTY, Page
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
     ],
 )
 def test_text_of_users_is_shown_as_it_was_written(call: str, count: int) -> None:
-    source = "{% import 'pages/components.html.jinja' as parts %}{{ parts." + call + " }}"
+    source = "{% import 'reports/pages/components.html.jinja' as parts %}{{ parts." + call + " }}"
     body = _create_environment().from_string(source).render(nasty=NASTY)
     page = Page(render_document(NASTY, body, is_served=False))
     assert page.text.count(NASTY) == count + 1
@@ -35,14 +35,16 @@ def test_text_of_users_is_shown_as_it_was_written(call: str, count: int) -> None
 def test_only_the_frame_of_a_page_turns_escaping_off() -> None:
     templates = [path for path in (ROOT / "raylm").rglob("*.html.jinja") if "|safe" in path.read_text()]
     assert sorted(path.relative_to(ROOT / "raylm").as_posix() for path in templates) == [
-        "pages/document.html.jinja",
-        "runs/reports/report.html.jinja",
+        "reports/pages/document.html.jinja",
+        "reports/report.html.jinja",
     ]
 
 
 @pytest.mark.parametrize("is_served", [False, True])
 def test_the_policy_allows_the_scripts_of_the_page_and_no_other_host(is_served: bool) -> None:
-    text = render_document("t", "", scripts=["pages/charts.js"], library=read_chart_library(), is_served=is_served)
+    text = render_document(
+        "t", "", scripts=["reports/pages/charts.js"], library=read_chart_library(), is_served=is_served
+    )
     content = re.search(r'Content-Security-Policy" content="(.*?)"', text)
     assert content
     policy = {name: sources for name, *sources in map(str.split, content[1].replace("&#39;", "'").split("; "))}
@@ -64,5 +66,5 @@ def test_numbers_are_readable(value: float, text: str) -> None:
 def test_scripts_parse_html_in_one_place() -> None:
     """That's `fetchFragment`, which accepts only text/html."""
     parsers = r"innerHTML|outerHTML\s*[+=:]|insertAdjacentHTML|HTMLUnsafe|DOMParser|ContextualFragment|srcdoc"
-    scripts = (Path(__file__).parents[2] / "raylm").rglob("*.js")
+    scripts = (Path(__file__).parents[3] / "raylm").rglob("*.js")
     assert [file.name for file in scripts for _ in re.findall(parsers, file.read_text())] == ["common.js"]

@@ -12,9 +12,9 @@ from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import TokenizerSource
+from raylm.reports.explain import _read_rollouts
 from raylm.rollouts.collector import ROLLOUT_SCHEMA, _build_rollout_rows, fetch_prompts
 from raylm.rollouts.engine import Rollout
-from raylm.runs.reports.explain import _read_rollouts
 from raylm.runs.row_log import read_trained_rows
 from raylm.runs.run_dir import RunDir
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from raylm.pages.charts import MAX_POINTS, thin_line
+from raylm.reports.pages.charts import MAX_POINTS, thin_line
 
 
 @pytest.mark.parametrize("count", [MAX_POINTS + 1, 2999, 100_000, 100_003])

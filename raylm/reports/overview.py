@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
+from raylm.reports.curves import Series
+from raylm.reports.outcome import count_averaged_steps
 from raylm.runs.metrics import Phase, describe_phase, read_events
-from raylm.runs.reports.curves import Series
-from raylm.runs.reports.outcome import count_averaged_steps
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import is_working_copy
 from raylm.storage.locks import is_locked

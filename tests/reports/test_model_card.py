@@ -14,9 +14,9 @@ from raylm.config.train import TrainConfig
 from raylm.models.export.record import ExportRecord
 from raylm.models.export.save import export_model
 from raylm.models.files.folder import list_model_files
+from raylm.reports.model_card import write_model_card
 from raylm.runs.attempts import Attempt, DatasetRecord
 from raylm.runs.checkpoints.layout import CheckpointMeta
-from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import RunDir, dump_stored_settings
 from tests.support.tiny_model import build_tiny_model
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from raylm.reports.curves import Series, build_panels, read_series
 from raylm.runs.metrics import MetricsWriter, read_metrics
-from raylm.runs.reports.curves import Series, build_panels, read_series
 
 ONE_POINT = Series(np.array([1]), np.array([1.0]))
 

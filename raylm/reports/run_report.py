@@ -20,14 +20,14 @@ from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.errors import CheckpointError, ConfigError, RunDirError
 from raylm.models.export.record import read_record
-from raylm.pages.render import render, write_report
+from raylm.reports.curves import build_panels, read_series
+from raylm.reports.explain import extract_prompt_text
+from raylm.reports.overview import LAST_PHASES, read_overview
+from raylm.reports.pages.render import render, write_report
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
 from raylm.runs.metrics import JsonlTail, Phase, read_events, read_metrics
-from raylm.runs.reports.curves import build_panels, read_series
-from raylm.runs.reports.explain import extract_prompt_text
-from raylm.runs.reports.overview import LAST_PHASES, read_overview
 from raylm.runs.row_log import find_outlier_rows, format_row_names, read_trained_rows
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, MARKER, SUMMARY_FILE, RunDir, check_run_format
 from raylm.runs.untrusted import read_rollout_table
@@ -60,7 +60,7 @@ def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
     name = (config and config.metrics.run_name) or run_dir.name
     series = read_series(run_dir)
     body = render(
-        "runs/reports/report.html.jinja",
+        "reports/report.html.jinja",
         name=name,
         overview=read_overview(run_dir, series),
         panels=to_json(build_panels({name: series})).decode(),
@@ -94,7 +94,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
     eval_keys = {key for line in metrics for key in line if key.startswith("eval/")}
     evaluations = [line for line in steps.values() if not eval_keys.isdisjoint(line)]
     return render(
-        "runs/reports/details.html.jinja",
+        "reports/details.html.jinja",
         linked_name=linked_name,
         run=run,
         config=config,

@@ -10,15 +10,15 @@ from raylm.config.base import flatten_settings
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
-from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
-from raylm.runs.environment import describe_host
-from raylm.runs.metrics import EventsWriter, read_metrics
-from raylm.runs.reports.outcome import describe_outcome
-from raylm.runs.reports.run_report import (
+from raylm.reports.outcome import describe_outcome
+from raylm.reports.run_report import (
     sum_phase_seconds,
     write_run_report,
 )
-from tests.pages.parsing import Page
+from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
+from raylm.runs.environment import describe_host
+from raylm.runs.metrics import EventsWriter, read_metrics
+from tests.reports.pages.parsing import Page
 from tests.training.support import Rows, make_config, make_plan, run_in_process
 
 ICON = {"rel": "icon", "href": "data:,"}

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raylm.runs.reports.outcome import describe_outcome
+from raylm.reports.outcome import describe_outcome
 
 
 def log(name: str, *values: float) -> list[dict[str, Any]]:

@@ -14,7 +14,7 @@ from raylm.utils.formatting import format_duration
 if TYPE_CHECKING:
     from jinja2 import Environment
 
-_PACKAGE = Path(__file__).parents[1]
+_PACKAGE = Path(__file__).parents[2]
 
 
 def render(template: str, /, **variables: object) -> str:
@@ -27,11 +27,11 @@ def render_document(title: str, body: str, *, scripts: Sequence[str] = (), libra
 
     Args:
         body: A result of `render`.
-        scripts: Paths below raylm/. They become one module after pages/common.js, so they share their top-level names.
+        scripts: Paths below raylm/. They become one module after common.js, so they share their top-level names.
         library: Source of a script that runs first.
         is_served: Whether the page may send requests to its server, and load scripts from it.
     """
-    module = "\n".join((_PACKAGE / path).read_text(encoding="utf-8") for path in ("pages/common.js", *scripts))
+    module = "\n".join((_PACKAGE / path).read_text(encoding="utf-8") for path in ("reports/pages/common.js", *scripts))
     server = "'self'" if is_served else ""
     policy = {
         "default-src": "'none'",
@@ -43,11 +43,11 @@ def render_document(title: str, body: str, *, scripts: Sequence[str] = (), libra
         "connect-src": server or "'none'",
     }
     return render(
-        "pages/document.html.jinja",
+        "reports/pages/document.html.jinja",
         title=title,
         body=body,
         policy="; ".join(f"{name} {sources}".strip() for name, sources in policy.items()),
-        style=(_PACKAGE / "pages/style.css").read_text(encoding="utf-8"),
+        style=(_PACKAGE / "reports/pages/style.css").read_text(encoding="utf-8"),
         library=library,
         module=module,
     )
@@ -55,7 +55,7 @@ def render_document(title: str, body: str, *, scripts: Sequence[str] = (), libra
 
 def write_report(folder: Path, title: str, body: str, *, has_charts: bool = False) -> Path:
     """Writes HTML from `render` to a self-contained report.html and returns the file's path."""
-    scripts = ["pages/charts.js"] if has_charts else []
+    scripts = ["reports/pages/charts.js"] if has_charts else []
     library = read_chart_library() if has_charts else ""
     page = render_document(title, f"<main>\n{body}</main>", scripts=scripts, library=library, is_served=False)
     write_atomically(folder / "report.html", page)

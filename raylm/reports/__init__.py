@@ -1,0 +1,1 @@
+"""Reports about runs, and the web components that show them (pages/)."""
