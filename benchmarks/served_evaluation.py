@@ -24,7 +24,7 @@ import openai
 sys.path.insert(0, str(Path(__file__).parents[1]))
 import raylm
 from benchmarks.rounds import NUM_ROUNDS, take_turns
-from tests.engines.generation.scripted_server import Reply, answer, serve_script
+from tests.inference.backends.scripted_server import Reply, answer, serve_script
 
 
 def reply_slowly(request: str) -> Reply:

@@ -1,6 +1,7 @@
 """Writes rows as JSON Lines in raylm's standard formats: for `raylm data convert`, and a run's held-out rows."""
 
 import json
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -14,7 +15,7 @@ from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
-from raylm.data.schema import load_json
+from raylm.data.schema import Message, load_json
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
 from raylm.data.sources.rows import check_unused_content, iterate_file, parse_text
 from raylm.errors import DataError
@@ -85,6 +86,25 @@ def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile]) -> str:
             row["prompt"] = row["text"]
         lines.append(json.dumps(row) + "\n")
     return "".join(lines)
+
+
+def to_openai_format(messages: Sequence[Message]) -> list[Message]:
+    """Returns the messages with JSON-encoded tool arguments, and ids that link each tool call to its result."""
+    converted = list[Message]()
+    ids = deque[str]()
+    for message in map(dict, messages):
+        if calls := message.get("tool_calls"):
+            message["tool_calls"] = []
+            for call in calls:
+                ids.append(call.get("id") or f"call-{len(converted)}-{len(ids)}")
+                function = dict(call["function"])
+                if not isinstance(function["arguments"], str):
+                    function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
+                message["tool_calls"].append({"id": ids[-1], "type": "function", "function": function})
+        elif message["role"] == "tool" and ids:
+            message = {"tool_call_id": ids.popleft(), **message}
+        converted.append(message)
+    return converted
 
 
 def _to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:

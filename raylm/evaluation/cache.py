@@ -16,7 +16,7 @@ from pydantic import TypeAdapter
 
 from raylm.config.inference import InferenceConfig
 from raylm.data.cache import compute_key
-from raylm.engines.generation.client import strip_url_secrets
+from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.fingerprint import RULES_VERSION
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
 from raylm.storage.filesystem import as_data_error

@@ -8,14 +8,14 @@ from dataclasses import dataclass, replace
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig
-from raylm.engines.generation.client import ApiClient, parse_server_address
-from raylm.engines.generation.codec import locate_tokenizer_files
-from raylm.engines.generation.server_backend import ServerBackend
 from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
 from raylm.errors import ConfigError, ModelError, RaylmError
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import Job, has_chat_task, list_dataset_files
 from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_served_model
+from raylm.inference.backends.client import ApiClient, parse_server_address
+from raylm.inference.backends.codec import locate_tokenizer_files
+from raylm.inference.backends.server_backend import ServerBackend
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, complete_plans, locate_engine
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.models.template_defaults import read_default_system, read_default_variables

@@ -22,14 +22,14 @@ from raylm.config.rollout import RolloutConfig, name_reward_sources
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.data.templates.written_tokens import strip_markup_ends
-from raylm.engines.generation.codec import locate_tokenizer_files
-from raylm.engines.generation.protocol import Completion, Refusal, Request, make_row_sampling
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.cache import CacheEntry
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.results import RowResult
 from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages
+from raylm.inference.backends.codec import locate_tokenizer_files
+from raylm.inference.backends.protocol import Completion, Refusal, Request, make_row_sampling
 from raylm.rollouts.scores import Status, find_most_common_problem
 from raylm.storage.absolute_paths import make_path_absolute
 

@@ -18,12 +18,12 @@ from raylm.config.data import SourceConfig
 from raylm.config.evaluation import JudgeConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.templates.reasoning import get_final_answer, split_reasoning
-from raylm.engines.generation.client import identify_served_model, strip_url_secrets
-from raylm.engines.generation.protocol import Completion, Engine, Refusal, Request, make_row_sampling
 from raylm.errors import DataError
 from raylm.evaluation.statistics import compute_mcnemar_p_value
 from raylm.evaluation.tasks import read_source_rows
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
+from raylm.inference.backends.client import identify_served_model, strip_url_secrets
+from raylm.inference.backends.protocol import Completion, Engine, Refusal, Request, make_row_sampling
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.launch import open_engine
 from raylm.inference.plan import GenerationLoad, check_settings_apply, plan_engines

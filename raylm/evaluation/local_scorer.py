@@ -16,10 +16,10 @@ from raylm.config.shared import ModelConfig
 from raylm.data.batching.passes import Pass
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
-from raylm.engines.generation.codec import locate_tokenizer_files
 from raylm.engines.precision import choose_inference_precision
 from raylm.errors import ModelError, explain_non_finite
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
+from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class LocalScorer(LoglikelihoodScorer):
             ModelError: The model can't be used. If possible, this is found before reading the weights.
             ClusterError: The GPU cannot be used.
         """
-        from raylm.engines.generation.weights import adapt_and_quantize, explain_full_gpu, prepare_device
+        from raylm.inference.backends.weights import adapt_and_quantize, explain_full_gpu, prepare_device
         from raylm.objectives.load import FrozenModel, freeze_model, load_checked
         from raylm.objectives.roles import make_command_model_use
         from raylm.utils.dtypes import DTYPES, has_native_bf16

@@ -12,7 +12,6 @@ from pydantic import TypeAdapter
 
 from raylm.cluster.connection import require_ray
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.engines.generation.protocol import Completion, Refusal
 from raylm.errors import DataError, RaylmError
 from raylm.evaluation.cache import CacheEntry, ValueT, compute_model_key
 from raylm.evaluation.candidates import Candidate
@@ -21,6 +20,7 @@ from raylm.evaluation.jobs import Job, has_chat_task, list_dataset_files
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.tasks import Question, SourceRow
+from raylm.inference.backends.protocol import Completion, Refusal
 from raylm.inference.launch import make_actor_options, open_engine
 from raylm.inference.progress import ProgressLogger
 from raylm.utils.formatting import format_count

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 from raylm.cluster.connection import connect_when_needed
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
-from raylm.engines.generation.client import strip_url_secrets
 from raylm.errors import RaylmError
 from raylm.evaluation.candidates import Candidate, inspect_model, locate_models, plan_candidates
 from raylm.evaluation.duplicates import (
@@ -41,6 +40,7 @@ from raylm.evaluation.settings import add_exported_system, add_run_defaults
 from raylm.evaluation.statistics import check_metrics
 from raylm.evaluation.tasks import load_tasks
 from raylm.evaluation.verdicts import Check, Verdict
+from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.launch import count_local_cpus
 from raylm.runs.resolve import resolve_models
 from raylm.storage.filesystem import as_data_error

@@ -19,10 +19,10 @@ from raylm.data.batching.passes import Pass
 from raylm.data.schema import Message
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
-from raylm.engines.generation.client import TOKENIZE, ApiClient, JsonObject, RequestFailed
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.evaluation.tasks import build_messages
+from raylm.inference.backends.client import TOKENIZE, ApiClient, JsonObject, RequestFailed
 from raylm.models.files.folder import resolve_model_folder
 from raylm.runs.resolve import resolve_model
 

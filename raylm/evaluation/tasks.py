@@ -24,8 +24,8 @@ from raylm.data.sources.readers import READERS, RawRow, format_position, read_ro
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.data.tokenization.prompts import serialize_reward_arguments
-from raylm.engines.generation.protocol import add_system_prompt
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_name
+from raylm.inference.backends.protocol import add_system_prompt
 from raylm.storage.filesystem import format_path, get_scheme
 
 logger = logging.getLogger(__name__)

@@ -11,10 +11,10 @@ from raylm.config.inference import ChatConfig, InferenceConfig
 from raylm.data.formats.images import as_data_url
 from raylm.data.formats.parse_prompts import parse_prompt_row
 from raylm.data.schema import Message, RowProblem
-from raylm.engines.generation.codec import read_generation_defaults
-from raylm.engines.generation.protocol import Engine, Reply, Request, add_system_prompt
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ConfigError, DataError
+from raylm.inference.backends.codec import read_generation_defaults
+from raylm.inference.backends.protocol import Engine, Reply, Request, add_system_prompt
 from raylm.inference.checks import check_template
 from raylm.inference.launch import load_backend, log_loading, open_engine
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, plan_engines
@@ -151,7 +151,7 @@ def read_images(paths: Sequence[str], where: str) -> list[str]:
 
 
 def _connect(config: ChatConfig, stack: ExitStack) -> Chat:
-    from raylm.engines.generation.server_backend import ServerBackend
+    from raylm.inference.backends.server_backend import ServerBackend
 
     server = stack.enter_context(closing(ServerBackend(config)))
     return Chat(f"{server.model} at {hide_secrets(config.model.partition('#')[0])}", server, config)

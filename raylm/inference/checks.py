@@ -9,7 +9,6 @@ from raylm.data.templates.resolve import (
     log_fallback_template,
     warn_about_unknown_variables,
 )
-from raylm.engines.generation.codec import locate_tokenizer_files
 from raylm.engines.precision import warn_if_change_is_lost
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.vllm_engine import (
@@ -20,6 +19,7 @@ from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
 from raylm.errors import ModelError
+from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.models.files.folder import has_score_head, is_embedding_model, read_config_json, resolve_model_folder
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import (

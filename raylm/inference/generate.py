@@ -27,11 +27,11 @@ from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
-from raylm.engines.generation.client import get_concurrency, identify_served_model, strip_url_secrets
 from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
+from raylm.inference.backends.client import get_concurrency, identify_served_model, strip_url_secrets
 from raylm.inference.batches import (
     READ_CPUS,
     RowBatch,

@@ -10,9 +10,9 @@ from raylm.cluster.connection import connect_to_ray, get_results
 from raylm.cluster.placement import list_nodes, plan_replica_gpus
 from raylm.config.engine import count_engine_gpus
 from raylm.config.inference import InferenceConfig
-from raylm.engines.generation.protocol import Completion, Engine, Refusal, Reply, Request
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
+from raylm.inference.backends.protocol import Completion, Engine, Refusal, Reply, Request
 from raylm.inference.plan import EnginePlan
 from raylm.utils.cores import count_cores, read_requested_threads
 
@@ -45,14 +45,14 @@ def open_engine(plan: EnginePlan) -> Iterator[Engine]:
 def load_backend(config: InferenceConfig) -> Engine:
     """Returns the engine for planned settings, in this process."""
     if config.is_server:
-        from raylm.engines.generation.server_backend import ServerBackend
+        from raylm.inference.backends.server_backend import ServerBackend
 
         return ServerBackend(config)
     if config.backend == "vllm":
-        from raylm.engines.generation.vllm_backend import VllmBackend, start_vllm
+        from raylm.inference.backends.vllm_backend import VllmBackend, start_vllm
 
         return VllmBackend(config, start_vllm(config))
-    from raylm.engines.generation.transformers_backend import TransformersBackend
+    from raylm.inference.backends.transformers_backend import TransformersBackend
 
     return TransformersBackend(config)
 

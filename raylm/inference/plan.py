@@ -11,10 +11,10 @@ from raylm.cluster.placement import should_use_gpus
 from raylm.config.engine import check_engine_keys, make_engine_paths_absolute
 from raylm.config.inference import InferenceConfig
 from raylm.data.templates.resolve import PLAIN
-from raylm.engines.generation.server_backend import select_body_options
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.speculative import make_draft_path_absolute
 from raylm.errors import ConfigError, ModelError
+from raylm.inference.backends.server_backend import select_body_options
 from raylm.inference.checks import check_engine, check_vllm_adapter
 from raylm.inference.fit import explain_need_for_vllm, fit_models, fit_to_vllm
 from raylm.models.files.folder import locate_model, read_config_json, resolve_commit, resolve_model_folder

@@ -23,7 +23,6 @@ from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.engines.defaults import ROLLOUT_GPU_SHARE, fit_gpu_share
 from raylm.engines.footprint import read_footprint
-from raylm.engines.generation.protocol import derive_seed
 from raylm.engines.vllm_engine import (
     check_vllm,
     choose_engine_dtype,
@@ -42,6 +41,7 @@ from raylm.rollouts.agents.runner import AgentRunner
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.cores import count_cores
+from raylm.utils.seeds import derive_seed
 
 if TYPE_CHECKING:
     import torch

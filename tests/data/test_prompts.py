@@ -18,12 +18,12 @@ from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import list_files
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.engines.generation.protocol import derive_seed
 from raylm.engines.vllm_engine import make_sampling_params
 from raylm.errors import ConfigError
 from raylm.inference.batches import decode_batches, read_file_batches, split_into_batches
 from raylm.inference.progress import ProgressLogger
 from raylm.models.tokenizer import load_tokenizer
+from raylm.utils.seeds import derive_seed
 from tests.data.support import bare, rows_of, table_of
 
 

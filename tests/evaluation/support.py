@@ -8,8 +8,8 @@ from typing import Any
 
 from raylm.data.duplicates.search import NearDuplicates
 from raylm.data.templates.reasoning import split_reasoning
-from raylm.engines.generation.protocol import Completion
 from raylm.evaluation.duplicates import DUPLICATES_FILE
+from raylm.inference.backends.protocol import Completion
 from raylm.runs.run_dir import MARKER
 from tests.data.support import chat, write_rows
 

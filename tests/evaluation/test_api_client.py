@@ -12,8 +12,8 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
-from tests.engines.generation.scripted_server import Reply, Script, answer, error, listing, serve_script
 from tests.evaluation.support import CHATS, write_run
+from tests.inference.backends.scripted_server import Reply, Script, answer, error, listing, serve_script
 
 
 @pytest.fixture

@@ -9,11 +9,11 @@ import pytest
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
-from raylm.engines.generation.codec import TextCodec
 from raylm.errors import ConfigError
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.settings import add_run_defaults
+from raylm.inference.backends.codec import TextCodec
 from raylm.runs.resolve import resolve_model
 from raylm.runs.run_dir import MARKER
 from raylm.training.data.datasets import prepare_data

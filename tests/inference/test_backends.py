@@ -10,7 +10,7 @@ from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.inference import InferenceConfig, SamplingConfig
-from raylm.engines.generation.protocol import Engine, Refusal, Reply, Request
+from raylm.inference.backends.protocol import Engine, Refusal, Reply, Request
 from raylm.inference.launch import open_engine
 from raylm.inference.plan import GenerationLoad, plan_engines
 from tests.serving.lora.support import merged_model

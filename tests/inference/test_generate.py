@@ -18,7 +18,7 @@ from raylm.cli import main
 from raylm.errors import ConfigError, DataError, RunDirError, ServingError
 from raylm.inference.result_log import ResultLog
 from tests.data.support import write_rows
-from tests.engines.generation.scripted_server import Reply, answer, serve_script
+from tests.inference.backends.scripted_server import Reply, answer, serve_script
 from tests.support.processes import command_line
 from tests.support.waiting import wait_until
 

@@ -13,13 +13,13 @@ from raylm.cli import main
 from raylm.config.generate import GenerateConfig
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
-from raylm.engines.generation.protocol import derive_seed
-from raylm.engines.generation.vllm_backend import VllmBackend
-from raylm.engines.generation.vllm_loop import Submission
 from raylm.errors import DataError
+from raylm.inference.backends.vllm_backend import VllmBackend
+from raylm.inference.backends.vllm_loop import Submission
 from raylm.inference.batches import split_into_batches
 from raylm.inference.generate_stage import BatchGenerator
 from raylm.models.tokenizer import load_tokenizer
+from raylm.utils.seeds import derive_seed
 from tests.support.tiny_model import build_tokenizer
 
 Lines = list[dict[str, Any]]

@@ -24,8 +24,8 @@ class Holder:
     """An engine, and a stage for each configuration."""
 
     def __init__(self, folder: str) -> None:
-        from raylm.engines.generation.vllm_loop import EngineLoop
         from raylm.engines.vllm_engine import load_engine
+        from raylm.inference.backends.vllm_loop import EngineLoop
 
         # Random weights would write white space for ever, which JSON allows.
         options = {"structured_outputs_config": {"backend": "xgrammar", "disable_any_whitespace": True}}
@@ -37,7 +37,7 @@ class Holder:
         a RaylmError."""
         from concurrent.futures import ThreadPoolExecutor
 
-        from raylm.engines.generation.vllm_backend import VllmBackend
+        from raylm.inference.backends.vllm_backend import VllmBackend
         from raylm.inference.generate_stage import PROMPTS, BatchGenerator
 
         files = list_files(config.data)

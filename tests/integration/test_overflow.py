@@ -124,7 +124,7 @@ import pytest
 import raylm
 
 async def generate(model):
-    from raylm.engines.generation.protocol import Request
+    from raylm.inference.backends.protocol import Request
     from raylm.inference.launch import load_backend
 
     config = raylm.ChatConfig(model=model, backend="vllm", dtype="float16", max_tokens=2, max_model_len=64)

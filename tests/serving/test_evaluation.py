@@ -11,10 +11,10 @@ import pytest
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
-from raylm.engines.generation.client import ApiClient
 from raylm.errors import ConfigError, ServingError
 from raylm.evaluation.cache import CacheEntry
 from raylm.evaluation.results import read_results
+from raylm.inference.backends.client import ApiClient
 from raylm.models.template_defaults import set_default_system
 from tests.serving.servers import KEY, Running
 from tests.support.tiny_model import CHATML

@@ -14,9 +14,9 @@ from contextlib import ExitStack, closing, suppress
 from raylm.cluster.connection import connect_to_ray
 from raylm.cluster.hardware import find_hardware
 from raylm.config.inference import ChatConfig, InferenceConfig
-from raylm.engines.generation.codec import read_generation_defaults
-from raylm.engines.generation.protocol import Engine
 from raylm.errors import DataError, ModelError, RaylmError
+from raylm.inference.backends.codec import read_generation_defaults
+from raylm.inference.backends.protocol import Engine
 from raylm.inference.chat import Chat, add_sampling_defaults, parse_conversation
 from raylm.inference.fit import can_load_together
 from raylm.inference.launch import open_engine

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from raylm.config.inference import InferenceConfig
-from raylm.engines.generation.client import ApiClient, find_key_variable, get_concurrency
 from raylm.errors import ConfigError, RaylmError, ServingError
-from tests.engines.generation.scripted_server import Reply, Script, answer, error, listing, serve_script
+from raylm.inference.backends.client import ApiClient, find_key_variable, get_concurrency
+from tests.inference.backends.scripted_server import Reply, Script, answer, error, listing, serve_script
 
 
 @pytest.fixture

@@ -2,19 +2,19 @@
 
 import json
 import re
-from collections import deque
 from collections.abc import Generator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 
 from raylm.config.engine import check_no_secrets
 from raylm.config.inference import InferenceConfig
+from raylm.data.convert import to_openai_format
 from raylm.data.formats.images import as_content_parts, as_data_url, locate_image
 from raylm.data.schema import Message, RowProblem
 from raylm.data.templates.reasoning import ParsedCompletion, parse_server_completion
-from raylm.engines.generation.client import CLIENT_OPTIONS, TOKENIZE, ApiClient, JsonObject, RequestFailed
-from raylm.engines.generation.protocol import Completion, Refusal, Reply, Request, TokenLogprob, add_system_prompt
 from raylm.errors import ConfigError, DataError, ServingError
+from raylm.inference.backends.client import CLIENT_OPTIONS, TOKENIZE, ApiClient, JsonObject, RequestFailed
+from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, TokenLogprob, add_system_prompt
 
 _RESERVED_OPTIONS = ("model", "messages", "prompt", "n", "stream", "echo")
 _PROMPT_FIELDS = ("model", "messages", "prompt", "tools", "chat_template_kwargs")
@@ -181,25 +181,6 @@ class ServerBackend:
 
     def _remove_control_tokens(self, text: str) -> str:
         return _CONTROL_TOKEN.sub("", text) if self._client.is_vllm else text
-
-
-def to_openai_format(messages: Sequence[JsonObject]) -> list[JsonObject]:
-    """Returns the messages with JSON-encoded tool arguments, and ids that link each tool call to its result."""
-    converted = list[JsonObject]()
-    ids = deque[str]()
-    for message in map(dict, messages):
-        if calls := message.get("tool_calls"):
-            message["tool_calls"] = []
-            for call in calls:
-                ids.append(call.get("id") or f"call-{len(converted)}-{len(ids)}")
-                function = dict(call["function"])
-                if not isinstance(function["arguments"], str):
-                    function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
-                message["tool_calls"].append({"id": ids[-1], "type": "function", "function": function})
-        elif message["role"] == "tool" and ids:
-            message = {"tool_call_id": ids.popleft(), **message}
-        converted.append(message)
-    return converted
 
 
 def select_body_options(options: JsonObject) -> JsonObject:

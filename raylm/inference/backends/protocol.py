@@ -4,7 +4,6 @@
 because a server applies its own chat template.
 """
 
-import hashlib
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
@@ -14,6 +13,7 @@ from pydantic import JsonValue
 from raylm.config.inference import BatchSamplingConfig, SamplingConfig
 from raylm.data.schema import Message, Tool
 from raylm.data.templates.reasoning import ParsedCompletion
+from raylm.utils.seeds import derive_seed
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,12 +110,6 @@ def make_row_sampling(config: BatchSamplingConfig, key: str | int) -> SamplingCo
     """Returns one row's sampling settings. Its seed depends only on `config.seed` and `key`, not on other rows."""
     seed = None if config.temperature == 0 else derive_seed(config.seed, key)
     return config.sampling.model_copy(update={"seed": seed})
-
-
-def derive_seed(seed: int, key: str | int) -> int:
-    """Returns a seed in [0, 2**62) for a request. For several completions of one prompt, vLLM counts up from it."""
-    digest = hashlib.blake2b(f"{seed}:{key}".encode(errors="surrogatepass"), digest_size=8).digest()
-    return int.from_bytes(digest, "big") >> 2
 
 
 def add_system_prompt(messages: Sequence[Message], system: str | None) -> list[Message]:

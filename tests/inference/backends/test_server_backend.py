@@ -12,10 +12,10 @@ from PIL import Image
 import raylm
 from raylm.config.inference import InferenceConfig, SamplingConfig
 from raylm.data.schema import IMAGE_MARK
-from raylm.engines.generation.protocol import Refusal, Request, TokenLogprob
-from raylm.engines.generation.server_backend import ServerBackend
 from raylm.errors import ConfigError, ServingError
-from tests.engines.generation.scripted_server import Reply, Script, answer, error, listing, serve_script
+from raylm.inference.backends.protocol import Refusal, Request, TokenLogprob
+from raylm.inference.backends.server_backend import ServerBackend
+from tests.inference.backends.scripted_server import Reply, Script, answer, error, listing, serve_script
 
 QUESTION = Request([{"role": "user", "content": "2 + 2?"}], SamplingConfig(max_tokens=9))
 

@@ -8,10 +8,10 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, RwkvConfig
 
 from raylm.config.inference import InferenceConfig, SamplingConfig
-from raylm.engines.generation.protocol import Request
-from raylm.engines.generation.sampler import BatchSampler
-from raylm.engines.generation.transformers_backend import TransformersBackend
 from raylm.errors import ModelError
+from raylm.inference.backends.protocol import Request
+from raylm.inference.backends.sampler import BatchSampler
+from raylm.inference.backends.transformers_backend import TransformersBackend
 from tests.support.tiny_model import build_tokenizer
 
 PROMPTS = {"a": 9, "hello world, who are you?": 3, "yes yes": 6}

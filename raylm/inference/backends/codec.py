@@ -12,9 +12,9 @@ from raylm.data.schema import RowProblem
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.engines.generation.protocol import Completion, Refusal, Reply, Request, add_system_prompt
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import RaylmError, first_line
+from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, add_system_prompt
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import fetch_model_files, read_config_json, read_json, resolve_model_folder
 from raylm.models.files.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids

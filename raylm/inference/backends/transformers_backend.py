@@ -18,11 +18,11 @@ from torch import Tensor
 from transformers import GenerationConfig, LogitsProcessorList, StoppingCriteriaList
 
 from raylm.config.inference import InferenceConfig
-from raylm.engines.generation.codec import EncodedPrompt, TextCodec, fit_prompt
-from raylm.engines.generation.protocol import Completion, Refusal, Reply, Request
-from raylm.engines.generation.sampler import BatchSampler
-from raylm.engines.generation.weights import load_network, prepare_device
 from raylm.errors import DataError, ModelError, explain_non_finite, first_line
+from raylm.inference.backends.codec import EncodedPrompt, TextCodec, fit_prompt
+from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request
+from raylm.inference.backends.sampler import BatchSampler
+from raylm.inference.backends.weights import load_network, prepare_device
 from raylm.models.load import check_max_seq_len, check_quantization, hide_transformers_warnings, load_model_config
 from raylm.models.rope import depends_on_batch, get_max_positions
 from raylm.models.tokenizer import load_processor

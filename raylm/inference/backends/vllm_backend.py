@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.config.inference import InferenceConfig
-from raylm.engines.generation.codec import EncodedPrompt, TextCodec
-from raylm.engines.generation.protocol import Completion, Refusal, Reply, Request, TokenLogprob
-from raylm.engines.generation.vllm_loop import EngineLoop, Submission
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.vllm_engine import load_engine, make_model_options, make_sampling_params
 from raylm.engines.vllm_errors import is_about_nan_logits
 from raylm.errors import DataError, ModelError, RaylmError, explain_non_finite, first_line
+from raylm.inference.backends.codec import EncodedPrompt, TextCodec
+from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, TokenLogprob
+from raylm.inference.backends.vllm_loop import EngineLoop, Submission
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import check_adapter_base, sample_base

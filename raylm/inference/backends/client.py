@@ -19,8 +19,8 @@ from urllib.parse import parse_qsl, unquote, urljoin, urlsplit
 from pydantic import BaseModel
 
 from raylm.config.inference import InferenceConfig
-from raylm.engines.generation.protocol import Refusal
 from raylm.errors import ConfigError, ServingError, first_line, join_names, suggest_name
+from raylm.inference.backends.protocol import Refusal
 from raylm.storage.urls import is_loopback_url, is_server_url
 from raylm.utils.formatting import format_count
 

@@ -12,10 +12,10 @@ from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
-from raylm.engines.generation.protocol import Refusal
 from raylm.engines.vllm_engine import make_lora_request
 from raylm.engines.vllm_errors import is_invalid_request
 from raylm.errors import ConfigError, first_line
+from raylm.inference.backends.protocol import Refusal
 
 if TYPE_CHECKING:
     from vllm import LLMEngine, RequestOutput, SamplingParams, TokensPrompt
