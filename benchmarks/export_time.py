@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import raylm
 from benchmarks.rounds import NUM_ROUNDS, take_turns
 from raylm.config.train import TrainConfig
-from raylm.models.export.read_back import load_memory_mapped
+from raylm.exporting.read_back import load_memory_mapped
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import CheckpointMeta

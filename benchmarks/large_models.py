@@ -158,12 +158,12 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     import torch.distributed as dist
 
     from raylm.data.batching.batch import collate
+    from raylm.exporting.checkpoint import export_checkpoint
     from raylm.optim.build import build_optimizer
     from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, read_meta
     from raylm.runs.checkpoints.reader import SavedState
     from raylm.runs.checkpoints.writer import CheckpointWriter
     from raylm.runs.run_dir import RunDir
-    from raylm.training.export import export_checkpoint
     from raylm.training.step import train_step
     from raylm.training.strategies.fsdp import FsdpStrategy
 

@@ -54,6 +54,10 @@ from .errors import ServingError as ServingError
 from .errors import TrainingError as TrainingError
 from .evaluation.judge import JudgeResult as JudgeResult
 from .evaluation.run import EvaluationResult as EvaluationResult
+from .exporting.checkpoint import ExportResult as ExportResult
+from .exporting.gguf_export import GgufResult as GgufResult
+from .exporting.merge import MergeResult as MergeResult
+from .exporting.vocabulary.extend import VocabularyResult as VocabularyResult
 from .inference.generate import GenerateResult as GenerateResult
 from .inference.score import ScoreResult as ScoreResult
 from .reports.explain import ExplainedRow as ExplainedRow
@@ -81,12 +85,8 @@ from .serving.server import Endpoint as Endpoint
 from .training.callbacks.base import Callback as Callback
 from .training.callbacks.base import Run as Run
 from .training.callbacks.base import StepResult as StepResult
-from .training.export import ExportResult as ExportResult
 from .training.planning.plan import Plan as Plan
 from .training.result import TrainResult as TrainResult
 from .tuning.results import SweepResult as SweepResult
 from .ui.server.run import UiEndpoint as UiEndpoint
 from .version import __version__ as __version__
-from .weights.gguf_export import GgufResult as GgufResult
-from .weights.merge import MergeResult as MergeResult
-from .weights.vocabulary.extend import VocabularyResult as VocabularyResult

@@ -40,7 +40,7 @@ def add_adapters(commands: Commands) -> None:
 
 def _extend(options: Namespace) -> None:
     from raylm.config.data import SourceConfig
-    from raylm.weights.vocabulary.corpus import iterate_texts
+    from raylm.exporting.vocabulary.corpus import iterate_texts
 
     for override in options.overrides:
         name, _, value = override.partition("=")

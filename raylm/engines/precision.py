@@ -1,7 +1,7 @@
 """Detects when an engine's dtype would round away the fine-tuning update (the change training made to the weights).
 
 An export can have a wider dtype than its base model, because bf16 would lose a small change
-(models/export/read_back.py). An engine that casts the weights back loses it too. So `auto` takes a wider type.
+(exporting/read_back.py). An engine that casts the weights back loses it too. So `auto` takes a wider type.
 A server on GPUs only gets a warning, because float32 doubles the memory of the weights and of the KV cache.
 """
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
-from raylm.models.export.record import MIN_KEPT_RATIO, RECORD_FILE, ExportRecord, read_record
+from raylm.models.files.export_record import MIN_KEPT_RATIO, RECORD_FILE, ExportRecord, read_record
 from raylm.models.files.folder import fetch_model_files, read_config_json, resolve_model_folder
 from raylm.utils.formatting import format_percent
 

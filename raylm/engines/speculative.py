@@ -12,7 +12,6 @@ from typing import Any
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.versions import supports_unequal_vocabularies
 from raylm.errors import ConfigError, ModelError
-from raylm.models.export.mtp import MTP_KEYS
 from raylm.models.files.folder import (
     fetch_model_files,
     is_adapter,
@@ -20,6 +19,7 @@ from raylm.models.files.folder import (
     read_config_json,
     resolve_model_folder,
 )
+from raylm.models.mtp import MTP_KEYS
 from raylm.models.rope import get_max_positions
 
 logger = logging.getLogger(__name__)

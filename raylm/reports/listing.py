@@ -13,7 +13,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import find_digest
 from raylm.errors import ConfigError, ModelError, RunDirError, join_names
-from raylm.models.export.record import read_record
+from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import read_series
 from raylm.reports.overview import LAST_PHASES, find_last_step, find_state, select_latest

@@ -19,7 +19,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.errors import CheckpointError, ConfigError, RunDirError
-from raylm.models.export.record import read_record
+from raylm.models.files.export_record import read_record
 from raylm.reports.curves import build_panels, read_series
 from raylm.reports.explain import extract_prompt_text
 from raylm.reports.overview import LAST_PHASES, read_overview

@@ -20,7 +20,7 @@ from vllm.platforms import current_platform
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
-from raylm.models.export.shards import (
+from raylm.exporting.shards import (
     choose_device_for,
     convert_to_stored_tensors,
     iterate_merged_tensors,

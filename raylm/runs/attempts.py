@@ -8,6 +8,7 @@ about 10 kB apiece.
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from datetime import date
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -155,3 +156,24 @@ def describe_changes(before: Attempt, now: Attempt) -> list[str]:
 def describe_code_changes(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
     """Compares two `Attempt.code` mappings and returns a sentence for each setting whose code has changed."""
     return [f"the code of {setting} has changed" for setting in before if before[setting] != now.get(setting)]
+
+
+def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
+    """Fills in what the user left open with the values of the attempt that's being resumed or exported."""
+    stored = earlier.settings
+    data = config.data.model_copy(update={"chunk_len": config.data.chunk_len or stored["data"]["chunk_len"]})
+    optimizer = config.optimizer
+    if "date" not in data.model_fields_set:
+        data = data.model_copy(update={"date": date.fromisoformat(stored["data"]["date"])})
+    if data.max_seq_len == "auto":
+        data = data.model_copy(update={"max_seq_len": stored["data"]["max_seq_len"]})
+    if optimizer.learning_rate == "auto":
+        optimizer = optimizer.model_copy(update={"learning_rate": stored["optimizer"]["learning_rate"]})
+    rollout = config.rollout
+    if rollout and rollout.max_tokens == "auto" and stored.get("rollout"):
+        rollout = rollout.model_copy(update={"max_tokens": stored["rollout"]["max_tokens"]})
+    config = config.model_copy(update={"data": data, "optimizer": optimizer, "rollout": rollout})
+    return config.replace_auto(
+        global_batch_size=stored["training"]["global_batch_size"],
+        num_epochs=stored["training"]["num_epochs"],
+    )

@@ -16,6 +16,9 @@ from typing import Any, Literal
 
 from raylm.config.base import flatten
 from raylm.config.rollout import RewardConfig
+from raylm.config.train import TrainConfig
+from raylm.config.trainer import LoraConfig
+from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.models.files.download import fetch_adapter, fetch_model, read_model_version
 from raylm.models.files.folder import (
@@ -30,6 +33,7 @@ from raylm.models.files.folder import (
 )
 from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.files.weight_sample import sample_weights
+from raylm.models.lora.files import adopt_adapter_settings
 from raylm.storage.remote_path import parse_path
 from raylm.storage.urls import hide_secrets
 from raylm.user_code.code_files import find_code_files
@@ -145,6 +149,19 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
 def fingerprint_adapter(adapter: str | None) -> str | None:
     """Returns a digest of the weights in `lora.adapter`, or None if it isn't set."""
     return adapter and fingerprint_content(File(f"{fetch_adapter(adapter)}/adapter_model.safetensors"))[:16]
+
+
+def fingerprint_export_inputs(config: TrainConfig, *, with_weights: bool) -> dict[str, str]:
+    """Returns digests of the inputs that end up in an export. Set `with_weights` if it includes any base weights."""
+    model = config.model
+    fingerprint = {"model.path (config or tokenizer)": fingerprint_content(Model(model.path, model.revision, "none"))}
+    if with_weights:
+        fingerprint["model.path"] = fingerprint_content(Model(model.path, model.revision, "sample"))
+    fingerprint["data.template"] = fingerprint_template(config.data.template) or config.data.template
+    if adapter := config.lora.adapter:
+        settings = adopt_adapter_settings(LoraConfig(adapter=adapter))
+        fingerprint["lora.adapter (config)"] = compute_key(settings.model_dump(exclude={"adapter"}))
+    return fingerprint
 
 
 def _fingerprint_model_source(model: Model) -> str:

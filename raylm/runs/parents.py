@@ -11,7 +11,7 @@ from pathlib import Path
 
 from raylm.config.names import map_setting
 from raylm.config.train import TrainConfig
-from raylm.models.export.record import identify_export, read_record
+from raylm.models.files.export_record import identify_export, read_record
 from raylm.storage.filesystem import format_path
 from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath, delete_path, parse_path

@@ -15,8 +15,8 @@ from raylm.config.base import ConfigT, Mark
 from raylm.config.names import map_marked
 from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError, NotExportedError, RaylmError, RunDirError, StorageError
-from raylm.models.export.record import ExportRecord, read_record
 from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
+from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.files.folder import is_adapter, is_gguf
 from raylm.models.lora.files import read_adapter_config
 from raylm.models.resolved import Ancestor, ResolvedModel

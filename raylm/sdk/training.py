@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from raylm.config.load import Overrides
     from raylm.config.sweep import SweepConfig
     from raylm.config.train import TrainConfig
+    from raylm.exporting.checkpoint import ExportResult
     from raylm.reports.explain import ExplainedRow
     from raylm.training.callbacks import Callback
-    from raylm.training.export import ExportResult
     from raylm.training.planning.plan import Plan
     from raylm.training.result import TrainResult
     from raylm.tuning.results import SweepResult
@@ -337,7 +337,7 @@ def export(
         check_run_format(run.store)
         find_checkpoint(run.checkpoints, "last" if step is None else step)
         logger.info("preparing the export")
-        from raylm.training.export import export_run
+        from raylm.exporting.checkpoint import export_run
 
         return export_run(run, step, trust_remote_code=trust_remote_code, dtype=dtype)
 

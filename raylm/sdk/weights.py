@@ -14,9 +14,9 @@ from raylm.storage.urls import to_local_path
 if TYPE_CHECKING:
     from raylm.config.load import Overrides
     from raylm.config.vocabulary import VocabularyConfig
-    from raylm.weights.gguf_export import GgufResult
-    from raylm.weights.merge import MergeResult
-    from raylm.weights.vocabulary.extend import VocabularyResult
+    from raylm.exporting.gguf_export import GgufResult
+    from raylm.exporting.merge import MergeResult
+    from raylm.exporting.vocabulary.extend import VocabularyResult
 
 
 @api_function
@@ -42,7 +42,7 @@ def merge_adapter(
     Example:
         raylm.merge_adapter("runs/mine/adapter", "merged")
     """
-    from raylm.weights.merge import run_merge
+    from raylm.exporting.merge import run_merge
 
     return run_merge(adapter, to_local_path(output), os.fspath(base) if base else None, dtype)
 
@@ -65,7 +65,7 @@ def export_gguf(model: Model, file: str | Path, type: str = "auto") -> GgufResul
     Example:
         raylm.export_gguf("runs/mine", "mine.gguf", "q8_0")
     """
-    from raylm.weights.gguf_export import run_gguf_export
+    from raylm.exporting.gguf_export import run_gguf_export
 
     return run_gguf_export(os.fspath(model), to_local_path(file), type)
 
@@ -89,7 +89,7 @@ def push_to_hub(model: Model, repository: str) -> str:
     Example:
         print(raylm.push_to_hub("runs/mine", "my-org/my-model"))
     """
-    from raylm.weights.hub import upload_model
+    from raylm.exporting.hub import upload_model
 
     return upload_model(os.fspath(model), repository)
 
@@ -139,7 +139,7 @@ def extend_vocabulary(
         model=model, output=output, tokens=tokens, special=special, corpus=corpus, size=size, **settings
     )
     loaded = load_with_objects(VocabularyConfig, config, overrides, keywords)
-    from raylm.weights.vocabulary.extend import check_extension, run_extension
+    from raylm.exporting.vocabulary.extend import check_extension, run_extension
 
     loaded.check_without_rows(check_extension)
     with copy_temporarily(loaded) as copied:

@@ -2,7 +2,7 @@
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.tool_parsers import find_tokenizer_folder, read_chat_template
-from raylm.models.export.record import ExportRecord, digest_template
+from raylm.models.files.export_record import ExportRecord, digest_template
 from raylm.models.files.folder import read_config_json, resolve_model_folder
 from raylm.models.template_defaults import find_default_system
 

@@ -33,6 +33,7 @@ from raylm.models.resolved import ResolvedModel
 from raylm.models.rope import get_max_positions
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.learning_rate import choose_learning_rate
+from raylm.runs.attempts import pin_defaults
 from raylm.runs.metrics import list_run_metrics
 from raylm.runs.parents import use_links, warn_if_parent_changed
 from raylm.runs.resolve import resolve_model, resolve_models
@@ -41,7 +42,7 @@ from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
 from raylm.storage.filesystem import get_scheme
 from raylm.training.callbacks.load import load_callback
 from raylm.training.resume.fingerprint import digest_code
-from raylm.training.resume.pins import HubPins, pin_defaults
+from raylm.training.resume.pins import HubPins
 from raylm.training.resume.point import find_origin, find_resumed_attempt
 from raylm.user_code.imports import load_function
 
@@ -126,11 +127,11 @@ def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
     from raylm.data.templates.resolve import warn_about_unknown_variables
     from raylm.data.thinking import resolve_thinking
     from raylm.data.tokenization.source import build_row_tokenizer
-    from raylm.models.export.save import check_savable
+    from raylm.exporting.checkpoint import prepare_export_tokenizer
+    from raylm.exporting.save import check_savable
     from raylm.optim.build import check_optimizer
     from raylm.training.checks.method import check_compiler
     from raylm.training.checks.models import check_embedding, check_models, check_tokenizers
-    from raylm.training.export import prepare_export_tokenizer
 
     check_optimizer(config.optimizer)
     model = config.model

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
-from raylm.models.export.record import RECORD_FILE, parse_record
 from raylm.models.files.download import MODEL_CONFIGS
+from raylm.models.files.export_record import RECORD_FILE, parse_record
 from raylm.models.files.folder import has_score_head, read_json
 from raylm.reports.outcome import describe_outcome
 from raylm.reports.run_report import sum_phase_seconds, write_run_report
@@ -36,7 +36,7 @@ from raylm.utils.formatting import format_labeled
 if TYPE_CHECKING:
     import pandas as pd
 
-    from raylm.training.export import ExportResult
+    from raylm.exporting.checkpoint import ExportResult
 
 logger = logging.getLogger(__name__)
 

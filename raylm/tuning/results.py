@@ -177,7 +177,7 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
 
 def _export_best(run_dir: Path, trust_remote_code: bool) -> bool:
     """Exports a trial's best checkpoint. Returns whether it has written a model."""
-    from raylm.training.export import read_export_source  # imports PyTorch
+    from raylm.exporting.checkpoint import read_export_source  # imports PyTorch
 
     try:
         config, checkpoint = read_export_source(RunDir(run_dir), "best", trust_remote_code=trust_remote_code)

@@ -19,7 +19,7 @@ from raylm.cluster.ray_jobs import (
 from raylm.data.cache import Cache
 from raylm.data.sources.files import fingerprint_file
 from raylm.errors import RunDirError
-from raylm.models.export.save import check_output_folder
+from raylm.exporting.save import check_output_folder
 from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import open_run_dir
 from raylm.storage.locks import work_folder

@@ -11,8 +11,8 @@ import torch
 
 from raylm.cluster.connection import count_usable_gpus
 from raylm.config.shared import ModelConfig
+from raylm.exporting.overflow import run_in_fp32
 from raylm.models.attention.state_space import RECURRENCES, _import_fla
-from raylm.models.export.overflow import run_in_fp32
 from raylm.models.load import load_as_stored
 from tests.cuda_build.pretended_driver import GPUS
 from tests.support.published_models import Published

@@ -27,7 +27,7 @@ from raylm.cli import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.inference.plan import MAX_SMALL_REQUESTS
-from raylm.models.export.record import read_record
+from raylm.models.files.export_record import read_record
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.trials import read_trials

@@ -9,8 +9,8 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, ModelError
+from raylm.exporting.gguf_writer import write_gguf
 from raylm.runs.resolve import resolve_model
-from raylm.weights.gguf_writer import write_gguf
 
 
 @pytest.fixture

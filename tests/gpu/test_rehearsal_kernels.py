@@ -155,7 +155,7 @@ def test_a_kernel_with_wrong_gradients_stops_the_run_with_advice_that_works(
 
 
 def merge_on_gpu(rank: int, world_size: int, model: Path, settings: list[str]) -> None:
-    from raylm.models.export.shards import iterate_merged_tensors
+    from raylm.exporting.shards import iterate_merged_tensors
     from tests.gpu.pretended import GPU, pretended_gpu
 
     module = load_module(make_config(model, Path("unused"), *settings), CPU, "fp32")

@@ -13,7 +13,7 @@ from raylm.errors import ModelError
 from raylm.evaluation.candidates import locate_models
 from raylm.inference.fit import can_load_together, fit_models, fit_to_vllm
 from raylm.inference.plan import GenerationLoad, plan_engines
-from raylm.models.export.record import ExportRecord
+from raylm.models.files.export_record import ExportRecord
 from raylm.models.resolved import ResolvedModel
 from tests.support import in_process
 from tests.support.machines import H100, MODELS, RTX_4090, T4, write_model

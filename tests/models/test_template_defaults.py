@@ -14,12 +14,12 @@ from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs
 from raylm.config.train import TrainConfig
 from raylm.data.templates.resolve import load_chat_template
-from raylm.models.export.record import ExportRecord
-from raylm.models.export.save import encode_sample_chat
+from raylm.exporting.checkpoint import prepare_export_tokenizer
+from raylm.exporting.save import encode_sample_chat
+from raylm.models.files.export_record import ExportRecord
 from raylm.models.template_defaults import read_default_system, read_default_variables
 from raylm.rollouts.agents.server import resolve_template_and_parser
 from raylm.serving.templates import describe_template_mismatch
-from raylm.training.export import prepare_export_tokenizer
 from tests.support.tiny_model import AWKWARD_TEXT, CHATML, THINKING_CHATML, build_tiny_model, build_tokenizer
 
 pytestmark = pytest.mark.lengthy

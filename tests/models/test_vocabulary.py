@@ -153,7 +153,7 @@ def test_faults_are_found_before_weights_load(
     message: str,
 ) -> None:
     monkeypatch.setattr(
-        "raylm.weights.vocabulary.extend.load_as_stored", lambda section: pytest.fail("weights were loaded")
+        "raylm.exporting.vocabulary.extend.load_as_stored", lambda section: pytest.fail("weights were loaded")
     )
     (tmp_path / "occupied").mkdir()
     (tmp_path / "occupied" / "file").touch()
@@ -184,7 +184,7 @@ def test_the_folder_is_whole_or_absent_and_keeps_what_lay_beside(
     (base / "generation_config.json").write_text(json.dumps({"eos_token_id": 2, "max_length": 77}))
     output.mkdir()  # an empty folder may be there
     with monkeypatch.context() as patched:
-        patched.setattr("raylm.weights.vocabulary.tokenizer.load_tokenizer", lambda folder: 1 / 0)
+        patched.setattr("raylm.exporting.vocabulary.tokenizer.load_tokenizer", lambda folder: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             _extend(base, output, special=["<|act|>"])
     assert list(output.iterdir()) == []

@@ -13,7 +13,8 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
-from raylm.models.export.save import export_model
+from raylm.exporting.checkpoint import export_checkpoint
+from raylm.exporting.save import export_model
 from raylm.models.load import build_meta_model, load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.files import adopt_adapter_settings
@@ -25,7 +26,6 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
-from raylm.training.export import export_checkpoint
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.support.tiny_model import CHATML
 from tests.training.support import ONE_PASS, PairRows, make_config, run_in_process

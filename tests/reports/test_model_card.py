@@ -11,8 +11,8 @@ from huggingface_hub import ModelCard
 from raylm.cli.entry import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.models.export.record import ExportRecord
-from raylm.models.export.save import export_model
+from raylm.exporting.save import export_model
+from raylm.models.files.export_record import ExportRecord
 from raylm.models.files.folder import list_model_files
 from raylm.reports.model_card import write_model_card
 from raylm.runs.attempts import Attempt, DatasetRecord

@@ -9,9 +9,9 @@ from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
+from raylm.runs.attempts import pin_defaults
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.checks.run import check_run
-from raylm.training.resume.pins import pin_defaults
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.support.tiny_model import build_thinking_model, build_tiny_model
 from tests.training.support import make_attempt

@@ -17,7 +17,7 @@ from raylm.config.search_space import DimensionConfig
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError, NotExportedError
-from raylm.models.export.record import ExportRecord
+from raylm.models.files.export_record import ExportRecord
 from raylm.models.resolved import ResolvedModel
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.serving.lora.checks import resolve_adapters

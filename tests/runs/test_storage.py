@@ -329,7 +329,7 @@ def test_an_adapter_is_exported_without_room_for_the_merged_model(
     train(f"run.storage_path={tmp_path}", "export.enabled=false", "max_steps=1")
     usage = shutil.disk_usage(tmp_path)._replace(free=(tiny_model_dir / "model.safetensors").stat().st_size // 4)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    monkeypatch.setattr("raylm.training.export.export_and_read_back", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr("raylm.exporting.checkpoint.export_and_read_back", lambda *_, **__: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         raylm.export(tmp_path / "one")
     assert (tmp_path / "one/adapter/adapter_model.safetensors").is_file()

@@ -12,7 +12,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.data.templates.resolve import load_chat_template
 from raylm.engines.versions import has_vllm_0_36
-from raylm.models.export.record import ExportRecord, digest_template
+from raylm.models.files.export_record import ExportRecord, digest_template
 from raylm.models.template_defaults import add_default_variable, find_default_variables
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.templates import describe_template_mismatch

@@ -15,6 +15,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ConfigError, ModelError
+from raylm.exporting.merge import run_merge
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.nf4 import quantize_weights, replace_with_nf4_linears
@@ -23,7 +24,6 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.build import make_module
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.resolve import resolve, resolve_with_tokenizer
-from raylm.weights.merge import run_merge
 from tests.models.bnb_reference import dequantize_model
 from tests.support.conversations import PAIRS
 from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process

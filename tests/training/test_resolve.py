@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from raylm.runs.attempts import pin_defaults
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve, resolve_lengths
-from raylm.training.resume.pins import pin_defaults
 from tests.data.support import chat, write_rows
 from tests.support.tiny_model import build_tiny_model
 from tests.training.support import make_attempt, make_config

@@ -10,7 +10,7 @@ from typing import Any
 from raylm.config.serving import ModelArgs
 from raylm.engines.vllm_engine import make_lora_arguments
 from raylm.errors import ConfigError, ModelError, ServingError, StorageError
-from raylm.models.export.record import identify_export
+from raylm.models.files.export_record import identify_export
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import sample_base
 from raylm.models.lora.files import (

@@ -20,7 +20,7 @@ from raylm.config.serving import ModelArgs
 from raylm.engines.openai_app import ServedModels
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.errors import ModelError, RaylmError, ServingError, StorageError
-from raylm.models.export.record import ExportRecord, identify_export, read_record
+from raylm.models.files.export_record import ExportRecord, identify_export, read_record
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import BaseSample, sample_base
 from raylm.models.lora.files import read_linear_shapes

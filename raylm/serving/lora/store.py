@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 
 from raylm.errors import ModelError, ServingError, StorageError
-from raylm.models.export.record import RECORD_FILE, ExportRecord, parse_record
+from raylm.models.files.export_record import RECORD_FILE, ExportRecord, parse_record
 from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.lora.base_model import BASE_FILE, BaseSample, check_adapter_base
 from raylm.models.lora.files import (

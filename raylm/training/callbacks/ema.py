@@ -3,7 +3,7 @@
 They are part of the optimizer state of each parameter, so they are sharded, saved and restored with it.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import torch
@@ -11,14 +11,10 @@ from torch import Tensor
 
 from raylm.config.train import TrainConfig
 from raylm.optim.build import get_averaging_beta
-from raylm.runs.checkpoints.state import EMA, State
+from raylm.runs.checkpoints.averages import compute_average
+from raylm.runs.checkpoints.state import EMA
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.strategies.base import Strategy
-
-ITERATE = "z"
-"""Name of the second iterate in the state of a schedule-free optimizer."""
-WEIGHT_KINDS = ("model", EMA, ITERATE)
-"""The kinds of tensors that `read_trained_weight` needs from a checkpoint."""
 
 
 class MovingAverage(Callback):
@@ -65,7 +61,7 @@ def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[No
     with torch.no_grad():
         for _, parameter in strategy.module.named_trainable_parameters():
             slots = strategy.optimizer.state.get(parameter, {})
-            average = _compute_average(parameter, slots, beta)
+            average = compute_average(parameter, slots, beta)
             if EMA in slots:
                 swapped.append((parameter, slots[EMA]))
                 _swap(parameter, slots[EMA])
@@ -82,29 +78,7 @@ def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[No
                 parameter.copy_(weights)
 
 
-def read_trained_weight(state: State, name: str, config: TrainConfig) -> Tensor:
-    """Reads a weight from a checkpoint, or its average if the run averages weights."""
-    weights = state[f"model/{name}"]
-    beta = get_averaging_beta(config.optimizer)
-    keys = {slot: f"optimizer/{name}/{slot}" for slot in (EMA, ITERATE)}
-    slots = {slot: state[key] for slot, key in keys.items() if key in state}
-    average = _compute_average(weights, slots, beta)
-    return weights if average is None else average
-
-
 def _swap(first: Tensor, second: Tensor) -> None:
     values = first.detach().clone()
     first.copy_(second)
     second.copy_(values)
-
-
-def _compute_average(weights: Tensor, slots: Mapping[str, Tensor], beta: float | None) -> Tensor | None:
-    """Returns the average of a parameter, or None.
-
-    Args:
-        beta: Hyperparameter of a schedule-free optimizer (arXiv:2405.15682), which trains y = beta x + (1 - beta) z and
-            stores z. The average is x.
-    """
-    if beta is not None and ITERATE in slots:
-        return weights.detach().lerp(slots[ITERATE], 1.0 - 1.0 / beta)
-    return slots.get(EMA)

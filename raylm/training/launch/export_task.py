@@ -29,7 +29,7 @@ from raylm.utils.cores import read_requested_threads
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
-    from raylm.training.export import ExportResult
+    from raylm.exporting.checkpoint import ExportResult
 
 _LOCAL_EXPORT = threading.Lock()
 """transformers patches global state while it loads a model, and runs in several threads can end together."""
@@ -43,7 +43,7 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
     """
     if not job.config.export.enabled or result.stopped == REQUESTED:
         return None
-    from raylm.training.export import select_checkpoint  # imports PyTorch
+    from raylm.exporting.checkpoint import select_checkpoint  # imports PyTorch
 
     EventsWriter(job.run.path).write(Phase.EXPORTING)
     with record_failure(job.run):
@@ -148,7 +148,7 @@ def _export_in_task(
 def _export_here(config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, is_driver: bool) -> "ExportResult":
     import torch
 
-    from raylm.training.export import export_checkpoint
+    from raylm.exporting.checkpoint import export_checkpoint
 
     try:
         # Loading a model draws random numbers, and the driver is the user's process.

@@ -17,8 +17,8 @@ from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import DeepspeedConfig, FsdpConfig
+from raylm.exporting.shards import choose_shard_bytes
 from raylm.models.experts.quantized import Nf4Matrices
-from raylm.models.export.shards import choose_shard_bytes
 from raylm.models.load import build_meta_model
 from raylm.models.nf4 import count_original_elements, find_quantizable_linears
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings

@@ -13,14 +13,12 @@ from pathlib import Path
 from raylm.config.base import Mark
 from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import LoraConfig
 from raylm.data.cache import compute_key
 from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.errors import StorageError
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_json, resolve_model_folder
 from raylm.models.files.generation_config import GENERATION_FILE
-from raylm.models.lora.files import adopt_adapter_settings
 from raylm.runs.fingerprint import (
     Code,
     Model,
@@ -28,7 +26,7 @@ from raylm.runs.fingerprint import (
     fingerprint_adapter,
     fingerprint_content,
     fingerprint_engine_files,
-    fingerprint_template,
+    fingerprint_export_inputs,
 )
 from raylm.runs.run_dir import PIECES_FILE, RunDir
 from raylm.storage.files import write_atomically
@@ -53,19 +51,6 @@ def fingerprint_inputs(config: TrainConfig) -> dict[str, str]:
         fingerprint[f"model.path ({GENERATION_FILE})"] = compute_key(generation.get("eos_token_id"), max_tokens)
         for key, digest in fingerprint_engine_files(config.rollout.engine).items():
             fingerprint[f"rollout.engine.{key.removesuffix('.0')}"] = digest
-    return fingerprint
-
-
-def fingerprint_export_inputs(config: TrainConfig, *, with_weights: bool) -> dict[str, str]:
-    """Returns digests of the inputs that end up in an export. Set `with_weights` if it includes any base weights."""
-    model = config.model
-    fingerprint = {"model.path (config or tokenizer)": fingerprint_content(Model(model.path, model.revision, "none"))}
-    if with_weights:
-        fingerprint["model.path"] = fingerprint_content(Model(model.path, model.revision, "sample"))
-    fingerprint["data.template"] = fingerprint_template(config.data.template) or config.data.template
-    if adapter := config.lora.adapter:
-        settings = adopt_adapter_settings(LoraConfig(adapter=adapter))
-        fingerprint["lora.adapter (config)"] = compute_key(settings.model_dump(exclude={"adapter"}))
     return fingerprint
 
 

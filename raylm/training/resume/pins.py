@@ -1,7 +1,6 @@
-"""Pins what could otherwise drift between the attempts of a run: Hub commits, the date, and chosen defaults."""
+"""Pins a run's Hub commits, which could otherwise drift between its attempts."""
 
 from collections.abc import Mapping
-from datetime import date
 
 from raylm.config.base import BaseConfig
 from raylm.config.data import SourceConfig
@@ -9,29 +8,7 @@ from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.models.files.folder import resolve_commit
-from raylm.runs.attempts import Attempt
 from raylm.storage.hub_files import get_commit
-
-
-def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
-    """Fills in what the user left open with the values of the attempt that's being resumed or exported."""
-    stored = earlier.settings
-    data = config.data.model_copy(update={"chunk_len": config.data.chunk_len or stored["data"]["chunk_len"]})
-    optimizer = config.optimizer
-    if "date" not in data.model_fields_set:
-        data = data.model_copy(update={"date": date.fromisoformat(stored["data"]["date"])})
-    if data.max_seq_len == "auto":
-        data = data.model_copy(update={"max_seq_len": stored["data"]["max_seq_len"]})
-    if optimizer.learning_rate == "auto":
-        optimizer = optimizer.model_copy(update={"learning_rate": stored["optimizer"]["learning_rate"]})
-    rollout = config.rollout
-    if rollout and rollout.max_tokens == "auto" and stored.get("rollout"):
-        rollout = rollout.model_copy(update={"max_tokens": stored["rollout"]["max_tokens"]})
-    config = config.model_copy(update={"data": data, "optimizer": optimizer, "rollout": rollout})
-    return config.replace_auto(
-        global_batch_size=stored["training"]["global_batch_size"],
-        num_epochs=stored["training"]["num_epochs"],
-    )
 
 
 class HubPins:

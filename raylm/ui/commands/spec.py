@@ -14,7 +14,7 @@ from raylm.config.inference import SamplingConfig
 from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import ErrorReport, RunDirError
-from raylm.models.export.record import read_record
+from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import is_adapter
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step

@@ -115,7 +115,7 @@ def _chat(spec: CommandSpec, announce: Callable[[CommandReport], None]) -> None:
 
 
 def _export(spec: CommandSpec) -> None:
-    from raylm.training.export import export_run
+    from raylm.exporting.checkpoint import export_run
 
     export_run(spec.run)
 

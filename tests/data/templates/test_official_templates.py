@@ -16,7 +16,7 @@ from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import list_control_tokens
-from raylm.models.export.save import encode_sample_chat
+from raylm.exporting.save import encode_sample_chat
 from tests.data.support import bot, user
 from tests.data.templates.support import (
     CALL,

@@ -12,8 +12,8 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import collate
 from raylm.evaluation.local_scorer import LocalScorer
+from raylm.exporting.save import export_adapter
 from raylm.inference.backends.weights import load_network
-from raylm.models.export.save import export_adapter
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_weights
 from raylm.objectives.roles import make_policy_use

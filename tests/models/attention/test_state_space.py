@@ -12,8 +12,8 @@ import transformers
 from transformers.models.qwen3_5 import modeling_qwen3_5
 
 from raylm.config.shared import ModelConfig
+from raylm.exporting.overflow import run_in_fp32
 from raylm.models.attention.state_space import CONVOLUTION, RECURRENCES, REFERENCE_ONLY
-from raylm.models.export.overflow import run_in_fp32
 from raylm.models.load import load_as_stored
 from raylm.objectives.module import LossModule, PackingError, verify_model_outputs
 from tests.support.families import BATCH, FAMILIES, IDS, OTHER_FAMILIES, build_random_model, compute_eager_losses

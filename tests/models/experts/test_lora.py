@@ -14,8 +14,9 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig, TrainerConfig
 from raylm.data.batching.batch import collate
 from raylm.errors import ConfigError, ModelError
+from raylm.exporting.merge import run_merge
+from raylm.exporting.save import export_adapter
 from raylm.models.experts.lora import find_expert_adapters
-from raylm.models.export.save import export_adapter
 from raylm.models.flops import list_matrices
 from raylm.models.gradient_checkpointing import enable_checkpointing
 from raylm.models.load import build_meta_model, load_model, load_model_config
@@ -26,7 +27,6 @@ from raylm.models.lora.load import continue_adapter
 from raylm.objectives.module import LossModule
 from raylm.training.checks.method import check_method
 from raylm.utils.device import autocast
-from raylm.weights.merge import run_merge
 from tests.models.experts.support import GroupedProducts
 from tests.support.families import FAMILIES, build_random_model
 from tests.support.published_models import FORMS, Published, build_published

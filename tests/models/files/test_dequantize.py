@@ -18,6 +18,7 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
+from raylm.exporting.source import resolve_source_folder
 from raylm.models.files.folder import read_json
 from raylm.models.files.weight_files import (
     check_conversion,
@@ -28,7 +29,6 @@ from raylm.models.files.weight_files import (
 from raylm.models.load import load_as_stored, load_model_config, read_stored_dtype
 from raylm.runs.resolve import resolve_model
 from raylm.storage.locks import lock_file
-from raylm.weights.source import resolve_source_folder
 from tests.support.published_models import FP8_BLOCK, read_tensors
 
 Published = Callable[[str], Path]

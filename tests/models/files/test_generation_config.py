@@ -12,7 +12,7 @@ import raylm
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
-from raylm.models.export.save import export_model
+from raylm.exporting.save import export_model
 from raylm.models.load import load_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.training.resolve import resolve, resolve_with_tokenizer

@@ -8,7 +8,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from raylm.models.export.save import export_model
+from raylm.exporting.save import export_model
 from raylm.models.files.folder import read_json, write_model_folder
 from tests.support.families import FAMILIES, SMALL
 

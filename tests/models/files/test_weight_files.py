@@ -8,7 +8,7 @@ from transformers import AutoModelForCausalLM, Glm4MoePreTrainedModel
 
 import raylm
 from raylm.config.shared import ModelConfig
-from raylm.models.export.save import export_model
+from raylm.exporting.save import export_model
 from raylm.models.load import load_as_stored, load_for_sharding, load_model, read_stored_dtype
 from tests.support.published_models import build_published, compare_with_base, read_tensors, store_as
 from tests.support.small_updates import build_bf16_model, train_and_export

@@ -13,7 +13,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
-from raylm.models.export.save import export_adapter
+from raylm.exporting.save import export_adapter
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer

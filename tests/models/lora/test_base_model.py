@@ -16,9 +16,10 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.serving import ServeArgs
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, ServingError
+from raylm.exporting.merge import run_merge
+from raylm.exporting.save import export_adapter
 from raylm.inference.generate import check_generation
-from raylm.models.export.record import ExportRecord
-from raylm.models.export.save import export_adapter
+from raylm.models.files.export_record import ExportRecord
 from raylm.models.files.folder import read_json
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.base_model import BASE_FILE, check_adapter_base, sample_base
@@ -26,7 +27,6 @@ from raylm.models.lora.load import continue_adapter
 from raylm.models.tokenizer import load_tokenizer
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.lora.routes import serve_adapters
-from raylm.weights.merge import run_merge
 from tests.serving.lora.support import pool_of
 from tests.support.small_updates import load
 

@@ -19,7 +19,7 @@ from raylm.config.serving import ServeArgs
 from raylm.engines.versions import has_vllm_0_36
 from raylm.engines.vllm_engine import CPU_LORA_WORKER_EXTENSION
 from raylm.errors import ConfigError, ModelError, ServingError
-from raylm.models.export.record import ExportRecord
+from raylm.models.files.export_record import ExportRecord
 from raylm.models.lora.files import round_up_lora_rank
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.lora.checks import make_lora_options, resolve_adapters

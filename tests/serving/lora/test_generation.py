@@ -12,8 +12,8 @@ from raylm.config.inference import ChatConfig
 from raylm.config.serving import ModelArgs
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
+from raylm.exporting.save import export_adapter, export_model
 from raylm.inference.backends.codec import TextCodec, read_generation_defaults
-from raylm.models.export.save import export_adapter, export_model
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer

@@ -20,9 +20,9 @@ import raylm
 from raylm.cli.chat import chat_in_terminal
 from raylm.config.inference import ChatConfig
 from raylm.errors import ConfigError, ServingError
+from raylm.exporting.merge import run_merge
 from raylm.inference.chat import open_chat
 from raylm.models.template_defaults import set_default_system
-from raylm.weights.merge import run_merge
 from tests.serving.admission_support import logged
 from tests.serving.lora.completions import COMMON, TOKENS, Answer, agree, ask
 from tests.serving.lora.support import build_adapter, greedy, is_greedy, merged_model, replace_adapter

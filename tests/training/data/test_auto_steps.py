@@ -8,10 +8,9 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, ObjectiveConfig
 from raylm.config.train import TrainConfig
-from raylm.runs.attempts import Attempt
+from raylm.runs.attempts import Attempt, pin_defaults
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.data.steps import choose_steps, describe_choice, plan_order
-from raylm.training.resume.pins import pin_defaults
 from tests.data.support import make_length_table
 from tests.support.auto import fill_auto
 

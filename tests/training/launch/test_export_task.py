@@ -110,7 +110,7 @@ def test_damaged_weights_are_never_exported(job: WorkerJob) -> None:
 
 def test_a_failed_export_is_explained_and_resuming_repeats_it(job: WorkerJob, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("raylm.training.export.export_and_read_back", lambda *_, **__: torch.empty(10**15))
+        patch.setattr("raylm.exporting.checkpoint.export_and_read_back", lambda *_, **__: torch.empty(10**15))
         with pytest.raises(TrainingError, match=r"out of host memory while exporting.*run `raylm export`") as caught:
             export_trained_model(job, WorkerResult(2, None))
     assert job.run.failure.read_text() == str(caught.value)
@@ -192,7 +192,7 @@ def test_a_base_that_was_replaced_during_training_is_not_merged(tmp_path: Path) 
 
 def test_ctrl_c_during_the_adapter_skips_the_merged_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_lora_job(tmp_path)
-    monkeypatch.setattr("raylm.training.export.export_adapter", lambda *_: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr("raylm.exporting.checkpoint.export_adapter", lambda *_: signal.raise_signal(signal.SIGINT))
     with pytest.raises(KeyboardInterrupt):
         export_trained_model(job, WorkerResult(1, None))
     assert not job.run.export.exists()

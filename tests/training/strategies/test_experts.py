@@ -9,6 +9,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from raylm.config.train import TrainConfig
+from raylm.exporting.checkpoint import export_checkpoint
 from raylm.models.load import _JoinedExperts, load_model
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
@@ -17,7 +18,6 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
-from raylm.training.export import export_checkpoint
 from tests.support.published_models import build_published
 from tests.support.ranks import Ranks, train_rank
 from tests.training.strategies.support import save_model_with_experts

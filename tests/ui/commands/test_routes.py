@@ -7,7 +7,7 @@ from fastapi.testclient import TestClient
 
 from raylm.config.ui import UiConfig
 from raylm.errors import ClusterError, RunDirError
-from raylm.models.export.record import ExportRecord
+from raylm.models.files.export_record import ExportRecord
 from raylm.runs.run_dir import HELD_OUT_FILE, MARKER, RunDir
 from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.app import create_app

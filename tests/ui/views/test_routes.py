@@ -11,7 +11,7 @@ from starlette.testclient import TestClient
 from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.run import compare_folders
-from raylm.models.export.record import RECORD_FILE, ExportRecord
+from raylm.models.files.export_record import RECORD_FILE, ExportRecord
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.storage.locks import lock_file

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 
 from raylm.errors import ModelError
-from raylm.models.export.base_files import match_base_tensors, read_base_files, repeat_tied_weights
-from raylm.models.export.mtp import remove_mtp_layers
+from raylm.exporting.base_files import match_base_tensors, read_base_files, repeat_tied_weights
 from raylm.models.files.folder import hide_progress_bars
 from raylm.models.files.weight_files import get_file_layout, get_fp32_names
+from raylm.models.mtp import remove_mtp_layers
 from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.utils.device import choose_device_with_room
 

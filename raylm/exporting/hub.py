@@ -3,11 +3,11 @@
 import logging
 
 from raylm.errors import ModelError, first_line
-from raylm.models.export.record import RECORD_FILE
+from raylm.exporting.source import resolve_source_folder
+from raylm.models.files.export_record import RECORD_FILE
 from raylm.models.files.folder import list_code_files, list_model_files
 from raylm.models.files.licenses import is_own_file, list_licenses
 from raylm.runs.resolve import resolve_model
-from raylm.weights.source import resolve_source_folder
 
 logger = logging.getLogger(__name__)
 

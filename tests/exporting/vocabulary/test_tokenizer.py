@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from raylm.data.templates.segments import Segment
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.errors import DataError, ModelError
+from raylm.exporting.vocabulary.tokenizer import VocabularyExtension, _train_merges
 from raylm.models.tokenizer import load_tokenizer
-from raylm.weights.vocabulary.tokenizer import VocabularyExtension, _train_merges
 from tests.support.tiny_model import build_tokenizer
 
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))

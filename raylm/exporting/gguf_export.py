@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.errors import ModelError
-from raylm.models.export.record import read_record
+from raylm.exporting.gguf_tokenizer import NeedsConverterError
+from raylm.exporting.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
+from raylm.exporting.source import resolve_dequantized_folder
+from raylm.models.files.export_record import read_record
 from raylm.runs.resolve import resolve_model
 from raylm.utils.display import ReadableResult
-from raylm.weights.gguf_tokenizer import NeedsConverterError
-from raylm.weights.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
-from raylm.weights.source import resolve_dequantized_folder
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ import torch
 from raylm.cluster.ray_jobs import IGNORE_FILE, check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
-from raylm.models.export.shards import iterate_unique_tensors, write_model
+from raylm.exporting.shards import iterate_unique_tensors, write_model
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import fetch_model_files, get_loaded_commit, hide_progress_bars, write_model_folder
 from raylm.models.files.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids

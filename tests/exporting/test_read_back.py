@@ -19,13 +19,13 @@ from raylm.cluster.placement import Node
 from raylm.config.generate import GenerateConfig
 from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ModelError
+from raylm.exporting import checkpoint as export
+from raylm.exporting import read_back, save
+from raylm.exporting.weight_change import measure_kept_fraction
 from raylm.inference.generate import check_generation
-from raylm.models.export import read_back, save
-from raylm.models.export.weight_change import measure_kept_fraction
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
-from raylm.training import export
 from tests.support.small_updates import GENTLE, LORA, build_bf16_model, load, train_and_export
 from tests.support.tiny_model import read_gguf_model
 from tests.training.support import ONE_PASS, read_checkpoint

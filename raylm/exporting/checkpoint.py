@@ -1,8 +1,8 @@
 """Exports a run's model in Transformers format, and its adapter in PEFT format.
 
 Every export is made from a checkpoint, on the CPU. `export_checkpoint` writes the files, and reads them back to compare
-them with the trained weights (models/export/). `raylm export` calls it through `export_run`; runs and sweeps call it
-through launch/export_task.py.
+them with the trained weights (read_back.py). `raylm export` calls it through `export_run`; runs and sweeps call it
+through training/launch/export_task.py.
 """
 
 import logging
@@ -20,17 +20,17 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import AUTO, find_end_tokens, load_chat_template
 from raylm.errors import CheckpointError, ModelError
-from raylm.models.export.read_back import (
+from raylm.exporting.read_back import (
     TrainedModel,
     export_and_read_back,
     load_memory_mapped,
     read_back_adapter,
     warn_if_unreadable,
 )
-from raylm.models.export.record import ExportRecord
-from raylm.models.export.save import export_adapter, resolve_export_dtype
-from raylm.models.export.shards import iterate_merged_tensors, iterate_unique_tensors
-from raylm.models.export.weight_change import sample_tensors
+from raylm.exporting.save import export_adapter, resolve_export_dtype
+from raylm.exporting.shards import iterate_merged_tensors, iterate_unique_tensors
+from raylm.exporting.weight_change import sample_tensors
+from raylm.models.files.export_record import ExportRecord
 from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_for_sharding, read_stored_dtype
 from raylm.models.prepare import prepare_model
@@ -38,7 +38,8 @@ from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
 from raylm.reports.model_card import write_model_card
-from raylm.runs.attempts import find_first_comparable_step
+from raylm.runs.attempts import find_first_comparable_step, pin_defaults
+from raylm.runs.checkpoints.averages import WEIGHT_KINDS, read_trained_weight
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
     find_checkpoint,
@@ -50,6 +51,7 @@ from raylm.runs.checkpoints.layout import (
 )
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import State, check_weight_shapes
+from raylm.runs.fingerprint import fingerprint_export_inputs
 from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_metrics, read_start_time
 from raylm.runs.progress import watch_export
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
@@ -58,9 +60,6 @@ from raylm.runs.untrusted import replace_model_trust
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath
-from raylm.training.callbacks.ema import WEIGHT_KINDS, read_trained_weight
-from raylm.training.resume.fingerprint import fingerprint_export_inputs
-from raylm.training.resume.pins import pin_defaults
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""`raylm vocab extend`: adds tokens to a tokenizer (weights/vocabulary/tokenizer.py) and to its model
+"""`raylm vocab extend`: adds tokens to a tokenizer (tokenizer.py) and to its model
 (models/vocabulary.py)."""
 
 import logging
@@ -9,11 +9,13 @@ from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError, ModelError
-from raylm.models.export.base_files import report_differences
-from raylm.models.export.record import read_record
-from raylm.models.export.save import check_output_folder, copy_base_files
-from raylm.models.export.shards import iterate_unique_tensors, write_model
+from raylm.exporting.base_files import report_differences
+from raylm.exporting.save import check_output_folder, copy_base_files
+from raylm.exporting.shards import iterate_unique_tensors, write_model
+from raylm.exporting.vocabulary.corpus import iterate_texts
+from raylm.exporting.vocabulary.tokenizer import VocabularyExtension, check_supports_merges
 from raylm.models.files.download import fetch_model
+from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.files.weight_files import check_conversion
 from raylm.models.load import load_as_stored, read_stored_dtype
@@ -21,8 +23,6 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vocabulary import extend_embeddings, read_vocab_size
 from raylm.runs.resolve import resolve_models
 from raylm.utils.display import ReadableResult
-from raylm.weights.vocabulary.corpus import iterate_texts
-from raylm.weights.vocabulary.tokenizer import VocabularyExtension, check_supports_merges
 
 logger = logging.getLogger(__name__)
 

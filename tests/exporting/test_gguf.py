@@ -17,8 +17,8 @@ import raylm
 from raylm.cli import main
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
+from raylm.exporting.gguf_writer import write_gguf
 from raylm.models.template_defaults import set_default_system
-from raylm.weights.gguf_writer import write_gguf
 from tests.support.published_models import Published
 from tests.support.tiny_model import (
     AWKWARD_TEXT,

@@ -9,8 +9,8 @@ from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from raylm.config.trainer import LoraConfig
-from raylm.models.export import shards
-from raylm.models.export.shards import iterate_merged_tensors, iterate_unique_tensors, write_model
+from raylm.exporting import shards
+from raylm.exporting.shards import iterate_merged_tensors, iterate_unique_tensors, write_model
 from raylm.models.lora.apply import add_lora
 from tests.support.tiny_model import merge
 

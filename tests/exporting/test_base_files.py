@@ -1,6 +1,6 @@
 """Written models have the names, shapes and data types of their base's files, and the bytes of untrained tensors.
 
-`pytest tests/models/export/test_base_files.py -k docs --write-docs` writes the second table of docs/models.md.
+`pytest tests/exporting/test_base_files.py -k docs --write-docs` writes the second table of docs/models.md.
 """
 
 import logging
@@ -18,20 +18,20 @@ from raylm.config.shared import ModelConfig
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import make_speculative_config
 from raylm.errors import ModelError
-from raylm.models.export.base_files import report_differences
-from raylm.models.export.save import export_model
+from raylm.exporting.base_files import report_differences
+from raylm.exporting.gguf_writer import write_gguf
+from raylm.exporting.save import export_model
 from raylm.models.files.folder import read_json
 from raylm.models.files.weight_files import find_weight_files
 from raylm.models.load import load_model
 from raylm.utils.display import details
-from raylm.weights.gguf_writer import write_gguf
 from tests.support.published_models import FORMS, Published, build_published, compare_with_base, read_tensors, store_as
 from tests.support.ranks import Ranks, train_rank
 from tests.support.small_updates import LORA, build_bf16_model, compute_log_probs, load, train_and_export
 from tests.support.tiny_model import build_tokenizer
 from tests.training.support import CPU, Rows, make_config
 
-DOCS = Path(__file__).parents[3] / "docs" / "models.md"
+DOCS = Path(__file__).parents[2] / "docs" / "models.md"
 DESCRIPTIONS = {
     "qwen3_tied": ("Qwen 3, small sizes", "a tied output layer that is stored too"),
     "qwen3_moe": ("Qwen 3 MoE", "a tensor for each expert"),

@@ -20,11 +20,11 @@ from torch import Tensor, nn
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
-from raylm.models.export.base_files import report_differences
-from raylm.models.export.overflow import fits_in_fp16
-from raylm.models.export.record import MIN_KEPT_RATIO, ExportRecord
-from raylm.models.export.save import encode_sample_chat, export_model
-from raylm.models.export.weight_change import Samples, measure_kept_fraction, sample_tensors
+from raylm.exporting.base_files import report_differences
+from raylm.exporting.overflow import fits_in_fp16
+from raylm.exporting.save import encode_sample_chat, export_model
+from raylm.exporting.weight_change import Samples, measure_kept_fraction, sample_tensors
+from raylm.models.files.export_record import MIN_KEPT_RATIO, ExportRecord
 from raylm.models.files.folder import write_model_folder
 from raylm.models.files.weight_files import get_fp32_names
 from raylm.models.load import load_for_sharding

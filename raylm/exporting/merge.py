@@ -15,12 +15,12 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import find_end_tokens
 from raylm.errors import ModelError, first_line
-from raylm.models.export.read_back import TrainedModel, export_and_read_back, load_memory_mapped
-from raylm.models.export.record import ExportRecord, read_record
-from raylm.models.export.save import check_output_folder, check_savable, resolve_export_dtype
-from raylm.models.export.shards import iterate_merged_tensors
-from raylm.models.export.weight_change import sample_tensors
+from raylm.exporting.read_back import TrainedModel, export_and_read_back, load_memory_mapped
+from raylm.exporting.save import check_output_folder, check_savable, resolve_export_dtype
+from raylm.exporting.shards import iterate_merged_tensors
+from raylm.exporting.weight_change import sample_tensors
 from raylm.models.files.download import fetch_adapter
+from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import load_model_config

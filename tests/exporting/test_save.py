@@ -15,7 +15,7 @@ from safetensors.torch import save_file
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
-from raylm.models.export.save import export_adapter, export_model
+from raylm.exporting.save import export_adapter, export_model
 from raylm.models.files.folder import list_model_files, write_model_folder
 from raylm.models.load import check_max_seq_len, load_model, load_model_config
 from raylm.models.lora.apply import add_lora
@@ -63,7 +63,7 @@ def test_saving_does_not_import_deepspeed(tiny_model_dir: Path, tmp_path: Path) 
     code = f"""
 import sys
 from pathlib import Path
-from tests.models.export.test_save import _load, load_tokenizer, export_model, torch
+from tests.exporting.test_save import _load, load_tokenizer, export_model, torch
 model, tokenizer = _load(Path({str(tiny_model_dir)!r})), load_tokenizer({str(tiny_model_dir)!r})
 export_model(model, tokenizer, Path({str(tmp_path / "out")!r}), dtype=torch.float32, end_tokens=["<|im_end|>"])
 print("deepspeed" in sys.modules)

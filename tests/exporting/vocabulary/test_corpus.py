@@ -5,7 +5,7 @@ import pytest
 
 from raylm.config.data import SourceConfig
 from raylm.errors import DataError
-from raylm.weights.vocabulary.corpus import iterate_texts
+from raylm.exporting.vocabulary.corpus import iterate_texts
 
 ROWS = [
     ({"text": "plain"}, ["plain"]),

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from raylm.weights.gguf_tokenizer import PRE_TOKENIZERS
+from raylm.exporting.gguf_tokenizer import PRE_TOKENIZERS
 
 
 @pytest.mark.parametrize(

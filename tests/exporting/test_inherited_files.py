@@ -8,8 +8,8 @@ from transformers import AutoTokenizer
 
 import raylm
 from raylm.config.shared import ModelConfig
-from raylm.models.export.read_back import load_memory_mapped
-from raylm.models.export.save import copy_base_files
+from raylm.exporting.read_back import load_memory_mapped
+from raylm.exporting.save import copy_base_files
 from raylm.models.files.weight_files import download_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.run_dir import delete_model

@@ -1,0 +1,1 @@
+"""Writes models for other tools: a run's export, merged adapters, GGUF files, new tokens and Hub uploads."""

@@ -1,1 +1,0 @@
-"""Commands that work on model weights: LoRA merging, GGUF export, Hub uploads and new tokens."""
