@@ -1,5 +1,8 @@
 """The Ray Data pipeline that turns files into tokens.
 
+Each output row is a tokenized sequence (TOKENS_SCHEMA or PROMPTS_SCHEMA), plus a `piece` column that says where it
+belongs. Pieces are tokenized and cached as a unit, wherever Ray Data cuts its blocks.
+
 A task reads its own pieces if it can. Reading is a separate stage for files that some node doesn't have, and for large
 Parquet row groups, whose pieces would keep a single task busy for long.
 
@@ -8,21 +11,28 @@ keeps the tokenizer. So an execution starts quickly, and each window can have it
 """
 
 import gc
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
+
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from raylm.cluster.connection import set_default_variables
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.pieces import PieceContent, group_reads
 from raylm.data.sources.windows import PiecePart
-from raylm.data.stages import as_stage, from_values, place_reads, place_work, stream_values
+from raylm.data.stages import as_stage, as_table_stage, from_values, place_reads, place_work, stream_values
 from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PieceTokens, TokenizerSettings
 
 if TYPE_CHECKING:
     from ray import ObjectRef
 
 _MAX_TASK_PIECES = 2
+_BLOCKS_PER_PIECE = 8
+"""Text rarely compresses more than this, so each piece of a large row group fills a block and gets its own task.
+`Dataset.repartition` would be exact, but it waits for a free CPU, and training may hold them all."""
 
 
 def read_and_tokenize(
@@ -44,23 +54,41 @@ def read_and_tokenize(
     Raises:
         DataError: A file can't be read or has changed.
     """
-    part_of = {part.piece: part for part in parts}
-    pieces = list(part_of)
+    pieces = [part.piece for part in parts]
     reads = group_reads(pieces)
     work = place_work(is_background=is_background)
     reading = work  # Ray Data fuses stages that have the same options
     is_local = source.is_local(pieces)
-    if is_local or max(map(len, reads)) > _MAX_TASK_PIECES:
+    has_large_reads = max(map(len, reads)) > _MAX_TASK_PIECES
+    if is_local or has_large_reads:
         reading = place_reads(is_local=is_local, is_background=is_background)
 
-    def tokenize_piece(read: PieceContent) -> Iterator[PieceTokens]:
-        part = part_of[read.piece]
-        yield _tokenize(_load_tokenizer(settings), part, read.content, only_part=only_parts)
+    def tokenize_piece(read: PieceContent) -> pa.Table:
+        number = pieces.index(read.piece)
+        tokens = _tokenize(_load_tokenizer(settings), parts[number], read.content, only_part=only_parts)
+        piece = {"number": number, "num_sequences": tokens.table.num_rows, "may_cache": tokens.may_cache}
+        return tokens.table.append_column("piece", pa.repeat(piece, tokens.table.num_rows))
 
+    block_bytes = source.config.max_piece_bytes // _BLOCKS_PER_PIECE if has_large_reads else None
     dataset = (
-        from_values(reads).flat_map(as_stage(source.read_pieces), **reading).flat_map(as_stage(tokenize_piece), **work)
+        from_values(reads, block_bytes=block_bytes)
+        .flat_map(as_stage(source.read_pieces), **reading)
+        .map_batches(as_table_stage(tokenize_piece), batch_size=None, batch_format="pyarrow", **work)
     )
-    return stream_values(dataset, name=name)
+    return _collect_pieces(stream_values(dataset, name=name), parts)
+
+
+def _collect_pieces(blocks: Iterable[pa.Table], parts: Sequence[PiecePart]) -> Iterator[PieceTokens]:
+    """Yields each piece once all its sequences have arrived. Filtering copies them, which frees the object store."""
+    arrived: defaultdict[int, list[pa.Table]] = defaultdict(list)
+    for block in blocks:
+        numbers = pc.struct_field(block["piece"], "number")
+        for number in pc.unique(numbers).to_pylist():
+            rows = block.filter(pc.equal(numbers, number))
+            piece = rows["piece"][0].as_py()
+            arrived[number].append(rows.drop_columns("piece"))
+            if sum(map(len, arrived[number])) == piece["num_sequences"]:
+                yield PieceTokens(parts[number], pa.concat_tables(arrived.pop(number)), piece["may_cache"])
 
 
 def _tokenize(tokenizer: PieceTokenizer, part: PiecePart, content: bytes, *, only_part: bool) -> PieceTokens:

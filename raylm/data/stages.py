@@ -1,7 +1,7 @@
 """Runs plain functions as stages of a Ray Data pipeline.
 
-Ray Data passes Arrow blocks between stages, so each value travels as a pickle. A DataError travels the same way and is
-raised at the end, because Ray Data would wrap it and log a traceback.
+Ray Data passes Arrow blocks between stages, so any value but a table travels as a pickle. A DataError travels the same
+way and is raised at the end, because Ray Data would wrap it and log a traceback.
 """
 
 import logging
@@ -9,6 +9,8 @@ import math
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
 
 from raylm.cluster.connection import require_ray, uses_local_ray
 from raylm.errors import DataError
@@ -24,11 +26,12 @@ _CPUS_PER_READ_TASK = 4
 _MAX_LOCAL_READ_TASKS = 8
 
 
-def from_values(values: Sequence[object], *, block_bytes: int = 1) -> "Dataset":
+def from_values(values: Sequence[object], *, block_bytes: int | None = 1) -> "Dataset":
     """Returns a Dataset in which each of these values gets its own task.
 
     Args:
         block_bytes: How much a task collects before passing it on. By default, each result gets its own task too.
+            With None, a task passes on everything at once.
     """
     require_ray()
     import ray.data
@@ -51,6 +54,19 @@ def as_stage(function: Callable[[Any], Iterable[object]]) -> Callable[[_Row], It
     return stage
 
 
+def as_table_stage(function: Callable[[Any], pa.Table]) -> Callable[[pa.Table], pa.Table]:
+    """Adapts a function for `Dataset.map_batches`. Ray Data may join or split its tables before they're streamed."""
+
+    def stage(block: pa.Table) -> pa.Table:
+        try:
+            return pa.concat_tables(function(_unpack(row)) for row in block.to_pylist())
+        except DataError as error:
+            return pa.Table.from_pylist([pack_value(error)])
+
+    stage.__name__ = function.__name__
+    return stage
+
+
 def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
     """Runs a pipeline and yields its results as they arrive. Only the results of one task are in order. Ray reruns the
     tasks of a lost node.
@@ -68,7 +84,7 @@ def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
     ray_logger.setLevel(logging.ERROR)
     try:
         for block in dataset.iter_batches(batch_size=None, batch_format="pyarrow"):
-            yield from map(_unpack, block.to_pylist())
+            yield from map(_unpack, block.to_pylist()) if "pickle" in block.column_names else [block]
     finally:
         ray_logger.setLevel(level)
 
@@ -115,11 +131,11 @@ def _share_cpus(cpus_per_task: int) -> int:
 
 def pack_value(value: object) -> _Row:
     """Returns the row that carries a value to the next stage, or to `stream_values`."""
-    return {"value": pickle.dumps(value)}
+    return {"pickle": pickle.dumps(value)}
 
 
 def _unpack(row: _Row) -> Any:
-    value = pickle.loads(row["value"])  # noqa: S301  (written by `pack_value`, within this Ray job)
+    value = pickle.loads(row["pickle"])  # noqa: S301  (written by `pack_value`, within this Ray job)
     if isinstance(value, DataError):
         raise value
     return value

@@ -84,7 +84,7 @@ def test_a_server_generates_what_zero_3_has_trained(use_gpu: bool, tmp_path: Pat
     result = train(write_training(tmp_path), f"cluster.use_gpu={use_gpu}", f"cluster.num_workers={num_workers}")
     assert (result["steps"], result["data"]["num_windows"], result["data"]["used"]) == (40, 3, NUM_ROWS)
     assert any(
-        "FlatMap(tokenize_piece)" in log.read_text() for log in ray_dir.glob("ray/session_2*/logs/ray-data/*.log")
+        "MapBatches(tokenize_piece)" in log.read_text() for log in ray_dir.glob("ray/session_2*/logs/ray-data/*.log")
     )
     assert {event["workers"] for event in read_events(tmp_path / "run") if "workers" in event} == {num_workers}
     assert "<tr><th>strategy</th><td>deepspeed" in Path(result["report"]).read_text()

@@ -9,7 +9,7 @@ import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED
-from raylm.data.cache import compute_key, encode_table
+from raylm.data.cache import compute_key
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.pieces import parse_part, parse_piece
 from raylm.data.sources.raw_tables import BATCH_ROWS
@@ -76,14 +76,12 @@ class PieceTokens:
     """The tokens of a whole piece, or only of the part that a window needs.
 
     Attributes:
-        encoded: TOKENS_SCHEMA or PROMPTS_SCHEMA, from `encode_table`.
-        is_whole: Whether they cover the whole piece.
+        table: TOKENS_SCHEMA or PROMPTS_SCHEMA.
         may_cache: False if they depend on image files, which can change while the piece stays the same.
     """
 
     part: PiecePart
-    encoded: bytes
-    is_whole: bool
+    table: pa.Table
     may_cache: bool
 
 
@@ -127,7 +125,7 @@ class PieceTokenizer:
         if not (needs_whole or is_uncached) and LABELED in pc.unique(table["kind"]).to_pylist():
             return self.tokenize(part, content)  # KTO stores each row with its neighbor's completion
         has_images = self._count_rows_with_images() > count_before
-        return PieceTokens(part, encode_table(table), is_whole=needs_whole, may_cache=not has_images)
+        return PieceTokens(part, table, may_cache=not has_images)
 
     def _tokenize_rows(self, rows: pa.Table) -> pa.Table:
         starts = range(0, rows.num_rows, BATCH_ROWS)

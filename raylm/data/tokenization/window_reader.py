@@ -23,7 +23,7 @@ import pyarrow.compute as pc
 
 from raylm.cluster.connection import require_ray
 from raylm.config.data import DataConfig, SourceConfig
-from raylm.data.cache import Cache, compute_key, decode_table, resolve_cache_root
+from raylm.data.cache import Cache, compute_key, decode_table, encode_table, resolve_cache_root
 from raylm.data.pipeline import read_and_tokenize
 from raylm.data.sources.index import READ_THREADS, PieceSource
 from raylm.data.sources.pieces import DataPiece, digest_pieces, is_small
@@ -274,7 +274,7 @@ class WindowReader:
             progress.show()
         for tokens in self._tokenize(missing, number):
             self._store(tokens)
-            found[tokens.part] = _select_part(tokens.encoded, tokens.part)
+            found[tokens.part] = _select_part(tokens.table, tokens.part)
             progress.advance(tokens.part.piece, found[tokens.part].num_tokenized, is_cached=False)
         return [found[part] for part in parts]
 
@@ -285,7 +285,7 @@ class WindowReader:
 
         def read(part: PiecePart) -> _PartTokens | None:
             encoded = cache.read(self._get_name(part.piece)) or cache.read(self._get_part_name(part))
-            return None if encoded is None else _select_part(encoded, part)
+            return None if encoded is None else _select_part(decode_table(encoded), part)
 
         with ThreadPoolExecutor(READ_THREADS) as threads:
             results = zip(parts, threads.map(read, parts), strict=True)
@@ -316,9 +316,10 @@ class WindowReader:
         cache = self._dataset.cache
         if cache is None or not tokens.may_cache:
             return
-        name = self._get_name(tokens.part.piece) if tokens.is_whole else self._get_part_name(tokens.part)
+        is_whole = len(pc.unique(tokens.table["index"])) == tokens.part.piece.num_rows
+        name = self._get_name(tokens.part.piece) if is_whole else self._get_part_name(tokens.part)
         try:
-            cache.write(name, tokens.encoded)
+            cache.write(name, encode_table(tokens.table))
         except OSError as error:
             if not self._has_warned:
                 logger.warning(
@@ -354,9 +355,9 @@ def _reject_kinds(block: pa.Table, problems: Mapping[str, str]) -> pa.Table:
     return block
 
 
-def _select_part(encoded: bytes, part: PiecePart) -> _PartTokens:
-    """Returns a part's sequences from `PieceTokens.encoded`. A row can have several."""
-    table = set_file(decode_table(encoded), part.piece.file)
+def _select_part(table: pa.Table, part: PiecePart) -> _PartTokens:
+    """Returns a part's sequences from `PieceTokens.table`. A row can have several."""
+    table = set_file(table, part.piece.file)
     indices, row_of_sequence = np.unique(table["index"], return_inverse=True)
     if len(indices) > part.num_rows:
         table = table.filter(np.isin(row_of_sequence, part.list_rows()))

@@ -191,7 +191,7 @@ def test_each_image_belongs_to_one_window(vision_model_dir: Path, tmp_path: Path
     assert _read(dataset) == _read_plainly(dataset)
     (part,) = dataset.windows[1]
     tokens = PieceTokenizer(dataset.settings).tokenize(part, file.read_bytes())
-    assert decode_table(tokens.encoded).num_rows == part.stop - part.start < 6
+    assert tokens.table.num_rows == part.stop - part.start < 6
 
 
 def test_prompts_name_their_own_file(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -249,7 +249,9 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
     assert dataset.cache is not None
     for piece, content in zip(dataset.pieces, contents, strict=True):
         tokens = tokenizer.tokenize(PiecePart(piece, 0, 1), content)
-        assert dataset.cache.read(reader._get_name(piece)) == tokens.encoded
+        cached = decode_table(dataset.cache.read(reader._get_name(piece)))
+        assert cached.schema == tokens.table.schema
+        assert cached.to_pylist() == tokens.table.to_pylist()
     background = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=True)
     assert _describe([reader.read(0), background.read(1), *reader.read_all(first=2)]) == expected
     (tmp_path / "in" / "c.parquet").rename(tmp_path / "c.parquet")
@@ -274,7 +276,7 @@ def test_a_task_reads_its_own_piece_unless_only_this_node_has_a_copy(
     for is_background in (False, True):
         reader = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=is_background)
         assert _describe(reader.read_all()) == _read_plainly(dataset)
-        assert ("FlatMap(read_pieces)->FlatMap(tokenize_piece)" in executions[-1].stats()) == is_fused
+        assert ("FlatMap(read_pieces)->MapBatches(tokenize_piece)" in executions[-1].stats()) == is_fused
 
 
 @pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
