@@ -114,6 +114,9 @@ class TrainerConfig(BaseConfig):
     check_gradients: bool | Literal["auto"] = "auto"
     """Before the first step, check a short sequence's gradients against eager attention and plain cross-entropy
     (docs/training.md). `auto`: only on GPUs. You can change it when resuming."""
+    profile_steps: tuple[Annotated[int, Field(ge=1)], ...] = ()
+    """Steps to record with torch.profiler, such as `[10, 11, 12]`. Each rank saves its traces in
+    `output`/profiler-traces. You can change it when resuming."""
     resume: Annotated[Location | None, BeforeValidator(read_resume), Mark.CHECKPOINT] = None
     """Checkpoint to resume from: a path, or `auto` for the latest complete checkpoint in `output`."""
     eval_interval_steps: Annotated[int, Field(ge=1)] | None = None

@@ -22,7 +22,7 @@ SAME_STEPS = (
     "run.output|storage_path|overwrite",
     "checkpoint|export|metrics|evaluation",
     "data.eval",
-    "training.eval_*|evals_per_epoch|early_stopping_patience",
+    "training.eval_*|evals_per_epoch|early_stopping_patience|profile_steps",
     # Hardware, speed and memory
     "cluster|fsdp|deepspeed",
     "model.attention",

@@ -49,6 +49,7 @@ PIECES_FILE = "pieces.json"
 """File with the pieces of the training data (training/resume/fingerprint.py)."""
 COUNTS_FILE = "counts.json"
 """File with each window's number of examples, so that a resumed run needn't read them all again."""
+TRACES_FOLDER = "profiler-traces"
 MARKER = ".raylm-run"
 """File that marks a folder as a run directory."""
 _MAX_WORD_LENGTH = 40
@@ -195,6 +196,7 @@ _NAMES = (
     REJECTED_EVAL_FILE,
     REJECTED_FILE,
     SUMMARY_FILE,
+    TRACES_FOLDER,
     "hosts",
     "mlflow-artifacts",
     "mlflow.db",
@@ -208,7 +210,7 @@ _NAMES = (
 """All files and folders that raylm writes into a run directory. Others belong to the user and are never deleted."""
 _NEEDED_BY_START = ("ranks", "raylm-start", COPIES_FOLDER)
 _WEIGHTS = (*_MODEL_FOLDERS, *PARENT_FOLDERS.values(), _CHECKPOINTS)
-_NOT_HISTORY = (*_NEEDED_BY_START, *_WEIGHTS, "ray", "placement_group", PAUSE_FILE, STOP_FILE)
+_NOT_HISTORY = (*_NEEDED_BY_START, *_WEIGHTS, "ray", "placement_group", PAUSE_FILE, STOP_FILE, TRACES_FOLDER)
 HISTORY_NAMES = tuple(name for name in _NAMES if name not in _NOT_HISTORY)
 """The small files and folders that record what a run has done."""
 

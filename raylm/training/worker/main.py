@@ -39,6 +39,7 @@ from raylm.training.callbacks.heartbeat import Heartbeat
 from raylm.training.callbacks.load import load_callback
 from raylm.training.callbacks.metrics import Metrics
 from raylm.training.callbacks.prefix_sharing import PrefixSharingLog
+from raylm.training.callbacks.profiler import Profiler
 from raylm.training.callbacks.reports import Reports
 from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
@@ -153,6 +154,8 @@ def build_callbacks(
         measures.append(lambda run: evaluate(run, data.read_evaluation(run), config.data.eval_names))
     if data.order.has_open_end:
         yield DataEnd(data.open_steps(run))
+    if training.profile_steps:  # early, so that a trace includes rollouts and the reference model
+        yield Profiler()
     if config.rollout:  # early, so that a step whose rewards fail has changed nothing
         from raylm.training.callbacks.rollouts import RolloutEvaluation, Rollouts
 
