@@ -5,20 +5,19 @@ content parts) the same keys in all rows, which changes the output of a template
 """
 
 import json
-import logging
 import re
+import traceback
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypedDict
 
 from pydantic import JsonValue
 
+from raylm.data.drop_reason import DropReason
 from raylm.errors import RaylmError
 
 IGNORE_INDEX = -100
 """The label for positions that the loss ignores, as in PyTorch."""
-
-logger = logging.getLogger(__name__)
 
 ROLES = ("system", "user", "assistant", "tool")
 ROLE_ALIASES = {
@@ -41,10 +40,6 @@ MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call
 """Supported message keys. Any others are counted and ignored."""
 MESSAGE_LISTS = ("messages", "prompt", "completion", "chosen", "rejected")
 """The keys that hold message lists in a parsed row's value."""
-BLANK = "blank"
-"""Reason for skipping a blank row of plain text. Such rows separate paragraphs, so they are not bad rows."""
-UNREADABLE = "unreadable"
-"""Reason for skipping a garbled transcript or written tool call. Published datasets have a few of them."""
 _LIKELY_ROLES = {
     "tool": "result|respons|output|observ|python|environment",
     "tool_call": "call",
@@ -94,8 +89,7 @@ class Conversation(TypedDict, total=False):
 class RowProblem(Exception):
     """Why a row can't be used. Callers either count it or turn it into a DataError with the file and position."""
 
-    reason = "malformed"
-    """Name under which these rows are counted."""
+    reason = DropReason.MALFORMED
     num_tokens = 0
     """Length of a row that is too long."""
 
@@ -126,9 +120,9 @@ class WrongType(RowProblem):
 
 
 class UnusedRow(RowProblem):
-    """A valid row that cannot be trained on."""
+    """A row that's dropped for a reason other than being malformed."""
 
-    def __init__(self, reason: str, problem: str, num_tokens: int = 0) -> None:
+    def __init__(self, reason: DropReason, problem: str, num_tokens: int = 0) -> None:
         super().__init__(problem)
         self.reason = reason
         self.num_tokens = num_tokens
@@ -137,6 +131,7 @@ class UnusedRow(RowProblem):
 def as_row_problem(error: Exception) -> RowProblem:
     """Converts an exception to a RowProblem, so that only the offending row is rejected.
 
+    An unexpected exception's traceback becomes part of the problem, because users don't see a Ray task's log.
     Re-raises RaylmError and MemoryError, which aren't specific to one row.
     """
     if isinstance(error, RaylmError | MemoryError):
@@ -147,8 +142,10 @@ def as_row_problem(error: Exception) -> RowProblem:
         return RowProblem("is nested too deeply.")
     if isinstance(error, json.JSONDecodeError):
         return RowProblem(f"column {error.colno}: not valid JSON: {error.msg}.")
-    logger.debug("rejected a row", exc_info=error)
-    return RowProblem(f"cannot be processed: {type(error).__name__}: {error}.")
+    if isinstance(error, ValueError) and "integer string conversion" in str(error):  # it has no class of its own
+        return RowProblem("has an integer with too many digits.")
+    trace = "".join(traceback.format_exception(error))
+    return UnusedRow(DropReason.INTERNAL_ERROR, f"hit an internal error in raylm.\n{trace}Please report this bug.")
 
 
 def as_utf8(text: str) -> str:

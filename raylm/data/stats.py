@@ -81,6 +81,7 @@ def compute_data_stats(
     if not is_online and config.eval:
         with suppress(DataError):  # the search for near duplicates reports it
             _read_heads(config.eval, list_files(config.eval, "data.eval"), config, source, show_progress)
+    report.warn_about_internal_error()
     counts = {**report.summarize(), "rejected_examples": _group_by_problem(all_heads, files)}
     del counts["for_evaluation"]  # these statistics are computed before the split
     all_heads = all_heads.filter(pc.greater(all_heads["length"], 0))

@@ -10,6 +10,7 @@ from raylm.config.evaluation import ANSWER_METRICS, EvaluateConfig, TaskConfig
 from raylm.config.objective import LABELED, PAIRS
 from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.cache import compute_key
+from raylm.data.drop_reason import ERROR_REASONS
 from raylm.data.duplicates.texts import read_row_text
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.images import inspect_image, locate_image
@@ -227,7 +228,7 @@ def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile]) -> Pars
         DataError: The row is a labeled completion, or a malformed row comes before it.
     """
     for first in read_first_rows(files[0], config.role_map):
-        if first.is_malformed:
+        if first.reason in ERROR_REASONS:
             raise DataError(first.where, first.problem)
         if first.row and classify_row(first.row) == LABELED:
             remedy = "Set data to preference pairs or conversations."

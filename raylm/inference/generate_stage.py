@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 
 from raylm.config.generate import GenerateConfig
+from raylm.data.drop_reason import DropReason
 from raylm.data.formats.content import NO_REWARDS
 from raylm.data.formats.images import as_content_parts
 from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
@@ -169,7 +170,9 @@ class BatchGenerator:
                 row.seed_key = id_in_row
             row.prompt = parser.build_prompt(loaded, raw.format)
         except Exception as error:
-            row.error = Refusal("malformed", str(as_row_problem(error)))
+            problem = as_row_problem(error)
+            is_bug = problem.reason == DropReason.INTERNAL_ERROR
+            row.error = Refusal("internal_error" if is_bug else "malformed", str(problem))
             return row
         if row.prompt.completion_positions:
             row.history = list(row.prompt.messages[: row.prompt.completion_positions[0]])

@@ -194,8 +194,8 @@ class ScoreStage:
         failed = Counter[str]()
         for row, completions in rows:
             if isinstance(completions, RowProblem):
-                failed[completions.reason] += 1
-                lines.append({**row, "error": str(completions), "error_kind": completions.reason})
+                failed[completions.reason.value] += 1
+                lines.append({**row, "error": str(completions), "error_kind": completions.reason.value})
                 continue
             values = [next(scores) for _ in completions]
             if not all(map(math.isfinite, values)):

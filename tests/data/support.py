@@ -10,8 +10,10 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pytest
 
 from raylm.config.data import DataConfig
+from raylm.data.schema import load_json
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow
@@ -125,3 +127,16 @@ def at_once(work: Callable[[], None], count: int = 4) -> None:
         thread.start()
     for thread in threads:
         thread.join()
+
+
+BUG_ROW = {"prompt": "bug", "completion": "a"}
+
+
+def break_parser(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes this process raise an unexpected exception when it parses BUG_ROW."""
+
+    def load_with_bug(text: str) -> Any:
+        row = load_json(text)
+        return row.missing if row == BUG_ROW else row
+
+    monkeypatch.setattr("raylm.data.sources.rows.load_json", load_with_bug)

@@ -258,7 +258,7 @@ def test_an_integer_of_too_many_digits_is_a_fault_of_its_row() -> None:
     reader = PromptParser("auto", {}, "auto", {}, None, "last")
     with pytest.raises(ValueError, match="Exceeds the limit") as caught:
         reader.load('{"text": "a", "id": ' + "9" * 5000 + "}")
-    assert "cannot be processed: ValueError: Exceeds the limit" in str(as_row_problem(caught.value))
+    assert as_row_problem(caught.value).reason == "malformed"
 
 
 def test_seeds_depend_on_the_row_alone_and_leave_room_for_n() -> None:

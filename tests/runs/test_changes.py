@@ -51,7 +51,7 @@ def test_a_new_setting_is_protected(section: str) -> None:
         "optimizer.max_grad_norm=2 training.max_steps=9 training.num_epochs=2",
         "cluster.num_workers=2 training.strategy=fsdp fsdp.cpu_offload=true training.micro_batch_tokens=2048",
         "training.precision=fp32 model.attention=eager rollout.engine.dtype=float32 training.check_gradients=false",
-        "training.fast_layers=false",
+        "training.fast_layers=false training.profile_steps=3,4",
         "data.on_bad_row=quarantine data.max_bad_ratio=1 rollout.max_unscored_ratio=1 checkpoint.metric=train/loss",
         "data.eval=other.jsonl training.evals_per_epoch=2 rollout.agent=agent.py:run rollout.timeout_s=9",
         'rollout.rewards={"path":"/b/r.py:f","num_gpus":1} rollout.engine.tensor_parallel_size=2',

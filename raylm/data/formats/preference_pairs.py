@@ -12,9 +12,10 @@ from itertools import cycle
 from typing import Any
 
 from raylm.config.objective import LABELED, PAIRS, SUPERVISED
+from raylm.data.drop_reason import DropReason
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preferences import mask_assistant_turns
-from raylm.data.schema import BLANK, Message, RowProblem, UnusedRow
+from raylm.data.schema import Message, RowProblem, UnusedRow
 
 _PAIR_KINDS = ("preference", "ranked", "scored")
 
@@ -83,7 +84,7 @@ def build_row_conversations(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[
                 yield row
             elif row.kind == "kto":
                 if _is_empty(row.fields["completion"]):
-                    raise UnusedRow("empty", "has an empty completion.")
+                    raise UnusedRow(DropReason.EMPTY, "has an empty completion.")
                 mismatched_completion = next(mismatched[str(row.fields["prompt"])])
                 conversations = (
                     _join_conversation(row, row.fields["completion"]),
@@ -95,9 +96,9 @@ def build_row_conversations(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[
                 sides = tuple(_join_conversation(row, completion) for completion in select_pair(row))
                 yield RowConversations(sides, PAIRS, row.fields.get("margin", 0.0))
             elif row.kind == "text" and row.empty:
-                raise UnusedRow(BLANK, "is blank, so it is skipped.")
+                raise UnusedRow(DropReason.BLANK, "is blank, so it is skipped.")
             elif row.empty:
-                raise UnusedRow("empty", f"has no text in the column {row.empty}.")
+                raise UnusedRow(DropReason.EMPTY, f"has no text in the column {row.empty}.")
             else:
                 yield RowConversations((row,))
         except RowProblem as problem:
@@ -126,12 +127,12 @@ def select_pair(row: ParsedRow) -> tuple[Sequence[Message], Sequence[Message]]:
         if row.kind == "scored":
             texts = [text for _, text in sorted(texts, key=lambda scored: -scored[0])]
             if value["outputs"] and len({score for score, _ in value["outputs"]}) == 1:
-                raise UnusedRow("equal", "has the same score for every completion.")
+                raise UnusedRow(DropReason.EQUAL, "has the same score for every completion.")
         chosen = [{"role": "assistant", "content": texts[0]}]
         rejected = [{"role": "assistant", "content": texts[-1]}]
     for name, turns in (("chosen", chosen), ("rejected", rejected)):
         if _is_empty(turns):
-            raise UnusedRow("empty", f"has an empty {name} completion.")
+            raise UnusedRow(DropReason.EMPTY, f"has an empty {name} completion.")
     return chosen, rejected
 
 

@@ -1,17 +1,17 @@
 """Parses rows that separate the prompt from its completions: preference pairs, labeled completions (KTO) and completion
 lists. `parse.py` lists their keys."""
 
+import sys
 from collections.abc import Mapping
-from math import isfinite
-from typing import Any
+from typing import Any, TypeGuard
 
 from pydantic import JsonValue
 
+from raylm.data.drop_reason import DropReason
 from raylm.data.formats.content import format_completion, is_messages, parse_container
 from raylm.data.formats.renaming import COMPLETION_KEYS
 from raylm.data.formats.transcripts import parse_prompt_transcript, parse_transcript
 from raylm.data.schema import (
-    UNREADABLE,
     LayoutProblem,
     Message,
     RowProblem,
@@ -135,7 +135,7 @@ def parse_scored(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, An
         if not isinstance(item, dict):
             raise RowProblem(f"output {position} has no score.")
         score = item.get("score")
-        if isinstance(score, bool) or not isinstance(score, int | float):
+        if not _is_finite_number(score):
             raise RowProblem(f"output {position} has no score.")
         scored.append((float(score), check_text(item.get("text"), f"output {position}: text")))
     return {"input": get_required_text(instance, "input"), "outputs": scored}
@@ -212,7 +212,7 @@ def _build_pair(
     is_transcript = isinstance(raw_chosen, str) and len(chosen) > 1
     if is_transcript and (chosen[:-1] != rejected[:-1] or chosen[-1]["role"] != "assistant"):
         # In hh-rlhf, the model sometimes went on to write the human's next turn.
-        raise UnusedRow(UNREADABLE, "has transcripts that differ in more than the assistant's last reply.")
+        raise UnusedRow(DropReason.UNREADABLE, "has transcripts that differ in more than the assistant's last reply.")
     prompt, (chosen, rejected) = _split_off_prompt(prompt, chosen, rejected)
     if not prompt:
         raise LayoutProblem("has no prompt, and chosen and rejected begin with different messages.")
@@ -222,7 +222,7 @@ def _build_pair(
     value = {**_build_prompt_fields(prompt, instance, request or raw_chosen), "chosen": chosen, "rejected": rejected}
     margin = parse_if_json(instance.get("margin"))
     if margin not in (None, ""):  # CSV files have empty cells
-        if isinstance(margin, bool) or not isinstance(margin, int | float) or not isfinite(margin):
+        if not _is_finite_number(margin):
             raise RowProblem(f"margin is {margin!r}, not a finite number.")
         value["margin"] = float(margin)
     return value
@@ -302,3 +302,8 @@ def _parse_turns(value: JsonValue, where: str, role_map: RoleMap, role: str = "a
     if not isinstance(value, list):
         raise WrongType(where, value, "text or messages")
     return parse_messages(value, role_map)
+
+
+def _is_finite_number(value: object) -> TypeGuard[float]:
+    """Unlike `math.isfinite`, doesn't overflow on a huge integer."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and abs(value) <= sys.float_info.max

@@ -14,10 +14,10 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from raylm.data.drop_reason import DropReason
 from raylm.data.schema import (
     DECODER,
     MESSAGE_LISTS,
-    UNREADABLE,
     Message,
     RowProblem,
     Tool,
@@ -85,7 +85,8 @@ def split_glaive_system(text: str) -> tuple[str, list[Tool]]:
         try:
             function, position = DECODER.raw_decode(text, match.start())
         except (ValueError, RowProblem):
-            raise UnusedRow(UNREADABLE, "has a function in its system prompt that isn't valid JSON.") from None
+            problem = "has a function in its system prompt that isn't valid JSON."
+            raise UnusedRow(DropReason.UNREADABLE, problem) from None
         if function.keys() & {"description", "parameters"}:
             functions.append(function)
             before = text[: match.start()].rstrip().removesuffix(" -")
@@ -193,7 +194,8 @@ def _parse_call_turn(message: Message) -> Message:
     try:
         calls = parse_tool_calls([call for text in parts[1::2] for call in _load_calls(text)], "an assistant turn")
     except RowProblem:
-        raise UnusedRow(UNREADABLE, f"has a tool call that can't be read: {answer.strip()[:120]!r}.") from None
+        problem = f"has a tool call that can't be read: {answer.strip()[:120]!r}."
+        raise UnusedRow(DropReason.UNREADABLE, problem) from None
     prose = "".join(text for text in parts[::2] if text.strip() != r"\n")
     return {**message, "content": (thinking + end + prose).strip(), "tool_calls": calls}
 

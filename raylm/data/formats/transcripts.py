@@ -10,9 +10,9 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from raylm.data.drop_reason import DropReason
 from raylm.data.formats.tool_markup import parse_tool_turns, replace_system, split_glaive_system
 from raylm.data.schema import (
-    UNREADABLE,
     Conversation,
     LayoutProblem,
     Message,
@@ -44,11 +44,11 @@ def parse_chat(key: str, instance: Mapping[str, Any], role_map: Mapping[str, str
         return build_conversation(parse_messages(get_messages(key, instance), role_map), instance)
     messages = parse_tool_turns(parse_transcript(check_text(chat, key)))
     if not messages:
-        raise UnusedRow(UNREADABLE, "has a transcript that lacks the user or the assistant.")
+        raise UnusedRow(DropReason.UNREADABLE, "has a transcript that lacks the user or the assistant.")
     for previous, message in pairwise(messages):
         is_stray_result = message["role"] == "tool" and previous["role"] != "tool" and "tool_calls" not in previous
         if is_stray_result or message["role"] == "system":
-            raise UnusedRow(UNREADABLE, f"has a transcript with a {message['role']} turn out of place.")
+            raise UnusedRow(DropReason.UNREADABLE, f"has a transcript with a {message['role']} turn out of place.")
     conversation = build_conversation(messages, instance)
     first = conversation["messages"][0]
     if first["role"] == "system":

@@ -7,6 +7,7 @@ from typing import Any
 
 from raylm.config.data import SourceConfig
 from raylm.config.objective import ObjectiveConfig
+from raylm.data.drop_reason import DropReason
 from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
@@ -31,7 +32,6 @@ class FileRow:
         index: See RawRow.
         line: See RawRow.
         row: None if the row has a problem.
-        is_malformed: False if the row is valid but cannot be used, such as one for which `raylm generate` has failed.
         has_wrong_layout: Whether the problem is a LayoutProblem.
     """
 
@@ -40,7 +40,7 @@ class FileRow:
     line: int
     row: ParsedRow | None
     problem: str = ""
-    is_malformed: bool = False
+    reason: DropReason | None = None
     has_wrong_layout: bool = False
 
     @property
@@ -91,13 +91,13 @@ def iterate_file(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[File
 def parse_raw_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> FileRow:
     """Returns a parsed row, or the reason it can't be used."""
     if raw.text is None:
-        return FileRow(file, raw.index, raw.line, None, raw.problem, is_malformed=True)
+        return FileRow(file, raw.index, raw.line, None, raw.problem, DropReason.MALFORMED)
     try:
         return FileRow(file, raw.index, raw.line, parse_text(raw.text, raw.format, file, role_map))
     except Exception as error:
         problem = as_row_problem(error)
-        is_malformed = not isinstance(problem, UnusedRow)
-        return FileRow(file, raw.index, raw.line, None, str(problem), is_malformed, isinstance(problem, LayoutProblem))
+        has_wrong_layout = isinstance(problem, LayoutProblem)
+        return FileRow(file, raw.index, raw.line, None, str(problem), problem.reason, has_wrong_layout)
 
 
 def check_first_rows(
@@ -119,7 +119,7 @@ def check_first_rows(
             problem = objective.describe_kind_mismatch(classify_row(first.row))
             if problem:
                 raise DataError(first.where, *problem)
-        if first.is_malformed and on_bad_row != "quarantine":
+        if first.reason == DropReason.MALFORMED and on_bad_row != "quarantine":
             is_general = first.index < 0 or first.has_wrong_layout  # concerns all rows
             remedy = "" if is_general else "Fix the row, or set data.on_bad_row=quarantine."
             raise DataError(first.where, first.problem, remedy)
@@ -150,7 +150,7 @@ def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
         RowProblem: It has several.
     """
     if "error_kind" in row and row.get("completion", "") is None:
-        raise UnusedRow("no_completion", f"has no completion: {row.get('error')}")
+        raise UnusedRow(DropReason.NO_COMPLETION, f"has no completion: {row.get('error')}")
     if "label" in row:  # a KTO dataset, whose label a conversation would lose
         return row
     # A prompt-completion dataset can have `prompt_tokens` too.
@@ -160,7 +160,8 @@ def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
     if "completions" in row:
         raise RowProblem("has several completions, but training needs one.", "Generate them with n=1.")
     if row.get("finish_reason") == "length":
-        raise UnusedRow("cut", "has a completion that was truncated at max_tokens. Regenerate it with a higher limit.")
+        problem = "has a completion that was truncated at max_tokens. Regenerate it with a higher limit."
+        raise UnusedRow(DropReason.CUT, problem)
     if "messages" not in row:
         return {"type": "text2text", "prompt": row.get("prompt"), "completion": row["completion"]}
     return {"messages": [*row["messages"], _build_assistant_turn(row)], "tools": row.get("tools")}
@@ -178,7 +179,7 @@ def _build_assistant_turn(row: Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(row.get("final_answer"), str):
         return {"role": "assistant", "content": row["completion"]}
     if not row["final_answer"].strip():
-        raise UnusedRow("no_completion", "has thinking, but no final answer after it.")
+        raise UnusedRow(DropReason.NO_COMPLETION, "has thinking, but no final answer after it.")
     text = row.get("full_completion") or row["completion"]
     reasoning = split_reasoning(text).reasoning
     if reasoning is None or text.lstrip().startswith("<think>"):

@@ -8,6 +8,7 @@ from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
+from raylm.data.drop_reason import DropReason
 from raylm.data.schema import Message, RowProblem, Tool, UnusedRow
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer, list_variables
@@ -89,7 +90,7 @@ class ChatTemplate:
             remedy = self._suggest_remedy(marked) if problem.remedy == UNSUPPORTED else problem.remedy
             raise RowProblem(problem.problem, remedy) from None
         if not sequences:
-            raise UnusedRow("no_loss", "has no assistant turn that follows a prompt.")
+            raise UnusedRow(DropReason.NO_LOSS, "has no assistant turn that follows a prompt.")
         dropped = "the list of tools" if drops_tools else ""
         if unknown := sorted(conversation.get("chat_template_kwargs", {}).keys() - self.variables):
             dropped = f"the variable {unknown[0]}"

@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED
 from raylm.data.cache import compute_key
+from raylm.data.drop_reason import DropReason
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.pieces import parse_part, parse_piece
 from raylm.data.sources.raw_tables import BATCH_ROWS
@@ -22,7 +23,7 @@ from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer,
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-TOKENS_VERSION = 42
+TOKENS_VERSION = 43
 """Part of the cache key. Bump it whenever a change affects a row's tokens or columns."""
 
 
@@ -77,7 +78,8 @@ class PieceTokens:
 
     Attributes:
         table: TOKENS_SCHEMA or PROMPTS_SCHEMA.
-        may_cache: False if they depend on image files, which can change while the piece stays the same.
+        may_cache: False if they depend on image files, which can change while the piece stays the same, or if a row
+            hit an internal error, which shouldn't outlive its fix.
     """
 
     part: PiecePart
@@ -125,7 +127,8 @@ class PieceTokenizer:
         if not (needs_whole or is_uncached) and LABELED in pc.unique(table["kind"]).to_pylist():
             return self.tokenize(part, content)  # KTO stores each row with its neighbor's completion
         has_images = self._count_rows_with_images() > count_before
-        return PieceTokens(part, table, may_cache=not has_images)
+        has_bug = DropReason.INTERNAL_ERROR in pc.unique(table["reason"]).to_pylist()
+        return PieceTokens(part, table, may_cache=not (has_images or has_bug))
 
     def _tokenize_rows(self, rows: pa.Table) -> pa.Table:
         starts = range(0, rows.num_rows, BATCH_ROWS)

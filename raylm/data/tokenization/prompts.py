@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import PROMPTS
+from raylm.data.drop_reason import DropReason
 from raylm.data.formats.content import NO_REWARDS, PromptUse, is_messages, parse_container
 from raylm.data.formats.hashes import SplitHashes, hash_conversation
 from raylm.data.formats.parse import describe_column
@@ -133,7 +134,8 @@ class PromptReader:
             raise RowProblem("has no text to continue.")
         if len(ids) > self._max_tokens:
             limit = "data.max_seq_len - rollout.max_tokens"
-            raise UnusedRow("too_long", f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}.", len(ids))
+            problem = f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}."
+            raise UnusedRow(DropReason.TOO_LONG, problem, len(ids))
         return ids, serialize_reward_arguments(row, messages, options)
 
 

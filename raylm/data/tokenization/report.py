@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 
 from raylm.config.data import OnBadRow, SourceConfig
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.schema import BLANK
+from raylm.data.drop_reason import ERROR_REASONS, DropReason
 from raylm.data.sources.readers import format_position, name_row
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, TOKENS_SCHEMA
@@ -31,6 +31,7 @@ from raylm.utils.formatting import format_count
 logger = logging.getLogger(__name__)
 
 FIX_ROW = "Fix the row, or set data.on_bad_row=quarantine."
+_SKIP_BUG = "To skip such rows until it's fixed, set data.on_bad_row=quarantine."
 _FIX_LENGTH = "To use longer rows, raise data.max_seq_len or change data.truncation."
 _MAX_DROPPED_RATIO = 0.05
 _MIN_JUDGED_ROWS = 100
@@ -52,7 +53,7 @@ class RejectedRow:
 
     file: str
     index: int
-    reason: str
+    reason: DropReason
     problem: str
     line: int = 0
     source: int = 0
@@ -190,6 +191,7 @@ class DataReport:
             is_partial: Whether the datasets have more rows than were read.
         """
         self.check_malformed(on_bad_row)
+        self.warn_about_internal_error()
         if self.used == 0:
             detail = f" ({self.describe_rejected()})" if self.rejected else ""
             raise DataError(where, f"has no usable rows{detail}.", _describe_first_bad_row(self.rejected))
@@ -211,7 +213,7 @@ class DataReport:
         """
         min_rows = _MIN_JUDGED_ROWS if is_partial else 0
         for number, source in enumerate(self.sources):
-            counts = {reason: count for reason, count in source.rejected.items() if reason != BLANK}
+            counts = {reason: count for reason, count in source.rejected.items() if reason != DropReason.BLANK}
             num_bad = sum(counts.values())
             num_rows = source.used + num_bad
             limit = max_bad_ratio * max(num_rows, min_rows)
@@ -236,10 +238,15 @@ class DataReport:
             logger.warning("%s: not used for training: %s", where, join_names(parts))
 
     def check_malformed(self, on_bad_row: OnBadRow, remedy: str = FIX_ROW) -> None:
-        """Raises DataError for the first malformed row, unless such rows are quarantined from the start."""
+        """Raises DataError for the first malformed row or internal error, unless such rows are quarantined."""
         for row in self.rejected:
-            if row.reason == "malformed" and on_bad_row != "quarantine":
-                raise DataError(row.where, row.problem, remedy)
+            if row.reason in ERROR_REASONS and on_bad_row != "quarantine":
+                raise DataError(row.where, row.problem, remedy if row.reason == DropReason.MALFORMED else _SKIP_BUG)
+
+    def warn_about_internal_error(self) -> None:
+        """Logs the first internal error, with its traceback."""
+        if first := next((row for row in self.rejected if row.reason == DropReason.INTERNAL_ERROR), None):
+            logger.warning("Skipping %s, which %s", first.where, first.problem)
 
     def check_kind(self, where: str, objective: ObjectiveConfig) -> None:
         """Raises DataError if the objective cannot train on some of the used rows."""
@@ -277,7 +284,7 @@ class DataReport:
 
     def write_rejected(self, path: Path, *, append: bool = False) -> None:
         """Writes the non-blank rejected rows as JSON Lines. Creates no file if there are none."""
-        if bad_rows := [row for row in self.rejected if row.reason != BLANK]:
+        if bad_rows := [row for row in self.rejected if row.reason != DropReason.BLANK]:
             with path.open("a" if append else "w", encoding="utf-8") as file:
                 file.writelines(row.to_json() + "\n" for row in bad_rows)
 
@@ -287,10 +294,10 @@ def _add_counts(left: Mapping[str, int], right: Mapping[str, int]) -> dict[str, 
 
 
 def _describe_first_bad_row(rejected: Sequence[RejectedRow]) -> str:
-    first = next((row for row in rejected if row.reason != BLANK), None)
+    first = next((row for row in rejected if row.reason != DropReason.BLANK), None)
     if first is None:
         return ""
-    remedy = f" {_FIX_LENGTH}" if first.reason == "too_long" else ""
+    remedy = f" {_FIX_LENGTH}" if first.reason == DropReason.TOO_LONG else ""
     return f"First bad row: {first.where} {first.problem}{remedy}"
 
 
@@ -330,11 +337,11 @@ def make_table(
     num_tokens = np.bincount(table.weights.sources, table.lengths, len(sources)).tolist()
     dropped_tokens = np.asarray(rows["dropped_tokens"].fill_null(0))
     num_dropped = np.bincount(source_of_file[np.asarray(rows["file"])], dropped_tokens, len(sources)).tolist()
-    reasons = [Counter(row.reason for row in rejected if row.source == number) for number in range(len(sources))]
+    reasons = [Counter(row.reason.value for row in rejected if row.source == number) for number in range(len(sources))]
     report = DataReport(
         used=int(is_new_row.sum()),
         rejected=rejected,
-        rejected_by_reason=dict(Counter(row.reason for row in rejected)),
+        rejected_by_reason=dict(Counter(row.reason.value for row in rejected)),
         tokens=int(table.lengths.sum()),
         loss_tokens=int(loss_tokens.sum()),
         sequences=len(table.lengths),
@@ -364,4 +371,4 @@ def _build_rejected_row(file: SourceFile, head: Mapping[str, Any]) -> RejectedRo
     """Raises DataError for the problem of a whole file."""
     if head["index"] < 0:
         raise DataError(format_path(file.path), head["problem"])
-    return RejectedRow(file.path, head["index"], head["reason"], head["problem"], head["line"], file.source)
+    return RejectedRow(file.path, head["index"], DropReason(head["reason"]), head["problem"], head["line"], file.source)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig
+from raylm.data.drop_reason import DropReason
 from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations
@@ -97,7 +98,7 @@ class RowRenderer:
             if template.has_control_tokens(prompt + self._written.strip_ends(completion, template.get_end_tokens())):
                 return row
             if not prompt.strip():
-                raise UnusedRow("empty", "has no text in the column that holds its prompt.")
+                raise UnusedRow(DropReason.EMPTY, "has no text in the column that holds its prompt.")
         conversation = {"messages": build_exchange(prompt, completion)}
         return replace(row, kind="conversation", value=conversation, has_text_prompt=True)
 

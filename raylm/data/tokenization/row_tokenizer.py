@@ -13,12 +13,13 @@ import pyarrow as pa
 
 from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.objective import LABELED, PAIRS
+from raylm.data.drop_reason import DropReason
 from raylm.data.formats.hashes import SplitHashes, hash_row
 from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
 from raylm.data.prefix_tree import count_tree_tokens
-from raylm.data.schema import BLANK, IGNORE_INDEX, RowProblem, UnusedRow, as_row_problem
+from raylm.data.schema import IGNORE_INDEX, RowProblem, UnusedRow, as_row_problem, as_utf8
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.chat import ChatTemplate
@@ -61,7 +62,7 @@ prompt, prefixes: see SplitHashes.
 kind, value: see RowConversations.
 first: length of the first of two sequences that are stored as one; 0 for a single sequence.
 uses_fallback_template: see `ChatTemplate.is_fallback`. Set only for the first sequence of a row.
-reason: why the row is not used (malformed, too_long, no_loss, equal, empty, blank); empty if it is used.
+reason: a DropReason, or empty if the row is used.
 problem: the reason as a sentence, followed by any remedy.
 cause: the problem without its remedy. Null unless RowTokenizer has rejected the row.
 omitted: parts of the row that are not trained. Set only for the first sequence of a row.
@@ -164,8 +165,8 @@ class RowTokenizer:
             row_heads[0]["dropped_tokens"] = max(0, num_tokens - num_kept)  # the chunks of a split text overlap
             if isinstance(rendered, RenderedRow):
                 row_heads[0]["uses_fallback_template"] = self.renderer.uses_fallback(rendered)
-            if isinstance(parsed, ParsedRow) and problem and problem.reason == BLANK:  # its text may be elsewhere
-                row_heads[0]["omitted"] = parsed.omitted or None
+            if isinstance(parsed, ParsedRow) and problem and problem.reason == DropReason.BLANK:
+                row_heads[0]["omitted"] = parsed.omitted or None  # its text may be elsewhere
             heads += row_heads
             sequences += tokenized.sequences
         return _build_table(heads, sequences)
@@ -214,7 +215,7 @@ class RowTokenizer:
             limit = self._max_seq_len
             is_truncated = any(len(tokens.input_ids) > limit for tokens in encoded if isinstance(tokens, TokenSequence))
             where = f" within data.max_seq_len={limit}" if is_truncated else ""
-            raise UnusedRow("equal", f"has identical chosen and rejected completions{where}.")
+            raise UnusedRow(DropReason.EQUAL, f"has identical chosen and rejected completions{where}.")
         joined = TokenSequence(
             np.concatenate([first.input_ids, second.input_ids]),
             np.concatenate([first.loss_mask, second.loss_mask]),
@@ -246,9 +247,9 @@ class RowTokenizer:
                 kept += self._truncate_sequence(segments, tokens, row, file)
         kept = [tokens for tokens in kept if tokens.loss_mask.any()]
         if not kept and longest > limit:
-            raise UnusedRow("too_long", f"has {longest} tokens, more than data.max_seq_len={limit}.", longest)
+            raise UnusedRow(DropReason.TOO_LONG, f"has {longest} tokens, more than data.max_seq_len={limit}.", longest)
         if not kept:
-            raise UnusedRow("no_loss", "has no tokens to train on.")
+            raise UnusedRow(DropReason.NO_LOSS, "has no tokens to train on.")
         omitted = row.omitted
         if rendering.dropped:
             omitted.append(rendering.dropped)
@@ -265,7 +266,7 @@ class RowTokenizer:
 
     def _read_pretokenized(self, row: ParsedRow) -> TokenSequence:
         """Returns the tokens of a row of kind `tokens`. Raises RowProblem if its ids do not fit the model."""
-        ids, labels = (np.array(values, np.int64) for values in row.tokens)
+        ids, labels = map(np.array, row.tokens)
         if len(ids) and not 0 <= ids.min() <= ids.max() < self._vocab_size:
             raise RowProblem(
                 f"has token ids from {ids.min()} to {ids.max()}, but the tokenizer has only {self._vocab_size} tokens.",
@@ -369,7 +370,7 @@ def _build_heads(
         }
         for tokens in tokenized.sequences
     ]
-    heads[0]["omitted"] = tokenized.omitted or None
+    heads[0]["omitted"] = list(map(as_utf8, tokenized.omitted)) or None
     if tokenized.has_split_turns:
         heads[0]["unit_length"] = count_tree_tokens([tokens.input_ids for tokens in tokenized.sequences])
     return heads

@@ -24,6 +24,7 @@ import pyarrow.compute as pc
 from raylm.cluster.connection import require_ray
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.cache import Cache, compute_key, decode_table, encode_table, resolve_cache_root
+from raylm.data.drop_reason import DropReason
 from raylm.data.pipeline import read_and_tokenize
 from raylm.data.sources.index import READ_THREADS, PieceSource
 from raylm.data.sources.pieces import DataPiece, digest_pieces, is_small
@@ -350,7 +351,7 @@ def _reject_kinds(block: pa.Table, problems: Mapping[str, str]) -> pa.Table:
     """Marks tokenized rows as malformed if their kind is in `problems`, which maps each kind to its error message."""
     for kind, problem in problems.items():
         is_wrong = pc.fill_null(pc.and_(pc.equal(block["kind"], kind), pc.equal(block["reason"], "")), False)
-        for name, text in (("reason", "malformed"), ("problem", problem)):
+        for name, text in (("reason", DropReason.MALFORMED), ("problem", problem)):
             block = block.set_column(block.schema.get_field_index(name), name, pc.if_else(is_wrong, text, block[name]))
     return block
 

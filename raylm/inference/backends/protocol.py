@@ -81,7 +81,7 @@ class Reply:
 class Refusal:
     """Why one request has no completion. The engine keeps running. docs/generate.md describes the kinds."""
 
-    kind: Literal["malformed", "template", "too_long", "refused"]
+    kind: Literal["malformed", "internal_error", "template", "too_long", "refused"]
     problem: str
 
 

@@ -21,6 +21,7 @@ from raylm.cluster.connection import get_results, quiet_ray, require_ray, start_
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import FetchWindow
 from raylm.data.batching.split import HeldOutRows
+from raylm.data.drop_reason import DropReason
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
@@ -108,7 +109,10 @@ class WindowChecker:
         omitted = {part: count for part, count in report.omitted.items() if part not in self._reported_parts}
         self._reported_parts.update(omitted)
         replace(report, omitted=omitted).warn_about_omitted(f"data.train, window {number + 1}")
-        malformed = [row for row in report.rejected if row.reason == "malformed"]
+        is_known = any(DropReason.INTERNAL_ERROR in earlier.rejected_by_reason for earlier in self._reports.values())
+        if not is_known and self._job.config.data.on_bad_row != "error":
+            report.warn_about_internal_error()
+        malformed = [row for row in report.rejected if row.reason == DropReason.MALFORMED]
         if malformed and self._job.config.data.on_bad_row == "auto" and number not in self._reports:
             logger.warning(
                 "data.train, window %d: skipping %s, which the run's %s will list. The first is %s: %s",

@@ -65,7 +65,7 @@ def test_an_empty_file_has_no_rows(tmp_path: Path, text: str, name: str) -> None
         ('{"type": "conversation", "instances": [NaN]}', "line 1: NaN is not JSON."),
         ('[{"a": 1}\n {"a": 2}]', "line 2, column 2: not valid JSON: expected a comma"),
         ("[\n" + "[" * 100_000 + "]" * 100_001, "line 2: is nested too deeply."),
-        ("[\n" + "1" * 5000 + "]", "line 2: cannot be processed: ValueError: Exceeds the limit"),
+        ("[\n" + "1" * 5000 + "]", "line 2: has an integer with too many digits"),
         ("true", "is neither a list of rows nor an LMFlow dataset."),
         (TEXT + "x", "line 1, column"),
     ],

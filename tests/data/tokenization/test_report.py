@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 from raylm.config.data import SourceConfig
+from raylm.data.drop_reason import DropReason
 from raylm.data.sources.raw_tables import build_raw_table, set_file
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
@@ -16,8 +17,8 @@ from raylm.data.tokenization.report import DataReport, RejectedRow, SourceReport
 from raylm.errors import DataError
 from tests.data.support import chat, rows_of, table_of
 
-BAD = RejectedRow("a.json", 3, "malformed", "has no messages.", 12)
-LONG = RejectedRow("a.json", 5, "too_long", "has 99 tokens, more than data.max_seq_len=8.")
+BAD = RejectedRow("a.json", 3, DropReason.MALFORMED, "has no messages.", 12)
+LONG = RejectedRow("a.json", 5, DropReason.TOO_LONG, "has 99 tokens, more than data.max_seq_len=8.")
 
 
 def _report(*rejected: RejectedRow, used: int = 8) -> DataReport:

@@ -100,7 +100,11 @@ NASTY: list[tuple[str, str, str]] = [
     ("half a pair in reasoning", _chat(U, _bot("yes", reasoning="\ud800")), "reasoning contains half"),
     ("half a pair in an unknown key", '{"\\ud800": 1}', "has keys (\\ud800) that match no format"),
     ("half a pair in a key that is not used", _chat(U, A, id="\ud800"), ""),
-    ("an integer of 5,000 digits", '{"n": ' + "1" * 5000 + ", " + _chat(U, A)[1:], "Exceeds the limit (4300 digits)"),
+    ("an integer of 5,000 digits", '{"n": ' + "1" * 5000 + ", " + _chat(U, A)[1:], "too many digits"),
+    ("a huge token id", json.dumps({"input_ids": [1, 10**30]}), "has token ids from 1 to"),
+    ("a huge score", json.dumps({"input": "a", "output": [{"text": "b", "score": 10**400}] * 2}), "has no score"),
+    ("a huge margin", json.dumps({"prompt": "a", "chosen": "b", "rejected": "c", "margin": 10**400}), "margin"),
+    ("half a pair in an unused option", _chat(U, A, chat_template_kwargs={"\ud800": 1}), ""),
     ("no messages", _chat(), "has no messages"),
     ("messages as text", '{"messages": "hi"}', "messages is text, not a list"),
     ("a message as text", '{"messages": ["hi"]}', "message 0 is text"),
@@ -145,7 +149,7 @@ def test_what_becomes_of_it(tokenizer: Any, text: str, problem: str) -> None:
     assert table.schema == TOKENS_SCHEMA
     (row,) = table.to_pylist()
     if problem:
-        assert row["reason"]
+        assert row["reason"] in ("malformed", "too_long", "no_loss")
         assert problem in row["problem"]
         assert row["input_ids"] == []
     else:

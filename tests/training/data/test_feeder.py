@@ -15,7 +15,7 @@ from raylm.runs.run_dir import REJECTED_FILE, RunDir
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.feeder import Feeder, FeederJob, WindowChecker, collect_reports
 from raylm.training.resolve import resolve
-from tests.data.support import write_rows
+from tests.data.support import BUG_ROW, break_parser, write_rows
 from tests.training.support import make_config
 
 pytestmark = pytest.mark.lengthy
@@ -72,6 +72,18 @@ def test_by_default_a_malformed_row_stops_a_run_only_before_training(
     assert collect_reports(RunDir(tmp_path), data.report).rejected_by_reason == {"malformed": 1}
     with pytest.raises(DataError, match="max_bad_ratio"):
         checker.prepare(2)
+
+
+@pytest.mark.parametrize("on_bad_row", ["auto", "quarantine"])
+def test_a_bug_in_later_windows_logs_one_traceback(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, on_bad_row: str
+) -> None:
+    break_parser(monkeypatch)
+    data, checker = start(dict.fromkeys([41, 42, 81], BUG_ROW), f"data.on_bad_row={on_bad_row}")
+    checker.prepare(1)
+    checker.prepare(2)
+    assert caplog.text.count("in load_with_bug") == 1
+    assert collect_reports(RunDir(tmp_path), data.report).rejected_by_reason == {"internal_error": 3}
 
 
 def test_unused_content_of_a_later_window_is_reported_once(
