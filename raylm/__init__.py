@@ -9,8 +9,12 @@ import logging
 import lazy_loader
 
 from raylm.models.versions import turn_off_hub_kernels
+from raylm.runs.log_setup import set_up_logging
+from raylm.utils.log_level import is_verbose
 
 turn_off_hub_kernels()
+if is_verbose():  # this import is the one step that all of raylm's tasks, actors and replicas share
+    set_up_logging()
 # PEFT imports bitsandbytes. On CPUs, 0.50 warns of a missing package that only speeds up 4-bit inference. Remove this
 # once its import is quiet.
 logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)

@@ -8,7 +8,6 @@ everything else goes to stderr.
 
 import argparse
 import json
-import logging
 import os
 import select
 import shutil
@@ -19,15 +18,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from itertools import takewhile
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import raylm
 from raylm.cli import chat, data, evaluation, inference, runs, serving, training, ui, weights
 from raylm.cli.arguments import list_usual_settings, read_settings
 from raylm.errors import ErrorReport, UsageError, suggest_name
 from raylm.runs.error_reports import BUG, report_error
+from raylm.runs.log_setup import set_up_command_logging
 from raylm.storage.urls import hide_arguments
-from raylm.utils.display import make_log_formatter
+from raylm.utils.log_level import LEVEL_VARIABLE
 
 _JSON_OPTIONS = ("--json", "--json=true", "json=true")
 """Spellings to look for in a command line that can't be parsed."""
@@ -57,15 +57,14 @@ _COMMANDS = (
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code."""
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(make_log_formatter())
-    logging.basicConfig(handlers=[handler])  # of other libraries, only warnings
-    logging.getLogger("raylm").setLevel(logging.INFO)
     words = sys.argv[1:] if arguments is None else arguments
     as_json = any(word.lower() in _JSON_OPTIONS for word in takewhile(lambda word: word != "--", words))
     try:
         options = parse(words)
         as_json = options.json
+        if "verbose" in options:
+            os.environ[LEVEL_VARIABLE] = "debug"
+        set_up_command_logging()
         code: int = options.run(options) or 0
         sys.stdout.flush()
     except Exception as error:
@@ -136,6 +135,11 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
 class _Parser(argparse.ArgumentParser):
     """Starts a command's help with an example, and ends it with its settings. Suggests the nearest command for an
     unknown one, as argparse does from Python 3.14 on."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        # With a default, a command's parser would overwrite a --verbose that came before its name.
+        self.add_argument("--verbose", action="store_true", default=argparse.SUPPRESS, help="log debug messages")
 
     def format_help(self) -> str:
         parts = [f"example: {self.get_default('example')}\n", super().format_help()]

@@ -22,6 +22,7 @@ from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
 from raylm.cluster.ray_internals import has_started_ray, ignore_uv_run, keep_sigterm_handler
 from raylm.errors import ClusterError, first_line
 from raylm.utils.cores import count_cores
+from raylm.utils.log_level import LEVEL_VARIABLE, choose_log_level, is_verbose
 from raylm.utils.sockets import create_short_link, shorten_for_socket
 
 if TYPE_CHECKING:
@@ -154,9 +155,12 @@ def _connect(
     remote = find_cluster(address)
     if remote:
         remote = reach_cluster(remote)
+        runtime_env = {"env_vars": {LEVEL_VARIABLE: "debug"}} if is_verbose() else None
+        level = choose_log_level(logging.WARNING)
         try:
-            with keep_sigterm_handler():
-                ray.init(address=remote, log_to_driver=False, logging_level=logging.WARNING)
+            # Without the override, Ray refuses a variable that `ray job submit` has set too.
+            with keep_sigterm_handler(), _set_variables({"RAY_OVERRIDE_JOB_RUNTIME_ENV": "1"}):
+                ray.init(address=remote, runtime_env=runtime_env, log_to_driver=False, logging_level=level)
         except (ConnectionError, RuntimeError, ValueError, ray.exceptions.AuthenticationError) as error:
             raise make_connection_error(remote, error) from None
         origin = "" if address or os.environ.get(ADDRESS_VARIABLE) else " (from ray start; RAY_ADDRESS=local opts out)"
@@ -370,7 +374,7 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
                     num_gpus=num_gpus,
                     include_dashboard=False,
                     log_to_driver=False,
-                    logging_level=logging.WARNING,
+                    logging_level=choose_log_level(logging.WARNING),
                 )
             return
         except Exception as error:  # Ray raises a bare Exception here
@@ -417,11 +421,11 @@ def _keep_token_private() -> Iterator[None]:
 
 
 def quiet_ray() -> None:
-    """Silences Ray's routine logging, such as the line for each dataset execution."""
+    """Silences Ray's routine logging, such as the line for each dataset execution, except with --verbose."""
     import ray.data  # noqa: F401  (the import sets its log level)
 
     for name in ("ray.data", "ray.train", "ray.tune"):
-        logging.getLogger(name).setLevel(logging.ERROR)
+        logging.getLogger(name).setLevel(choose_log_level(logging.ERROR))
 
 
 def set_default_variables(values: Mapping[str, str]) -> AbstractContextManager[None]:

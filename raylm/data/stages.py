@@ -14,9 +14,12 @@ import pyarrow as pa
 
 from raylm.cluster.connection import require_ray, uses_local_ray
 from raylm.errors import DataError
+from raylm.utils.log_level import choose_log_level
 
 if TYPE_CHECKING:
     from ray.data import Dataset
+
+logger = logging.getLogger(__name__)
 
 _Row = dict[str, Any]
 
@@ -45,6 +48,7 @@ def as_stage(function: Callable[[Any], Iterable[object]]) -> Callable[[_Row], It
     """Adapts a function for `Dataset.flat_map`. Ray's dashboard shows the stage under the function's name."""
 
     def stage(row: _Row) -> Iterator[_Row]:
+        logger.debug("running %s", function.__name__)
         try:
             yield from map(pack_value, function(_unpack(row)))
         except DataError as error:
@@ -81,7 +85,7 @@ def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
     dataset.context.enable_progress_bars = False
     ray_logger = logging.getLogger("ray.data")
     level = ray_logger.level  # which the user's own datasets keep
-    ray_logger.setLevel(logging.ERROR)
+    ray_logger.setLevel(choose_log_level(logging.ERROR))
     try:
         for block in dataset.iter_batches(batch_size=None, batch_format="pyarrow"):
             yield from map(_unpack, block.to_pylist()) if "pickle" in block.column_names else [block]

@@ -1,10 +1,9 @@
 """Turns any exception into the data that `--json` prints and the web UI reads."""
 
 import errno
-import re
 
 from raylm.errors import ErrorReport, RaylmError, first_line
-from raylm.storage.urls import hide_secrets, redact_secrets
+from raylm.storage.urls import redact_secrets
 
 BUG = "Bug"
 """The kind of an unexpected exception."""
@@ -19,5 +18,5 @@ def report_error(error: BaseException) -> ErrorReport:
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
         remedy = "Free up disk space and rerun the command."
         return ErrorReport("DiskFull", str(error.filename or ""), f"{error.strerror}.", remedy)
-    message = re.sub(r"\w+://[^\s'\"]+", lambda url: hide_secrets(url[0]), redact_secrets(first_line(error)))
+    message = redact_secrets(first_line(error))
     return ErrorReport(BUG, "raylm", f"{type(error).__name__}: {message.rstrip('.')}.", "See the traceback in the log.")

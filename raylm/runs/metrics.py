@@ -250,7 +250,7 @@ def read_events(run_dir: AnyPath) -> list[JsonLine]:
     """Returns the phases and messages in events.jsonl. A message gets the phase in which it was written.
     An activity is included only while it's the latest news."""
     lines = read_jsonl(run_dir / EVENTS_FILE)
-    events = [line for line in lines if EXPORT_PERCENT not in line and ACTIVITY not in line]
+    events = [line for line in lines if line.keys().isdisjoint((EXPORT_PERCENT, ACTIVITY, "debug"))]
     events += [line for line in lines[-1:] if line.get(ACTIVITY)]
     phase = Phase.STARTING.value
     for event in events:

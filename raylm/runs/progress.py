@@ -165,7 +165,7 @@ class RunProgress:
     """Reads the progress of a run from its files."""
 
     def __init__(self, run_dir: Path, *, trial: int | None = None) -> None:
-        """Starts following a run. For a sweep's trial, pass its number as `trial` to log only its warnings."""
+        """Starts following a run. For a sweep's trial, pass its number as `trial` to omit its INFO messages."""
         self._is_trial = trial is not None
         self._events = JsonlTail(run_dir / EVENTS_FILE, from_start=False)
         self._metrics = JsonlTail(run_dir / METRICS_FILE, from_start=False)
@@ -193,7 +193,7 @@ class RunProgress:
         """Returns the progress in one line. Logs the mean loss after each tenth of the run, and each evaluation."""
         metrics = self._metrics.read()  # before the events, which have the first step of these metrics
         for event in [*self._start.read(), *self._events.read()]:
-            if "warning" in event or not self._is_trial:
+            if "info" not in event or not self._is_trial:
                 self._worker_log.show(event)
             self._export_percent = event.get(EXPORT_PERCENT, self._export_percent)
             if "phase" in event:

@@ -17,6 +17,7 @@ from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.runs.metrics import ACTIVITY, EventsWriter
 from raylm.utils.activity import listen_to_activity
 from raylm.utils.display import InternalHandler, details
+from raylm.utils.log_level import choose_log_level
 
 logger = logging.getLogger(__name__)
 
@@ -26,7 +27,7 @@ _SEPARATE_LOGGERS = ("transformers",)
 
 @contextmanager
 def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None]:
-    """Within the block, appends the warnings of this process to events.jsonl, and on rank 0 raylm's INFO messages and
+    """Within the block, appends the warnings of this process to events.jsonl, and on rank 0 raylm's other messages and
     activity. Messages to `details` go nowhere else.
 
     Args:
@@ -53,7 +54,7 @@ def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None
 def set_up_worker_logging() -> None:
     """Turns on raylm's INFO messages in one of Ray's processes, but keeps them off its console. If the user has
     connected to Ray, it forwards that console, and each message would appear twice."""
-    logging.getLogger("raylm").setLevel(logging.INFO)
+    logging.getLogger("raylm").setLevel(choose_log_level(logging.INFO))
     for console in logging.root.handlers:
         if isinstance(console, logging.StreamHandler):
             console.addFilter(_is_of_other_package)
@@ -78,6 +79,8 @@ class WorkerLog:
         """Logs a line of events.jsonl if it has a message of another process."""
         if event.get("process") == _get_process_name():
             return
+        if "debug" in event:
+            logger.debug("%s%s", self._prefix, event["debug"])
         if "info" in event and "is_detail" not in event:
             logger.info("%s%s", self._prefix, event["info"])
         rank = event.get("rank", 0)
@@ -89,7 +92,7 @@ class WorkerLog:
 
 class _EventsHandler(InternalHandler):
     def __init__(self, run_dir: Path, rank: int, actor: str = "") -> None:
-        super().__init__(logging.INFO)
+        super().__init__()
         self._events = EventsWriter(run_dir)
         self._rank = rank
         self._actor = {"actor": actor} if actor else {}
@@ -104,7 +107,8 @@ class _EventsHandler(InternalHandler):
         if record.name == logger.name or not (is_warning or is_info):
             return
         with suppress(OSError, TypeError, ValueError):  # a full disk, or arguments that do not fit the message
-            message: dict[str, str | bool] = {"warning" if is_warning else "info": self.format(record)}
+            kind = "warning" if is_warning else record.levelname.lower()
+            message: dict[str, str | bool] = {kind: self.format(record)}
             if record.name == details.name:
                 message["is_detail"] = True
             self._events.write_message(**message, **self._actor, rank=self._rank, process=_get_process_name())

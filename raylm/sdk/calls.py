@@ -5,7 +5,8 @@ import sys
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
-from raylm.utils.display import add_default_handler, warn_once
+from raylm.runs.log_setup import set_up_logging
+from raylm.utils.display import warn_once
 from raylm.utils.silence import log_when_silent
 
 Arguments = ParamSpec("Arguments")
@@ -18,7 +19,7 @@ def shows_log(function: Callable[Arguments, ResultT]) -> Callable[Arguments, Res
     @functools.wraps(function)
     def call(*arguments: Arguments.args, **options: Arguments.kwargs) -> ResultT:
         warn_once.cache_clear()
-        add_default_handler()
+        set_up_logging()
         with log_when_silent():
             return function(*arguments, **options)
 

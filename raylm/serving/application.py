@@ -11,6 +11,7 @@ from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import make_cpu_environment
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server
+from raylm.utils.log_level import LEVEL_VARIABLE, is_verbose
 
 if TYPE_CHECKING:
     from ray.serve import Application, Deployment
@@ -25,7 +26,6 @@ _COMMON_OPTIONS: dict[str, Any] = {
     "max_ongoing_requests": 100_000,
     "graceful_shutdown_wait_loop_s": 0.5,
     "health_check_period_s": 2,  # Serve replaces a replica at the third failure in a row
-    "logging_config": {"enable_access_log": False},
 }
 GRPC_ENVIRONMENT = {
     "RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH": str(2**31 - 1),  # images and embeddings exceed the default of 4 MiB
@@ -87,6 +87,7 @@ def build_application(
         name=GATEWAY_DEPLOYMENT,
         ray_actor_options={"num_cpus": 0, "runtime_env": make_runtime_env(GRPC_ENVIRONMENT, keep_key=True)},
         graceful_shutdown_timeout_s=max(model.args.graceful_shutdown_timeout_s for model in running),
+        logging_config=_make_logging_config(),
         **_COMMON_OPTIONS,
         **make_surge_options(),
     )
@@ -102,6 +103,10 @@ def make_surge_options() -> dict[str, int]:
 
     is_supported = "max_surge_percent" in inspect.signature(serve.deployment).parameters
     return {"max_surge_percent": 25} if is_supported else {}
+
+
+def _make_logging_config() -> dict[str, Any]:
+    return {"enable_access_log": False, "log_level": "DEBUG" if is_verbose() else "INFO"}
 
 
 def _make_cors_options(engines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -158,6 +163,7 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
         max_constructor_retry_count=1,  # an engine that fails once fails again: report the reason instead
         graceful_shutdown_timeout_s=args.graceful_shutdown_timeout_s,
         **options,
+        logging_config=_make_logging_config(),
         **_COMMON_OPTIONS,
         **make_surge_options(),
     )
@@ -175,6 +181,8 @@ def make_runtime_env(variables: Mapping[str, str], *, keep_key: bool = False) ->
 
     runtime_env = dict(ray.get_runtime_context().runtime_env) if ray.is_initialized() else {}
     inherited = dict(runtime_env.get("env_vars", {}))
+    if is_verbose():
+        inherited[LEVEL_VARIABLE] = "debug"
     if not keep_key:
         inherited.pop(KEY_VARIABLE, None)
     return {**runtime_env, "env_vars": {**inherited, **variables}}

@@ -177,7 +177,7 @@ def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phas
         options = read_running_options(previous)
         logger.info("upgrading the %s", describe_application(previous.config.app_name))
     if all(options.get(model.deployment, {}).get("version") == model.version for model in plan.models):
-        logger.info("no model needs a restart: their settings and files are unchanged")
+        logger.info("the models' settings and files are unchanged")
     options_of_removed = {
         name: values for name, values in options.items() if name not in (*deployments, GATEWAY_DEPLOYMENT)
     }

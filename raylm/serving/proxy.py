@@ -24,6 +24,7 @@ from raylm.serving.checks import check_port
 from raylm.serving.locks import hold_serve_lock
 from raylm.serving.status import list_applications
 from raylm.storage.urls import LOOPBACK, make_local_url
+from raylm.utils.log_level import LEVEL_VARIABLE
 
 logger = logging.getLogger(__name__)
 
@@ -133,9 +134,10 @@ def start_proxy(config: ServeConfig, *, detached: bool, is_autoscaled: bool = Fa
     )
     tls = {"ssl_certfile": config.tls_cert_file, "ssl_keyfile": config.tls_key_file}
     try:
+        # Serve may outlive this command, and replicas that are deployed later would inherit its log level.
         serve.start(
             http_options={"host": config.host, "port": config.port, **tls},
-            controller_options={"runtime_env": {"env_vars": variables}},
+            controller_options={"runtime_env": {"env_vars": {**variables, LEVEL_VARIABLE: ""}}},
             logging_config={"enable_access_log": False},
         )
     except BaseException as error:

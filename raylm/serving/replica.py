@@ -100,6 +100,7 @@ class Replica:
         self._args = args
         self._adapters = adapters or {}
         self._plan = plan
+        logger.debug("starting an engine for %s", args.model)
         check_vllm(args.model)
         shorten_socket_paths()
         with listen_to_activity(lambda text: announce_activity(plan, text) if plan else None):

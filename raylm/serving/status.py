@@ -12,6 +12,7 @@ from raylm.errors import ServingError, join_names, last_line
 from raylm.serving.engine_args import get_served_name
 from raylm.serving.plan import ServePlan
 from raylm.utils.activity import report_activity
+from raylm.utils.log_level import choose_log_level
 
 if TYPE_CHECKING:
     from ray.serve import Application
@@ -143,4 +144,4 @@ def hide_serve_log() -> None:
     """Hides Serve's own progress messages on stderr."""
     import ray.serve  # noqa: F401  (importing it sets the log level)
 
-    logging.getLogger("ray.serve").setLevel(logging.WARNING)
+    logging.getLogger("ray.serve").setLevel(choose_log_level(logging.WARNING))

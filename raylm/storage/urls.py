@@ -151,8 +151,9 @@ def has_hidden_part(url: str) -> bool:
 
 
 def redact_secrets(text: str) -> str:
-    """Removes user names and passwords from URLs, and replaces the values of secret environment variables."""
-    text = re.sub(r"([\w+.-]+://)[^/\s'\"]*@", r"\1", text)
+    """Removes credentials and queries from URLs, and replaces the values of secret environment variables."""
+    text = re.sub(r"://[^/\s'\"]*@", "://", text)
+    text = re.sub(r"\b\w+://[^\s'\"]+", lambda url: hide_secrets(url[0]), text)
     secrets = [
         value
         for name, value in os.environ.items()

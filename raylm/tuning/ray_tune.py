@@ -32,6 +32,7 @@ from raylm.tuning.trainable import SweepTrial
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TuneResult
 from raylm.tuning.tune_objects import build_scheduler
+from raylm.utils.log_level import choose_log_level
 
 _TUNE_ENVIRONMENT = {
     "RAY_AIR_NEW_OUTPUT": "0",  # until the new output respects verbose=0, which it doesn't in Ray 2.61
@@ -54,7 +55,7 @@ def run_on_tune(
     watch_trial_errors(scheduler, recorder.note_error)
     experiment = configs.sweep_dir / TUNE_FOLDER / f"tune-{secrets.token_hex(4)}"
     shutil.rmtree(experiment.parent, ignore_errors=True)
-    logging.getLogger("ray.tune.tune").setLevel(logging.CRITICAL)  # it would list the failed trials once more
+    logging.getLogger("ray.tune.tune").setLevel(choose_log_level(logging.CRITICAL))  # it lists failed trials again
     trainable = tune.with_parameters(SweepTrial, configs=configs, data=data, resources=resources, machines=machines)
     with set_default_variables(_TUNE_ENVIRONMENT):
         tuner = tune.Tuner(

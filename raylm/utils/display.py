@@ -33,17 +33,17 @@ class ReadableResult:
         return {"text/plain": str(self)}
 
 
-def add_default_handler() -> None:
+def add_default_handler(level: int) -> None:
     """Prints raylm's log from now on, unless the program has configured logging.
 
-    Python's default prints only warnings, so a run of hours would be silent. This is not done on import, because
-    workers also import raylm, and their driver already shows their messages.
+    Python's default prints only warnings, so a run of hours would be silent. By default, this isn't done on
+    import, because workers also import raylm, and their driver already shows their messages.
     """
     logger = logging.getLogger("raylm")
+    _default_handler.setLevel(level)
     if not logger.hasHandlers():
-        handler = _DefaultHandler()
-        handler.setFormatter(make_log_formatter())
-        logger.addHandler(handler)
+        _default_handler.setFormatter(make_log_formatter())
+        logger.addHandler(_default_handler)
         logger.setLevel(logger.level or logging.INFO)
 
 
@@ -96,6 +96,9 @@ class _DefaultHandler(InternalHandler):
         stream = sys.stdout if is_information and is_notebook() else sys.stderr  # notebooks show stderr in red
         stream.write(f"{self.format(record)}\n")
         stream.flush()
+
+
+_default_handler = _DefaultHandler()
 
 
 def is_ray_job() -> bool:

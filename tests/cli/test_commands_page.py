@@ -33,6 +33,8 @@ Commands with [settings](configuration.md) all read them the same way:
 - In stop strings and tokens, an uppercase marker such as `[END]` is text. `stop='\\n'` stops at a line break.
 - Words after `--` are never settings, which helps if a prompt looks like one.
 
+Add `--verbose` before or after any command's name for [debug logs](troubleshooting.md#getting-debug-logs).
+
 For scripts, add `--json` to any command. It prints one JSON object to stdout and sends everything else to stderr.
 If the command fails, the object's `error` has `kind`, `where`, `problem` and `remedy`, and lists invalid settings under
 `faults`. The kind is an exception's name, such as `ConfigError` or `UsageError`, or else `DiskFull`,
@@ -69,7 +71,7 @@ def format_row(action: argparse.Action) -> str:
 
 
 def format_command(command: argparse.ArgumentParser) -> list[str]:
-    actions = [action for action in command._actions if action.dest not in ("help", "json")]
+    actions = [action for action in command._actions if action.dest not in ("help", "json", "verbose")]
     required = [action for action in actions if action.required or not action.option_strings]
     usage = [command.prog, *map(format_argument, required), *(["[OPTIONS]"] if required != actions else [])]
     rows = list(map(format_row, actions))

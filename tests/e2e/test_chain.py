@@ -28,6 +28,16 @@ RAYLM = str(Path(sys.executable).with_name("raylm"))
 COMPLETIONS = {"who are you?": "the answer is yes.", "hello": "hello world"}
 SYSTEM = "hello world"
 NUM_ROWS = 600
+SECRET = "planted-secret"
+LEAK = """
+import logging
+import os
+from raylm.training.callbacks import Callback
+
+class Leak(Callback):
+    def before_step(self, run):
+        logging.getLogger("ray.train").debug("token %s", os.environ["HF_TOKEN"])
+"""
 
 
 def write_training(folder: Path) -> Path:
@@ -68,6 +78,12 @@ def encode_prompt(client: OpenAI, **contents: str) -> list[int]:
     return list(response.model_dump()["prompt_token_ids"])
 
 
+def find_in_ray_logs(ray_dir: Path, text: str) -> list[Path]:
+    """Returns the log files that contain a text."""
+    paths = ray_dir.glob("ray/session_2*/logs/**/*")
+    return [path for path in paths if path.is_file() and text.encode() in path.read_bytes()]
+
+
 def train(file: Path, *settings: str) -> dict[str, Any]:
     """Runs `raylm train` and returns its result."""
     done = subprocess.run([RAYLM, "train", str(file), *settings, "--json"], capture_output=True, text=True)
@@ -77,11 +93,20 @@ def train(file: Path, *settings: str) -> dict[str, Any]:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("use_gpu", [False, pytest.param(True, marks=pytest.mark.gpu)], ids=["cpu", "gpu"])
-def test_a_server_generates_what_zero_3_has_trained(use_gpu: bool, tmp_path: Path, ray_dir: Path) -> None:
+def test_a_server_generates_what_zero_3_has_trained(
+    use_gpu: bool, tmp_path: Path, ray_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The model begins with random weights, so only the exported ones can give these completions. The server always
     uses a GPU if there is one, because vLLM's CUDA build can't run on a CPU."""
     num_workers = 1 if use_gpu and torch.cuda.device_count() < 2 else 2
-    result = train(write_training(tmp_path), f"cluster.use_gpu={use_gpu}", f"cluster.num_workers={num_workers}")
+    monkeypatch.setenv("RAYLM_LOG_LEVEL", "debug")
+    monkeypatch.setenv("HF_TOKEN", SECRET)
+    (tmp_path / "leak.py").write_text(LEAK)
+    settings = [f"cluster.use_gpu={use_gpu}", f"cluster.num_workers={num_workers}"]
+    result = train(write_training(tmp_path), *settings, f"training.callbacks=[{tmp_path}/leak.py:Leak]")
+    assert '"debug": "attention: ' in (tmp_path / "run/events.jsonl").read_text()
+    assert find_in_ray_logs(ray_dir, "DEBUG running tokenize_piece")
+    assert find_in_ray_logs(ray_dir, "token ***")
     assert (result["steps"], result["data"]["num_windows"], result["data"]["used"]) == (40, 3, NUM_ROWS)
     assert any(
         "MapBatches(tokenize_piece)" in log.read_text() for log in ray_dir.glob("ray/session_2*/logs/ray-data/*.log")
@@ -116,6 +141,9 @@ def test_a_server_generates_what_zero_3_has_trained(use_gpu: bool, tmp_path: Pat
         server.send_signal(signal.SIGINT)
         server.wait(timeout=300)
     assert not [command_line(process) for process in processes if is_running(process)]
+    assert find_in_ray_logs(ray_dir, "starting an engine for")
+    assert not find_in_ray_logs(ray_dir, SECRET)
+    assert SECRET not in log.read_text()
 
 
 def reward_length(completions: list[str], **_: Any) -> list[float]:

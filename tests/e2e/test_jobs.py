@@ -89,8 +89,9 @@ def working_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def submit(job_cluster: HeadNode, working_dir: Path) -> Submit:
     """Returns a function that submits a command, and waits until the job has ended."""
 
-    def submit_job(*entrypoint: str) -> subprocess.CompletedProcess[str]:
+    def submit_job(*entrypoint: str, **variables: str) -> subprocess.CompletedProcess[str]:
         command = [str(BIN / "ray"), "job", "submit", "--address", job_cluster.dashboard_url, "--working-dir", "."]
+        command += ["--runtime-env-json", json.dumps({"env_vars": variables})] if variables else []
         command += ["--", *entrypoint]
         output: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
         return subprocess.run(command, cwd=working_dir, env=job_cluster.environment, **output)
@@ -357,7 +358,12 @@ def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Pat
     """The base has no `output`, so it has the default, which is relative."""
     file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"))
     folder = tmp_path / "sweep"
-    assert result_of(submit("raylm", "sweep", str(file), "budget.trials=1", "--json"))["states"] == {"finished": 1}
+    command = ["raylm", "--verbose", "sweep", str(file), "budget.trials=1", "--json"]
+    job = submit(*command, RAYLM_LOG_LEVEL="warning", HF_TOKEN="planted-secret")
+    assert result_of(job)["states"] == {"finished": 1}
+    assert re.search(r"DEBUG trial \d+: attention: ", job.stdout)
+    assert "DEBUG tune_controller.py" in job.stdout
+    assert "planted-secret" not in job.stdout
     assert [report.step for report in read_trials(folder)[0].reports] == [3, 6, 9, 12]
     assert load_config(TrainConfig, folder / "best.yaml").data.train[0].path == "train.json"
     assert not list_files_with_job_paths(folder)

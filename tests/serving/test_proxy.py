@@ -19,7 +19,7 @@ import pytest
 from raylm.cluster.ray_internals import set_deployment_options
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.serving.application import _COMMON_OPTIONS, GRPC_ENVIRONMENT
+from raylm.serving.application import _COMMON_OPTIONS, GRPC_ENVIRONMENT, _make_logging_config
 from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.gateway.ingress import EngineRoute, Gateway
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
@@ -35,6 +35,7 @@ VARIABLES = {"http_proxy": "http://127.0.0.1:1", "no_proxy": "", **GRPC_ENVIRONM
 OPTIONS: dict[str, Any] = {
     "ray_actor_options": {"num_cpus": 0, "runtime_env": {"env_vars": VARIABLES}},
     "graceful_shutdown_timeout_s": 1,
+    "logging_config": _make_logging_config(),
     **_COMMON_OPTIONS,
 }
 

@@ -12,6 +12,7 @@ from raylm.utils.formatting import format_labeled
 
 PROGRAM = """
 import logging
+import os
 from raylm.sdk.calls import shows_log
 
 @shows_log
@@ -37,6 +38,7 @@ work = shows_log(lambda name, work=work: (logging.root.addHandler(InternalHandle
     [
         ("", "", ["INFO first began", "WARNING first warns", "INFO second began", "WARNING second warns"]),
         ("logging.getLogger('raylm').setLevel('WARNING')", "", ["WARNING first warns", "WARNING second warns"]),
+        ("", "os.environ['RAYLM_LOG_LEVEL'] = 'ERROR'", ["INFO first began", "WARNING first warns"]),
         (RECORD, "", ["INFO first began", "WARNING first warns", "INFO second began", "WARNING second warns"]),
         (CONFIGURE, "", ["own: first warns", "own: second warns"]),
         ("", CONFIGURE, ["INFO first began", "WARNING first warns", "own: second began", "own: second warns"]),

@@ -18,6 +18,7 @@ from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
 from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ClusterError
 from raylm.runs.error_reports import BUG, report_error
+from raylm.runs.log_setup import set_up_command_logging
 from raylm.runs.progress import show_phases
 from raylm.runs.run_dir import MARKER
 from raylm.serving.processes import clean_up_processes, kill_group_at_exit
@@ -26,7 +27,6 @@ from raylm.storage.urls import redact_secrets
 from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec, locate_evaluation
 from raylm.ui.fine_tuning.job_folder import list_job_folders
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK, STATE_FOLDER, check_no_link
-from raylm.utils.display import make_log_formatter
 
 logger = logging.getLogger(__name__)
 
@@ -39,10 +39,7 @@ def main() -> None:
     reporter = _Reporter()
     kill_group_at_exit()
     threading.Thread(target=_stop_when_stdin_closes, daemon=True).start()
-    handler = logging.StreamHandler()
-    handler.setFormatter(make_log_formatter())
-    logging.basicConfig(handlers=[handler, reporter])
-    logging.getLogger("raylm").setLevel(logging.INFO)
+    set_up_command_logging(reporter)
     spec = CommandSpec.model_validate_json(sys.argv[1])
     if spec.cluster_address is None:
         os.environ[ADDRESS_VARIABLE] = LOCAL  # the web UI has already chosen this machine
