@@ -3,8 +3,8 @@
     python benchmarks/gpu_fit.py ["Qwen3 8B" ...]
 
 The data is 50,000 conversations like Alpaca's. Each cell has the workers, the strategy, the pass size, the planned peak
-per GPU, and the estimated share of a step in which the GPUs compute. The peak comes from `raylm plan`'s exact trace, so
-it also checks the arithmetic behind the choice.
+per GPU, and the estimated share of a step in which the GPUs compute. The peak comes from an exact trace, so it checks
+the estimate behind the choice. `raylm plan` prints that estimate, which can be higher.
 
 A pass takes the longer of its GPU time (counted as in gpu_estimate.py, on Llama blocks of the model's size) and 12 µs
 for each kernel launch. Communication is free, so the shares of several GPUs are upper bounds. The last line of stdout

@@ -44,8 +44,9 @@ from raylm.models.load import load_model_config, select_attention
 from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
 from raylm.training.callbacks.lisa import Lisa
-from raylm.training.planning.footprint import build_meta_module
-from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
+from raylm.training.data.workload import PassShape
+from raylm.training.planning.footprint import Footprint
+from raylm.training.planning.memory import Memory
 from raylm.training.step import train_step
 from raylm.training.strategies.build import build_strategy
 from raylm.utils.device import measure_memory
@@ -118,13 +119,10 @@ def count_passes(config: TrainConfig) -> int:
 
 def plan(config: TrainConfig) -> Memory:
     """Returns the planned memory of a rank on a GPU."""
-    module, _ = build_meta_module(config, PRECISION)
     tokens = config.max_seq_len
-    sizes = {"tokens": tokens, "loss_tokens": tokens, "seq_len": tokens, "limit_bytes": 0}
-    [memory] = estimate_memory_by_strategy(
-        module, config, **sizes, precision=PRECISION, on_gpu=True, accumulated=count_passes(config) > 1, alternatives=()
-    )
-    return memory
+    shape = PassShape(tokens, tokens, tokens)
+    accumulated = count_passes(config) > 1
+    return Footprint(config, PRECISION).estimate(config, shape, tokens=tokens, accumulated=accumulated, on_gpu=True)
 
 
 def find_longest_row(case: Case, folder: Path, gpu_bytes: float, host_bytes: float) -> int:

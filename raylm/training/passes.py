@@ -43,8 +43,6 @@ class PassEstimate:
 
     computed_ratio: float
     """The share of the tokens that's computed. 1 without sharing."""
-    max_tree_labels: int
-    """The most labels in a pass with a tree. 0 without sharing."""
     idle_ratio: float
     """The share of their time that workers spend waiting for each other."""
 
@@ -87,7 +85,6 @@ def estimate_passes(table: TokenTable, order: BatchOrder, options: PassOptions) 
     num_samples = min(num_steps, _SAMPLE_STEPS, math.ceil(_SAMPLE_EXAMPLES / batch_size))
     num_tokens = 0
     num_computed = 0
-    tree_labels = [0]
     busy = 0.0
     elapsed = 0.0
     for first in np.linspace(0, num_steps, num_samples, endpoint=False, dtype=int) * batch_size:
@@ -96,13 +93,12 @@ def estimate_passes(table: TokenTable, order: BatchOrder, options: PassOptions) 
         passes = plan_passes(step, options)
         num_tokens += int(table.lengths[rows].sum())
         num_computed += sum(count_computed_tokens(step, planned) for planned in passes)
-        tree_labels += [int(table.views.num_labels[rows[each.members]].sum()) for each in passes if each.is_tree]
         costs = [planned.cost for planned in passes]
         busy += sum(costs) / options.world_size
         elapsed += estimate_time(costs, options.world_size)
     if not num_tokens:
-        return PassEstimate(1.0, 0, 0.0)
-    return PassEstimate(num_computed / num_tokens, max(tree_labels), max(0.0, 1 - busy / elapsed))
+        return PassEstimate(1.0, 0.0)
+    return PassEstimate(num_computed / num_tokens, max(0.0, 1 - busy / elapsed))
 
 
 def warn_about_idle_workers(config: TrainConfig, table: TokenTable, order: BatchOrder) -> None:

@@ -17,10 +17,11 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
+from raylm.training.data.workload import PassShape
 from raylm.training.host_memory import RankMemory, choose_experts_folder
 from raylm.training.job import WorkerJob
-from raylm.training.planning.footprint import build_meta_module
-from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
+from raylm.training.planning.footprint import Footprint
+from raylm.training.planning.memory import Memory
 from tests.support.gradient_faults import AGREE, record_messages, scale_gradient
 from tests.support.published_models import build_published, read_tensors
 from tests.support.ranks import Ranks, train_rank
@@ -156,10 +157,8 @@ def test_with_fsdp_a_rank_needs_memory_for_its_share_of_the_experts(model: Path,
 
 
 def plan(config: TrainConfig, precision: str, tokens: int) -> Memory:
-    module, _ = build_meta_module(config, precision)
-    sizes = {"tokens": tokens, "loss_tokens": tokens, "seq_len": tokens, "limit_bytes": 0, "accumulated": False}
-    [memory] = estimate_memory_by_strategy(module, config, precision=precision, on_gpu=True, alternatives=(), **sizes)
-    return memory
+    shape = PassShape(tokens, tokens, tokens)
+    return Footprint(config, precision).estimate(config, shape, tokens=tokens, accumulated=False, on_gpu=True)
 
 
 @pytest.mark.parametrize("experts_per_part", [16, 2])

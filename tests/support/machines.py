@@ -1,7 +1,7 @@
 """Popular models, machines and a typical dataset, described without having any of them."""
 
 import json
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
@@ -25,7 +25,8 @@ from raylm.training.data.workload import Workload
 from raylm.training.launch.nodes import plan_resources
 from raylm.training.planning.fit import Fit
 from raylm.training.planning.hardware import Machines, select_machines
-from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
+from raylm.training.planning.memory import Memory
+from tests.support.exact_memory import trace_memory
 from tests.support.model_sizes import CONFIGS, GIB, Settings, describe_text
 
 T4 = Gpu("T4", round(14.6 * GIB), (7, 5))
@@ -88,19 +89,10 @@ def describe_workload(config: TrainConfig, num_rows: int = 50_000, *, longest: i
 
 
 def trace_exactly(fit: Fit, workload: Workload) -> Memory:
-    """Returns the memory that `raylm plan` reports for a choice."""
+    """Returns a choice's memory without the planner's scaling."""
     config = resolve_checkpointing(fit.config, torch.device("cuda"))
-    (memory,) = estimate_memory_by_strategy(
-        fit.footprint.module,
-        config,
-        **asdict(workload.describe_pass(config)),
-        accumulated=workload.accumulates(config),
-        precision=fit.footprint.precision,
-        on_gpu=True,
-        limit_bytes=fit.limit_bytes,
-        alternatives=(),
-    )
-    return memory
+    shape = workload.describe_pass(config)
+    return trace_memory(config, shape, precision=fit.footprint.precision, accumulated=workload.accumulates(config))
 
 
 @cache

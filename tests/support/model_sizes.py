@@ -9,8 +9,9 @@ import torch
 
 from raylm.config.train import TrainConfig
 from raylm.models.gradient_checkpointing import resolve_checkpointing
-from raylm.training.planning.footprint import build_meta_module
-from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
+from raylm.training.data.workload import PassShape
+from raylm.training.planning.footprint import Footprint
+from raylm.training.planning.memory import Memory
 
 Settings = dict[str, Any]
 GIB = 2**30
@@ -105,24 +106,13 @@ def write_config(name: str, folder: Path) -> Path:
 def plan_memory(config: TrainConfig) -> Memory:
     """Returns the memory of a GPU for the largest possible pass in bf16, in which every token has a label."""
     config = resolve_checkpointing(config, torch.device("cuda"))
-    module, _ = build_meta_module(config, "bf16")
     training = config.training
     group_size = training.sequence_parallel_size
     tokens = max(training.pass_tokens, config.sequences_per_example * config.max_seq_len) // group_size
     num_groups = config.cluster.max_workers // group_size
-    (memory,) = estimate_memory_by_strategy(
-        module,
-        config,
-        tokens=tokens,
-        loss_tokens=tokens,
-        seq_len=tokens,
-        accumulated=training.global_batch_size == "auto" or training.global_batch_size > num_groups,
-        precision="bf16",
-        on_gpu=True,
-        limit_bytes=0,
-        alternatives=(),
-    )
-    return memory
+    accumulated = training.global_batch_size == "auto" or training.global_batch_size > num_groups
+    shape = PassShape(tokens, tokens, tokens)
+    return Footprint(config, "bf16").estimate(config, shape, tokens=tokens, accumulated=accumulated, on_gpu=True)
 
 
 class Needs(NamedTuple):

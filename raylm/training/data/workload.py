@@ -68,7 +68,7 @@ class Workload:
 
     def accumulates(self, config: TrainConfig) -> bool:
         """Returns whether a worker may need several passes for a step."""
-        num_groups = config.cluster.max_workers // config.training.sequence_parallel_size
+        num_groups = max(1, config.cluster.max_workers // config.training.sequence_parallel_size)
         num_examples = math.ceil(self.order.global_batch_size / num_groups)
         return self._count_max_tokens(config, num_examples) > self.count_pass_tokens(config)
 

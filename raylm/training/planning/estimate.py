@@ -3,10 +3,12 @@
 It doesn't start Ray or read the weights, and checks the settings, model and files just as a real run would.
 """
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 import torch
 
+from raylm.config.train import TrainConfig
 from raylm.data.estimate import estimate_dataset
 from raylm.errors import ConfigError
 from raylm.models.gradient_checkpointing import resolve_checkpointing
@@ -15,7 +17,7 @@ from raylm.models.structure import unwrap_model
 from raylm.training.checks.cluster import check_device
 from raylm.training.data.datasets import check_validation_sets, make_prompt_options
 from raylm.training.data.steps import choose_steps, describe_choice, plan_order, warn_about_run_length
-from raylm.training.data.workload import Workload
+from raylm.training.data.workload import PassShape, Workload, choose_pass_tokens
 from raylm.training.passes import (
     PassEstimate,
     estimate_passes,
@@ -27,9 +29,9 @@ from raylm.training.passes import (
 )
 from raylm.training.planning.advice import advise_settings, list_overrides
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
-from raylm.training.planning.fit import choose_fit
+from raylm.training.planning.fit import Fit, choose_fit
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines
-from raylm.training.planning.memory import estimate_memory_by_strategy, format_strategy
+from raylm.training.planning.memory import Memory, format_strategy, list_strategy_variants
 from raylm.training.planning.plan import Plan
 from raylm.training.resolve import ResolvedRun
 
@@ -70,12 +72,11 @@ def plan_training(
     fit = choose_fit(requested, workload, machines)
     config = resolve_checkpointing(chosen_steps.apply(fit.config), device)
     workers = config.cluster.max_workers
-    limit = machines.compute_limit(workers)
     precision = fit.footprint.precision
     module = fit.footprint.module
     obstacle = find_obstacle(config, unwrap_model(module.model))
     if prompts:  # the rollouts aren't known yet
-        passes = PassEstimate(computed_ratio=1.0, max_tree_labels=0, idle_ratio=0.0)
+        passes = PassEstimate(computed_ratio=1.0, idle_ratio=0.0)
         tokens_per_step = workload.count_step_tokens(config)
     else:
         warn_about_split_turns(config, data.tokenized, obstacle)
@@ -95,21 +96,10 @@ def plan_training(
         duration = estimate_duration(paid_flops, device, precision=precision, workers=workers)
     else:
         duration = Duration.from_throughput(tokens, tokens_per_second)
-    shape = workload.describe_pass(config)
-    estimates = estimate_memory_by_strategy(
-        module,
-        config,
-        tokens=shape.tokens,
-        loss_tokens=max(shape.loss_tokens, passes.max_tree_labels),
-        seq_len=shape.seq_len,
-        accumulated=workload.accumulates(config),
-        precision=precision,
-        limit_bytes=limit,
-        on_gpu=on_gpu,
+    traced = workload.describe_pass(
+        requested.replace_auto(micro_batch_tokens=choose_pass_tokens(requested, workload.table))
     )
-    memory = tuple(
-        replace(each, fits=each.fits and fit.engine.compute_worker_peak(each) <= limit) for each in estimates
-    )
+    memory = tuple(_compare_strategies(config, fit, workload, traced))
     chosen = next(estimate for estimate in memory if estimate.chosen)
     fit = replace(fit, memory=chosen)
     fitting_settings = {} if fit.has_room() else advise_settings(requested, workload, machines)
@@ -141,16 +131,29 @@ def plan_training(
         flops=flops * tokens,
         duration=duration,
         gradient_checkpointing=config.training.gradient_checkpointing,
-        limit_bytes=limit,
-        limit_source=_describe_limit(machines, workers, is_given=memory_gib is not None),
+        limit_bytes=fit.limit_bytes,
+        limit_source=_describe_limit(machines, chosen.workers, is_given=memory_gib is not None),
         memory=memory,
         engine=fit.engine,
         is_online=config.objective.is_online,
-        node_workers=machines.count_node_workers(workers),
+        node_workers=machines.count_node_workers(chosen.workers),
         node_bytes=max(fit.node_bytes, chosen.exporting),
         node_limit_bytes=0 if memory_gib else machines.host_bytes,
         fitting_settings=" ".join(list_overrides(fitting_settings)),
     )
+
+
+def _compare_strategies(config: TrainConfig, fit: Fit, workload: Workload, traced: PassShape) -> Iterator[Memory]:
+    """Yields each strategy's memory as `choose_fit` estimates it, with activations even where that needs none."""
+    on_gpu = fit.machines.use_gpu
+    # An elastic run is planned for its fewest workers.
+    config = config.replace_layout(fit.memory.workers, config.training.strategy, config.training.pass_tokens)
+    tokens = workload.describe_pass(config).tokens
+    for variant in list_strategy_variants(config, on_gpu=on_gpu):
+        accumulated = workload.accumulates(variant)
+        memory = fit.footprint.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)
+        fits = replace(fit, memory=memory).peak_bytes <= fit.limit_bytes
+        yield replace(memory, chosen=variant is config, fits=fits)
 
 
 def _describe_limit(machines: Machines, workers: int, *, is_given: bool) -> str:

@@ -1,15 +1,15 @@
 """Estimates a model's memory for any number of workers, strategy and pass size, from a single trace.
 
 A trace (trace.py) takes seconds, which is too slow for a search. So one pass is traced without the decoder blocks'
-gradients, and the rest is arithmetic that errs on the high side. `raylm plan` then traces the final choice exactly.
+gradients, and the rest is arithmetic that errs on the high side. The tests compare it with exact traces.
+If a step is just that pass on one worker, its gradients replace its activations, so they're traced too.
 """
 
 from dataclasses import dataclass, field, replace
-from functools import lru_cache, partial
+from functools import lru_cache
 
 import torch
 
-from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.train import TrainConfig
 from raylm.models.attention.packed import resolve_attention
 from raylm.models.attention.sparse import has_sparse_attention
@@ -50,7 +50,7 @@ class Footprint:
         self._blocks = list(get_decoder_blocks(self.module.model))
         self._stored_dtype = read_stored_dtype(config.model, download=False)
         self._converts = precision != "fp32" and not config.method.merges
-        self._traces: dict[PassShape, TracedMemory] = {}
+        self._traces: dict[tuple[PassShape, bool], TracedMemory] = {}
 
     def estimate(
         self, config: TrainConfig, traced: PassShape | None, *, tokens: int, accumulated: bool, on_gpu: bool
@@ -62,18 +62,13 @@ class Footprint:
             tokens: The size of the largest pass, to which the trace is scaled up.
         """
         convert_parked_matrices(self.module, config, self.precision)
-        hidden_size = self.module.model.config.get_text_config().hidden_size
-        pass_memory = self._trace(traced, tokens) if traced else TracedMemory()
+        if traced and traced.tokens == tokens and config.strategy == "single" and not accumulated:
+            pass_memory = self._trace(traced, tokens, is_whole_step=True)
+        else:
+            pass_memory = self._trace(traced, tokens) if traced else TracedMemory()
+            pass_memory = replace(pass_memory, peak=pass_memory.peak + self._count_untraced_bytes(config))
         return estimate_memory(
-            config,
-            self.module,
-            self._blocks,
-            partial(self._adapt, pass_memory, config),
-            build_deepspeed_config(config, hidden_size=hidden_size)["zero_optimization"],
-            precision=self.precision,
-            on_gpu=on_gpu,
-            chosen=True,
-            accumulated=accumulated,
+            config, self.module, pass_memory, precision=self.precision, on_gpu=on_gpu, accumulated=accumulated
         )
 
     def count_mapped_bytes(self, config: TrainConfig) -> int:
@@ -85,19 +80,17 @@ class Footprint:
             weights -= {weight for block in self._blocks for weight in block.parameters()}
         return sum(weight.nbytes for weight in weights if weight.dtype == self._stored_dtype)
 
-    def _trace(self, shape: PassShape, tokens: int) -> TracedMemory:
-        if shape not in self._traces:
-            self._traces[shape] = trace_micro_batch(
+    def _trace(self, shape: PassShape, tokens: int, *, is_whole_step: bool = False) -> TracedMemory:
+        if (shape, is_whole_step) not in self._traces:
+            self._traces[shape, is_whole_step] = trace_micro_batch(
                 self.module,
-                tokens=shape.tokens,
-                loss_tokens=shape.loss_tokens,
-                seq_len=shape.seq_len,
+                shape,
                 precision=self.precision,
-                accumulated=True,
-                scattered=[weight for block in self._blocks for weight in block.parameters()],
+                accumulated=not is_whole_step,
+                scattered=[] if is_whole_step else [weight for block in self._blocks for weight in block.parameters()],
                 converted=self._converts,
             )
-        traced = self._traces[shape]
+        traced = self._traces[shape, is_whole_step]
         scale = tokens / shape.tokens
         growth = (scale - 1) * (traced.activations + _BACKWARD_FACTOR * traced.temporary)
         return replace(
@@ -107,15 +100,15 @@ class Footprint:
             offloaded=round(scale * traced.offloaded),
         )
 
-    def _adapt(
-        self, traced: TracedMemory, config: TrainConfig, scattered: bool, accumulated: bool, converted: bool
-    ) -> TracedMemory:
-        """Adds what the trace has left out for a strategy: the blocks' gradients, and autocast's 16-bit weights."""
+    def _count_untraced_bytes(self, config: TrainConfig) -> int:
+        """Returns what the trace leaves out for a strategy: the blocks' gradients, and autocast's 16-bit weights."""
+        if config.strategy == "fsdp":
+            return 0
         sizes = [sum(weight.nbytes for weight in block.parameters() if weight.requires_grad) for block in self._blocks]
-        extra = 0 if scattered else sum(sizes)
-        if self._converts and not converted:
+        extra = 0 if config.strategy == "deepspeed" and config.deepspeed.stage > 1 else sum(sizes)
+        if self._converts:
             extra += (max(sizes) if config.training.checkpointing_interval == 1 else sum(sizes)) // 2
-        return replace(traced, peak=traced.peak + extra)
+        return extra
 
 
 @dataclass(frozen=True, slots=True)

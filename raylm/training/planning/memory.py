@@ -6,8 +6,8 @@ allocator fragmentation. benchmarks/plan_memory.py compares the estimates with r
 """
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
@@ -25,9 +25,9 @@ from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
-from raylm.training.planning.lisa import convert_parked_matrices, count_parked_bytes
+from raylm.training.planning.lisa import count_parked_bytes
 from raylm.training.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
-from raylm.training.planning.trace import TracedMemory, trace_micro_batch
+from raylm.training.planning.trace import TracedMemory
 from raylm.utils.dtypes import DTYPES
 
 FP32 = 4
@@ -72,7 +72,7 @@ class Memory:
 
     name: str
     workers: int
-    chosen: bool
+    chosen: bool = True
     weights: int
     gradients: int
     optimizer: int
@@ -84,7 +84,7 @@ class Memory:
     peak: int
     host: int
     exporting: int
-    fits: bool
+    fits: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,74 +115,17 @@ def format_strategy(config: TrainConfig) -> str:
     return " ".join((config.strategy, *(f"{key}={str(value).lower()}" for key, value in settings.items())))
 
 
-def estimate_memory_by_strategy(
-    module: LossModule,
-    config: TrainConfig,
-    *,
-    tokens: int,
-    loss_tokens: int,
-    seq_len: int,
-    precision: str,
-    on_gpu: bool,
-    limit_bytes: int,
-    accumulated: bool,
-    alternatives: Sequence[tuple[str, dict[str, Any]]] = STRATEGY_VARIANTS,
-) -> tuple[Memory, ...]:
-    """Returns the memory of one rank for the configuration, and for each of `alternatives` that it supports.
-
-    Args:
-        module: On the meta device, with the same `requires_grad` as in a step.
-        tokens: Number of tokens in a micro-batch.
-        loss_tokens: Number of its labels.
-        seq_len: The length of its longest sequence.
-        on_gpu: Whether the device has separate memory.
-        limit_bytes: Memory of a rank on the device.
-        accumulated: Whether a step can take several passes, which then accumulate gradients.
-    """
-    blocks = list(get_decoder_blocks(module.model))
-    hidden_size = module.model.config.get_text_config().hidden_size
-    zero_settings = build_deepspeed_config(config, hidden_size=hidden_size)["zero_optimization"]
-
-    def trace(scattered: bool, accumulated: bool, converted: bool) -> TracedMemory:
-        return trace_micro_batch(
-            module,
-            tokens=tokens,
-            loss_tokens=loss_tokens,
-            seq_len=seq_len,
-            precision=precision,
-            accumulated=accumulated,
-            scattered=[p for block in blocks for p in block.parameters()] if scattered else (),
-            converted=converted,
-        )
-
-    configs = [
+def list_strategy_variants(config: TrainConfig, *, on_gpu: bool) -> list[TrainConfig]:
+    """Returns `config` itself, and a copy for each other entry of STRATEGY_VARIANTS that the run supports."""
+    variants = [
         _replace_strategy(config, strategy, settings)
-        for strategy, settings in alternatives
+        for strategy, settings in STRATEGY_VARIANTS
         if (on_gpu or not settings.get("cpu_offload"))
         and not (config.method.quantized and strategy == "deepspeed")
         and supports_strategy(config.optimizer.name, strategy)
     ]
-    variants = {format_strategy(variant): variant for variant in configs} | {format_strategy(config): config}
-    traces = {parks: cache(trace) for parks in (False, True)}
-    estimates = []
-    for variant in variants.values():
-        convert_parked_matrices(module, variant, precision)
-        cached = traces[variant.parks_blocks(precision)]
-        memory = estimate_memory(
-            variant,
-            module,
-            blocks,
-            cached,
-            zero_settings,
-            precision=precision,
-            on_gpu=on_gpu,
-            chosen=variant is config,
-            accumulated=accumulated or (variant.strategy == "single" and config.cluster.max_workers > 1),
-        )
-        needed_bytes = memory.peak if on_gpu else memory.peak + memory.host
-        estimates.append(replace(memory, fits=needed_bytes <= limit_bytes))
-    convert_parked_matrices(module, config, precision)
-    return tuple(estimates)
+    by_name = {format_strategy(variant): variant for variant in (*variants, config)}
+    return list(by_name.values())
 
 
 def estimate_file_bytes(config: TrainConfig, module: LossModule) -> tuple[int, int]:
@@ -196,9 +139,9 @@ def estimate_file_bytes(config: TrainConfig, module: LossModule) -> tuple[int, i
 
 
 def _replace_strategy(config: TrainConfig, strategy: str, settings: dict[str, Any]) -> TrainConfig:
-    return config.model_copy(
+    num_workers = 1 if strategy == "single" else config.cluster.num_workers
+    return config.replace_layout(num_workers, strategy, config.training.micro_batch_tokens).model_copy(
         update={
-            "training": config.training.model_copy(update={"strategy": strategy}),
             "fsdp": FsdpConfig(**settings) if strategy == "fsdp" else FsdpConfig(),
             "deepspeed": DeepspeedConfig(**settings) if strategy == "deepspeed" else DeepspeedConfig(),
         }
@@ -206,22 +149,16 @@ def _replace_strategy(config: TrainConfig, strategy: str, settings: dict[str, An
 
 
 def estimate_memory(
-    config: TrainConfig,
-    module: LossModule,
-    blocks: Sequence[nn.Module],
-    trace: Callable[[bool, bool, bool], TracedMemory],
-    zero_settings: Mapping[str, Any],
-    *,
-    precision: str,
-    on_gpu: bool,
-    chosen: bool,
-    accumulated: bool,
+    config: TrainConfig, module: LossModule, traced: TracedMemory, *, precision: str, on_gpu: bool, accumulated: bool
 ) -> Memory:
     """Returns one rank's memory with the configured strategy.
 
     Args:
-        trace: Returns a pass's memory, given the `scattered`, `accumulated` and `converted` of `trace_micro_batch`.
+        module: On the meta device, with the same `requires_grad` as in a step.
+        traced: The memory of the largest pass with this strategy.
+        accumulated: Whether a step can take several passes, which then accumulate gradients.
     """
+    blocks = list(get_decoder_blocks(module.model))
     is_fsdp = config.strategy == "fsdp"
     stage = _get_zero_stage(config)
     ranks = 1 if config.strategy == "single" else config.cluster.max_workers
@@ -271,9 +208,7 @@ def estimate_memory(
         host += 2 * swapped // (shards if shards_weights else 1)
     is_paged = on_gpu and get_optimizer_spec(config.optimizer.name).paged
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
-    buffers = _estimate_buffers(config, module, blocks, zero_settings, precision, FP32 // 2 if converted else None)
-    holds_gradients = accumulated or config.strategy == "ddp"  # DDP's buckets stay allocated between steps
-    traced = trace(is_fsdp or stage > 1, holds_gradients, converted)
+    buffers = _estimate_buffers(config, module, blocks, precision, FP32 // 2 if converted else None)
     pass_peak = device_weights + device_state + buffers.gathered + traced.peak
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
     keeps_copies &= not config.parks_blocks(precision)  # as in Strategy.keeps_copies
@@ -291,7 +226,6 @@ def estimate_memory(
     return Memory(
         name=format_strategy(config),
         workers=ranks,
-        chosen=chosen,
         weights=weights,
         gradients=gradients,
         optimizer=optimizer,
@@ -303,7 +237,6 @@ def estimate_memory(
         peak=max(pass_peak, update_peak, loading),
         host=host + traced.offloaded,
         exporting=_estimate_export_bytes(config, module),
-        fits=True,
     )
 
 
@@ -354,12 +287,7 @@ def _count_teacher_bytes(config: ModelConfig, precision: str) -> int:
 
 
 def _estimate_buffers(
-    config: TrainConfig,
-    module: LossModule,
-    blocks: Sequence[nn.Module],
-    zero_settings: Mapping[str, Any],
-    precision: str,
-    gathered_bytes: int | None,
+    config: TrainConfig, module: LossModule, blocks: Sequence[nn.Module], precision: str, gathered_bytes: int | None
 ) -> _Buffers:
     """Returns the sizes of the strategy's communication buffers.
 
@@ -383,6 +311,8 @@ def _estimate_buffers(
         reduced = [*outside, embedding.weight] if embedding else outside
         last_reduction = _count_bytes(outside) + 2 * _count_bytes(p for p in reduced if p.requires_grad)
         return _Buffers(gathered=in_use + kept, last_reduction=last_reduction)
+    hidden_size = module.model.config.get_text_config().hidden_size
+    zero_settings = build_deepspeed_config(config, hidden_size=hidden_size)["zero_optimization"]
     bucket = int(zero_settings["reduce_bucket_size"]) * FP32
     if stage < 3:
         num_buckets = 2 if zero_settings.get("overlap_comm") else 1

@@ -22,6 +22,7 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
+from raylm.training.data.workload import PassShape
 from raylm.utils.device import autocast
 from raylm.utils.dtypes import DTYPES
 
@@ -63,10 +64,8 @@ class TracedMemory:
 
 def trace_micro_batch(
     module: LossModule,
+    shape: PassShape,
     *,
-    tokens: int,
-    loss_tokens: int,
-    seq_len: int,
     precision: str,
     accumulated: bool,
     scattered: Collection[nn.Parameter] = (),
@@ -75,9 +74,6 @@ def trace_micro_batch(
     """Traces one forward and backward pass of a module on the meta device.
 
     Args:
-        tokens: Number of tokens in a micro-batch.
-        loss_tokens: Number of its labels.
-        seq_len: The length of its longest sequence.
         accumulated: Whether gradients of an earlier micro-batch exist, as with gradient accumulation.
         scattered: Parameters whose gradients leave this rank as soon as they are complete.
         converted: Whether matrices among them are gathered in the dtype of matrix products, so that the backward pass
@@ -99,7 +95,7 @@ def trace_micro_batch(
     earlier_gradients = live.now
     model = unwrap_model(module.model)
     module.train()
-    batch = _build_meta_batch(tokens, seq_len, loss_tokens)
+    batch = _build_meta_batch(shape)
     try:
         with autocast(precision, CPU), _MetaOperatorMode(dtype), live:
             hidden = module.compute_hidden_states(model, batch)
@@ -107,7 +103,7 @@ def trace_micro_batch(
             forward_peak = live.peak
             live.peak = live.now
             if model.get_output_embeddings() is None:  # a reward model
-                loss = model.score(hidden[::seq_len]).sum()
+                loss = model.score(hidden[:: shape.seq_len]).sum()
             else:
                 loss = SftObjective()(model, hidden, batch, dtype)
             loss_peak = live.peak
@@ -230,8 +226,8 @@ def _drop_gradient(parameter: nn.Parameter) -> None:
     parameter.grad = None
 
 
-def _build_meta_batch(tokens: int, seq_len: int, loss_tokens: int) -> PackedBatch:
-    seq_len = max(seq_len, _MIN_SEQ_LEN)
-    lengths = torch.tensor([min(seq_len, tokens - start) for start in range(0, tokens, seq_len)])
-    input_ids = torch.empty(1, tokens, dtype=torch.int64, device=META)
-    return PackedBatch(input_ids, input_ids, input_ids[0], lengths, loss_tokens)
+def _build_meta_batch(shape: PassShape) -> PackedBatch:
+    seq_len = max(shape.seq_len, _MIN_SEQ_LEN)
+    lengths = torch.tensor([min(seq_len, shape.tokens - start) for start in range(0, shape.tokens, seq_len)])
+    input_ids = torch.empty(1, shape.tokens, dtype=torch.int64, device=META)
+    return PackedBatch(input_ids, input_ids, input_ids[0], lengths, shape.loss_tokens)

@@ -7,7 +7,9 @@ import pytest
 import torch
 
 import raylm
+from raylm.training.planning import estimate
 from raylm.training.planning.plan import Plan
+from raylm.training.planning.shortage import fit_run
 from tests.data.support import write_rows
 from tests.support.tiny_model import build_tiny_model
 from tests.training.support import make_config
@@ -24,6 +26,26 @@ def make_plan(tmp_path: Path) -> MakePlan:
     file = write_rows(tmp_path / "rows.jsonl", [{"input_ids": [5 + number] * 200} for number in range(8)])
     common = (f"data.train={file}", "data.max_seq_len=auto", "training.micro_batch_tokens=auto", "cluster.use_gpu=true")
     return lambda *settings: raylm.plan(make_config(model, tmp_path / "run", *common, *settings), memory_gib=80)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        [],
+        ["training.method=lisa", "lisa.num_active_layers=1", "training.precision=bf16", "training.global_batch_size=1"],
+        ["training.strategy=deepspeed", "cluster.num_workers=2"],
+        ["training.strategy=fsdp", "cluster.num_workers=[2, 4]"],
+    ],
+    ids=["larger passes", "one pass", "sharded", "elastic"],
+)
+def test_a_plan_has_the_estimate_that_a_run_acts_on(
+    settings: list[str], make_plan: MakePlan, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fits = []
+    monkeypatch.setattr(estimate, "choose_fit", lambda *inputs: fits.append(fit_run(*inputs)) or fits[-1])
+    plan = make_plan(*settings)
+    (fit,) = fits
+    assert (plan.chosen, plan.limit_bytes) == (fit.memory, fit.limit_bytes)
 
 
 def test_a_generous_length_limit_costs_short_data_no_memory(make_plan: MakePlan) -> None:

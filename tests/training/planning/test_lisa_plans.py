@@ -52,7 +52,7 @@ def test_parked_blocks_need_two_bytes_on_the_device_and_four_on_the_host(tmp_pat
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "peak_gib"),
-    [((), 18.8), ((TWO_BLOCKS,), 21.4), ((TWO_BLOCKS, ACCUMULATION), 22.5)],
+    [((), 18.8), ((TWO_BLOCKS,), 21.4), ((TWO_BLOCKS, ACCUMULATION), 22.8)],
     ids=["one block", "two blocks", "gradient accumulation"],
 )
 def test_llama_2_7b_has_the_documented_peak(tmp_path: Path, settings: tuple[str, ...], peak_gib: float) -> None:

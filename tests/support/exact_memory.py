@@ -1,0 +1,27 @@
+"""The reference for the planner's estimate: a trace of the whole pass, as the configured strategy runs it."""
+
+from raylm.config.train import TrainConfig
+from raylm.models.structure import get_decoder_blocks
+from raylm.training.data.workload import PassShape
+from raylm.training.planning.footprint import load_footprint
+from raylm.training.planning.lisa import convert_parked_matrices
+from raylm.training.planning.memory import Memory, estimate_memory
+from raylm.training.planning.trace import trace_micro_batch
+
+
+def trace_memory(config: TrainConfig, shape: PassShape, *, precision: str, accumulated: bool) -> Memory:
+    """Returns a rank's memory on a GPU."""
+    module = load_footprint(config, precision).module
+    convert_parked_matrices(module, config, precision)
+    is_fsdp = config.strategy == "fsdp"
+    scatters = is_fsdp or (config.strategy == "deepspeed" and config.deepspeed.stage > 1)
+    block_weights = [weight for block in get_decoder_blocks(module.model) for weight in block.parameters()]
+    traced = trace_micro_batch(
+        module,
+        shape,
+        precision=precision,
+        accumulated=accumulated or config.strategy == "ddp",  # DDP's buckets stay allocated between steps
+        scattered=block_weights if scatters else (),
+        converted=is_fsdp and precision != "fp32" and not config.method.merges,
+    )
+    return estimate_memory(config, module, traced, precision=precision, on_gpu=True, accumulated=accumulated)
