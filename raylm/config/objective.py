@@ -50,18 +50,21 @@ LossAverage = Literal["sequences", "tokens", "constant"]
 ImportanceSamplingLevel = Literal["token", "sequence", "none"]
 KlDirection = Literal["forward", "reverse"]
 
-# Each field of the following classes is a key of ObjectiveConfig, which documents it.
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ObjectiveSettings:
+    """A loss's hyperparameters. Each field is a key of ObjectiveConfig, which documents it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SftSettings:
+class SftSettings(ObjectiveSettings):
     """Settings of supervised fine-tuning, with the next-token loss or a custom loss."""
 
     function: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DpoSettings:
+class DpoSettings(ObjectiveSettings):
     """Hyperparameters of DPO, offline and online."""
 
     beta: float = 0.1
@@ -72,7 +75,7 @@ class DpoSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class IpoSettings:
+class IpoSettings(ObjectiveSettings):
     """Hyperparameters of IPO."""
 
     beta: float = 0.1
@@ -80,7 +83,7 @@ class IpoSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SimpoSettings:
+class SimpoSettings(ObjectiveSettings):
     """Hyperparameters of SimPO."""
 
     beta: float = 2.5
@@ -89,14 +92,14 @@ class SimpoSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OrpoSettings:
+class OrpoSettings(ObjectiveSettings):
     """Hyperparameters of ORPO."""
 
     beta: float = 0.1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KtoSettings:
+class KtoSettings(ObjectiveSettings):
     """Hyperparameters of KTO."""
 
     beta: float = 0.1
@@ -105,14 +108,14 @@ class KtoSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RewardModelSettings:
+class RewardModelSettings(ObjectiveSettings):
     """Hyperparameters for training a reward model."""
 
     center_rewards_coefficient: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PolicyGradientSettings:
+class PolicyGradientSettings(ObjectiveSettings):
     """Hyperparameters of GRPO and its variants, with GRPO's defaults."""
 
     advantages: AdvantageEstimator = "standardized"
@@ -129,17 +132,11 @@ class PolicyGradientSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DistillationSettings:
+class DistillationSettings(ObjectiveSettings):
     """Settings of distillation, on a dataset or on-policy."""
 
     teacher: str | None = None
     divergence: KlDirection = "forward"
-
-
-PairSettings = DpoSettings | IpoSettings | SimpoSettings | OrpoSettings
-ObjectiveSettings = (
-    SftSettings | PairSettings | KtoSettings | RewardModelSettings | PolicyGradientSettings | DistillationSettings
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +145,7 @@ class ObjectiveSpec:
 
     Attributes:
         row_kind: The kind of training rows, a key of ROW_KINDS.
-        defaults: Its default settings. Their fields are the keys of the section that it accepts.
+        defaults: Its default settings. Their class selects the loss, and their fields are the keys that it accepts.
         needs_reference: Needs the log-probabilities of the dataset under the reference model.
         scores: Trains a model that has a score head in place of the output layer.
         rate_factor: Its learning rate relative to SFT's (optim/learning_rate.py). Preference and policy-gradient

@@ -1,6 +1,7 @@
 """Builds the configured objective and the module that computes it."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -9,6 +10,7 @@ from raylm.config.objective import (
     DpoSettings,
     IpoSettings,
     KtoSettings,
+    ObjectiveSettings,
     OrpoSettings,
     PolicyGradientSettings,
     RewardModelSettings,
@@ -23,7 +25,7 @@ from raylm.models.prepare import prepare_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.base import Objective
 from raylm.objectives.distillation import DistillObjective
-from raylm.objectives.dpo import make_pair_objective
+from raylm.objectives.dpo import DpoObjective, IpoObjective, OrpoObjective, SimpoObjective
 from raylm.objectives.kto import KtoObjective
 from raylm.objectives.module import LossModule
 from raylm.objectives.policy_gradient import PolicyGradientObjective
@@ -36,28 +38,24 @@ from raylm.utils.dtypes import DTYPES
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
+LOSSES: dict[type[ObjectiveSettings], Callable[[Any, TrainConfig], Objective]] = {
+    SftSettings: lambda settings, run: CustomLoss(settings.function) if settings.function else SftObjective(run.loss),
+    DpoSettings: lambda settings, _: DpoObjective(settings),
+    IpoSettings: lambda settings, _: IpoObjective(settings),
+    SimpoSettings: lambda settings, _: SimpoObjective(settings),
+    OrpoSettings: lambda settings, _: OrpoObjective(settings),
+    KtoSettings: lambda settings, _: KtoObjective(settings),
+    RewardModelSettings: lambda settings, _: RewardModelObjective(settings),
+    PolicyGradientSettings: lambda settings, run: PolicyGradientObjective(settings, _get_temperature(run)),
+    DistillationSettings: lambda settings, run: DistillObjective(settings, _get_temperature(run)),
+}
+"""How to build each loss from its settings and the run's config. Variants, such as GRPO's, share a loss."""
+
 
 def make_objective(config: TrainConfig) -> Objective:
     """Returns the configured objective."""
     settings = config.objective.settings
-    temperature = 1.0
-    if config.objective.is_online and config.rollout:
-        temperature = config.rollout.temperature
-    match settings:
-        case SftSettings():
-            if settings.function:
-                return CustomLoss(settings.function)
-            return SftObjective(config.loss)
-        case DpoSettings() | IpoSettings() | SimpoSettings() | OrpoSettings():
-            return make_pair_objective(settings)
-        case KtoSettings():
-            return KtoObjective(settings)
-        case RewardModelSettings():
-            return RewardModelObjective(settings)
-        case PolicyGradientSettings():
-            return PolicyGradientObjective(settings, temperature)
-        case DistillationSettings():
-            return DistillObjective(settings, temperature)
+    return LOSSES[type(settings)](settings, config)
 
 
 def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.device, precision: str) -> LossModule:
@@ -89,3 +87,7 @@ def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.dev
                 quantize_weights(block, device)
         convert_weights(model.to(device), precision)
     return module
+
+
+def _get_temperature(config: TrainConfig) -> float:
+    return config.rollout.temperature if config.objective.is_online and config.rollout else 1.0

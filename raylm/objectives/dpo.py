@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid, softplus
 
-from raylm.config.objective import DpoSettings, IpoSettings, OrpoSettings, PairSettings, SimpoSettings
+from raylm.config.objective import DpoSettings, IpoSettings, OrpoSettings, SimpoSettings
 from raylm.data.batching.batch import PackedBatch
 from raylm.objectives.base import PAIR_METRICS, compute_sequence_log_probs, reshape_to_pairs, sum_pair_metrics
 
@@ -136,16 +136,3 @@ class OrpoObjective(PairObjective):
     def compute_losses(self, differences: Tensor) -> Tensor:
         """Returns -beta log sigmoid(d)."""
         return -self._settings.beta * logsigmoid(differences)
-
-
-def make_pair_objective(settings: PairSettings) -> PairObjective:
-    """Returns the objective that matches the settings class."""
-    match settings:
-        case DpoSettings():
-            return DpoObjective(settings)
-        case IpoSettings():
-            return IpoObjective(settings)
-        case SimpoSettings():
-            return SimpoObjective(settings)
-        case OrpoSettings():
-            return OrpoObjective(settings)

@@ -10,14 +10,17 @@ import torch
 from torch import Tensor
 from torch.nn.functional import log_softmax
 
-from raylm.config.objective import DpoSettings, KtoSettings, ObjectiveConfig
+from raylm.config.load import load_config
+from raylm.config.objective import DpoSettings, KtoSettings
 from raylm.config.shared import ModelConfig
+from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.models.structure import OutputLayer
+from raylm.objectives.build import make_objective
 from raylm.objectives.cross_entropy import compute_token_log_probs
-from raylm.objectives.dpo import DpoObjective, make_pair_objective
+from raylm.objectives.dpo import DpoObjective
 from raylm.objectives.kto import KtoObjective
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import list_checkpoints
@@ -62,7 +65,7 @@ def test_log_probabilities_and_gradients_equal_log_softmax(
 def _module(folder: Path, **settings: Any) -> LossModule:
     module = LossModule(
         load_model(ModelConfig(path=str(folder)), CPU),
-        make_pair_objective(ObjectiveConfig.model_validate(settings).settings),
+        make_objective(load_config(TrainConfig, {"model": str(folder), "data": "rows.jsonl", "objective": settings})),
     )
     values = torch.randn(len(ROWS.sides), 2, generator=torch.Generator().manual_seed(1)) - 40
     module.objective.reference = ReferenceLogProbs(np.arange(len(ROWS.sides), dtype=np.uint64), values)  # type: ignore[attr-defined]
