@@ -2,7 +2,8 @@
 
 Unless it names another condition, a wrapper can go once the oldest supported Ray has a public way to do the same.
 Read this file when Ray is upgraded. `make lint` fails if another file uses a private part of Ray.
-Ray is imported in the functions, so importing this module takes no time.
+Ray is imported in the functions, so importing this module takes no time. Numbers such as #60134 are issues and pull
+requests at https://github.com/ray-project/ray.
 """
 
 import inspect
@@ -25,10 +26,9 @@ if TYPE_CHECKING:
     from ray.serve._private.deployment_info import DeploymentInfo
     from ray.serve.config import HTTPOptions
     from ray.serve.handle import DeploymentHandle
-    from ray.train.torch import TorchConfig, TorchTrainer
+    from ray.train.torch import TorchTrainer
     from ray.train.v2._internal.execution.callback import ControllerCallback
     from ray.train.v2._internal.execution.controller.state import TrainControllerState
-    from ray.train.v2._internal.execution.worker_group import WorkerGroup
     from ray.tune.execution.tune_controller import TuneController
     from ray.tune.experiment import Trial
     from ray.tune.schedulers import TrialScheduler
@@ -48,7 +48,7 @@ _REPLICA_OPTIONS = (
 
 
 def has_started_ray() -> bool:
-    """Returns whether the connected Ray was started by this process, and is not an existing cluster."""
+    """Returns whether this process started the connected Ray. The public context is the same for an existing one."""
     from ray._private import worker
 
     return bool(worker._global_node and worker._global_node.is_head())
@@ -60,7 +60,7 @@ def keep_sigterm_handler() -> Iterator[None]:
     exits. Starts local Ray outside this process group, because `timeout`, Slurm and shells signal the whole group.
 
     While it connects, Ray's core installs a handler that prints a stack trace and aborts
-    (RayLog::InstallFailureSignalHandler). SIGTERM is blocked until the previous handler is restored. It is not blocked
+    (RayLog::InstallFailureSignalHandler, #64830). SIGTERM is blocked until the previous handler is restored, but not
     during all of `ray.init`, because processes that start there would inherit the block. Ray has no hook for either.
     """
     import ray._private.services as services
@@ -98,7 +98,7 @@ def ignore_uv_run() -> Iterator[None]:
     """Makes `ray.init` give its workers this process's environment, even under `uv run`.
 
     Ray would upload the working directory and have uv build the environment again, which only helps on other machines.
-    Its switch is an environment variable that's read at import, before we know whether Ray will be local.
+    Its switch is an environment variable that's read at import, before we know whether Ray will be local (#53060).
     """
     from ray._private import ray_constants
 
@@ -167,21 +167,6 @@ def fetch_session_name(dashboard_url: str) -> str:
         return str(json.load(response)["session_name"])
 
 
-def remove_placement_group_by_id(group_id: str) -> None:
-    """Removes a placement group if it still exists. The public API only finds groups by name, and Ray Train's are
-    unnamed.
-
-    Args:
-        group_id: Hexadecimal.
-    """
-    from ray._raylet import PlacementGroupID
-    from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
-
-    group = PlacementGroup(PlacementGroupID.from_hex(group_id))
-    if placement_group_table(group).get("state") not in (None, "REMOVED"):
-        remove_placement_group(group)
-
-
 def read_from_cluster(key: bytes) -> bytes | None:
     """Returns a value stored by `write_to_cluster`, or None."""
     from ray.experimental.internal_kv import _internal_kv_get
@@ -191,7 +176,7 @@ def read_from_cluster(key: bytes) -> bytes | None:
 
 def write_to_cluster(key: bytes, value: bytes) -> None:
     """Stores a value in the key-value store of the head node, where Serve stores its own state too. The public
-    alternative, a detached actor, would lose the value with its node."""
+    alternative, a detached actor, would lose the value with its node. #18688 asked to make the store public."""
     from ray.experimental.internal_kv import _internal_kv_put
 
     _internal_kv_put(key, value, overwrite=True, namespace=b"raylm")
@@ -205,7 +190,8 @@ def describe_selector_problem(selector: dict[str, str]) -> str | None:
 
 
 def matches_labels(labels: Mapping[str, str], selector: Mapping[str, str]) -> bool:
-    """Returns whether Ray's scheduler accepts a node with these labels for a label selector."""
+    """Returns whether Ray's scheduler accepts a node with these labels for a label selector. Ray has no public
+    way to ask, and a copy of its rules could drift."""
     from ray._raylet import node_labels_match_selector  # type: ignore[attr-defined]
 
     return bool(node_labels_match_selector(dict(labels), dict(selector)))
@@ -220,7 +206,7 @@ def detect_gpu_type() -> str | None:
 
 
 def import_nvml() -> ModuleType:
-    """Returns Ray's copy of NVIDIA's NVML bindings, which every node has."""
+    """Returns Ray's copy of NVIDIA's NVML bindings, which every node has. It saves a dependency."""
     from ray._private.thirdparty import pynvml
 
     return pynvml
@@ -230,12 +216,13 @@ def import_nvml() -> ModuleType:
 
 
 def keep_sigint_handler(trainer: "TorchTrainer") -> None:
-    """Stops a trainer from installing its Ctrl-C handler, which aborts without a checkpoint. There is no setting."""
+    """Stops a trainer from installing its Ctrl-C handler, which aborts without a checkpoint (#53600). There is no
+    setting."""
     vars(trainer)["_register_sigint_handler"] = lambda controller: None
 
 
 def skip_placement_group_cleaner(trainer: "TorchTrainer") -> None:
-    """Keeps a trainer from starting the actor that asks the dashboard whether its controller is still alive.
+    """Keeps a trainer from starting the actor that asks the dashboard whether its controller is alive (#58515).
 
     Without a dashboard, that actor sends Ray's token to whoever listens on port 8265. If that's another cluster, it
     doesn't know the controller, and the actor takes the running workers' resources away. Remove this once the actor
@@ -280,7 +267,7 @@ def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int, int], i
 
 
 def read_free_resources() -> dict[str, dict[str, float]]:
-    """Returns the free resources of each node, by its id. Ray's public function has only their sum."""
+    """Returns the free resources of each node, by its id. Ray's public function has only their sum (#60134)."""
     from ray._private.state import available_resources_per_node
 
     return dict(available_resources_per_node())
@@ -298,30 +285,6 @@ def make_controller_callback(report: Callable[[bool], None]) -> "ControllerCallb
             report(type(current_state).__name__ in _STARTING_STATES)
 
     return ReportState()
-
-
-def make_torch_config(backend: str, prepare_workers: Callable[[Callable[..., list[Any]]], None]) -> "TorchConfig":
-    """Returns a TorchConfig that calls `prepare_workers` before the process group is created. Ray Train runs the
-    training function only after that, and its backend is a private class.
-
-    Args:
-        prepare_workers: Gets a function that calls a function with arguments on all workers, and returns the results.
-    """
-    from ray.train.torch import TorchConfig
-
-    torch_backend: Any = TorchConfig().backend_cls
-
-    class PreparingBackend(torch_backend):
-        def on_start(self, worker_group: "WorkerGroup", backend_config: TorchConfig) -> None:
-            prepare_workers(worker_group.execute)
-            super().on_start(worker_group, backend_config)
-
-    class PreparingConfig(TorchConfig):
-        @property
-        def backend_cls(self) -> type:
-            return PreparingBackend
-
-    return PreparingConfig(backend=backend)
 
 
 def is_preempted() -> bool:
@@ -410,7 +373,7 @@ def read_deployment_target(deployment: str, application: str) -> DeploymentTarge
 
 def read_pickled_kwargs(deployment: str, application: str) -> bytes:
     """Returns the keyword arguments of a deployment's constructor without unpickling them, which would run the code of
-    another program. Empty if the deployment no longer exists."""
+    another program. Empty if the deployment no longer exists. The public status doesn't have them."""
     client = _find_serve_client()
     if client is None:
         return b""
@@ -422,7 +385,7 @@ def read_pickled_kwargs(deployment: str, application: str) -> bytes:
 
 
 def describe_deployment(info: "DeploymentInfo") -> DeploymentTarget:
-    """Converts Serve's own description of a deployment."""
+    """Converts Serve's private description of a deployment for `read_deployment_target`."""
     autoscaling = info.deployment_config.autoscaling_config
     options = {
         "version": info.version,
@@ -441,8 +404,8 @@ def set_deployment_options(deployment: "Deployment", **options: Any) -> "Deploym
 
 
 def is_serve_running() -> bool:
-    """Returns whether Serve is running on the connected cluster. Also keeps `serve.status` from querying an instance
-    that another program has shut down."""
+    """Returns whether Serve is running on the connected cluster. `serve.status` alone would query a cached instance
+    that another program has shut down, which this makes it forget."""
     return _find_serve_client() is not None
 
 

@@ -19,8 +19,6 @@ from raylm.cluster.ray_internals import (
     keep_sigint_handler,
     limit_elastic_workers,
     make_controller_callback,
-    make_torch_config,
-    remove_placement_group_by_id,
     skip_placement_group_cleaner,
 )
 from raylm.config.train import TrainConfig
@@ -255,15 +253,24 @@ def _configure_process_group(config: TrainConfig, resources: Resources) -> "Torc
     backend = _select_backend(config, resources)
     if uses_local_ray():
         return TorchConfig(backend=backend)
-    return make_torch_config(backend, partial(_prepare_workers, use_gpu=resources.use_gpu))
+    torch_backend: Any = TorchConfig().backend_cls
 
+    class CheckingBackend(torch_backend):
+        def on_start(self, worker_group: Any, backend_config: TorchConfig) -> None:
+            """`train_func` would be too late, since it runs after the process group is created."""
+            if resources.use_gpu:
+                worker_group.execute(_check_worker_gpu)
+            worker_group.execute(choose_interface)
+            ports = worker_group.execute(open_port)
+            worker_group.execute(check_connections, ports)
+            super().on_start(worker_group, backend_config)
 
-def _prepare_workers(run_on_workers: Callable[..., list[Any]], *, use_gpu: bool) -> None:
-    if use_gpu:
-        run_on_workers(_check_worker_gpu)
-    run_on_workers(choose_interface)
-    ports = run_on_workers(open_port)
-    run_on_workers(check_connections, ports)
+    class CheckingConfig(TorchConfig):
+        @property
+        def backend_cls(self) -> type:
+            return CheckingBackend
+
+    return CheckingConfig(backend=backend)
 
 
 def _check_worker_gpu() -> None:
@@ -274,8 +281,13 @@ def _check_worker_gpu() -> None:
 
 def free_placement_group(run: RunDir) -> None:
     """Removes the placement group, if any, that a run's lost process left behind on a local Ray instance."""
+    from ray import PlacementGroupID
+    from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
+
     if run.placement_group.is_file():
-        remove_placement_group_by_id(run.placement_group.read_text())
+        group = PlacementGroup(PlacementGroupID.from_hex(run.placement_group.read_text()))
+        if placement_group_table(group).get("state") not in (None, "REMOVED"):
+            remove_placement_group(group)
         run.placement_group.unlink()
 
 
