@@ -1,7 +1,5 @@
 """Checks that a planned model can run, without reading its weights."""
 
-import logging
-
 from raylm.config.inference import InferenceConfig
 from raylm.data.templates.resolve import (
     PLAIN,
@@ -30,8 +28,6 @@ from raylm.models.lora.files import (
     read_adapter,
 )
 from raylm.models.rope import check_lengths
-
-logger = logging.getLogger(__name__)
 
 
 def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> None:

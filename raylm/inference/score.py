@@ -4,7 +4,6 @@ The models run in Ray Data actors. Each scored batch is appended to a log, so a 
 (result_log.py).
 """
 
-import logging
 import math
 import time
 from collections import Counter
@@ -52,8 +51,6 @@ if TYPE_CHECKING:
     import ray.data
 
     from raylm.objectives.roles import ModelUse
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

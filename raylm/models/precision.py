@@ -38,13 +38,11 @@ def choose_precision(
     return "fp16" if on_gpu and loss_scaling and not overflows_in_fp16(model_config) else "fp32"
 
 
-def resolve_precision(
-    setting: str, model_config: "PreTrainedConfig", device: torch.device, *, loss_scaling: bool = True
-) -> str:
+def resolve_precision(setting: str, model_config: "PreTrainedConfig", device: torch.device) -> str:
     """Returns `choose_precision` for one of this process's devices."""
     on_gpu = device.type == "cuda"
     has_bf16 = setting == "auto" and has_native_bf16(device)
-    return choose_precision(setting, model_config, on_gpu=on_gpu, has_bf16=has_bf16, loss_scaling=loss_scaling)
+    return choose_precision(setting, model_config, on_gpu=on_gpu, has_bf16=has_bf16)
 
 
 def overflows_in_fp16(model_config: "PreTrainedConfig") -> bool:

@@ -10,7 +10,6 @@ A generation batch has the rollouts for `rollout.steps_per_generation` steps:
 """
 
 import itertools
-import logging
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -37,7 +36,6 @@ from raylm.rollouts.scores import Score, UnscoredLimit, describe_reward_sources,
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
-logger = logging.getLogger(__name__)
 
 _MAX_RESAMPLING_ATTEMPTS = 3
 

@@ -5,9 +5,8 @@ The progress display, trackers, reports and `raylm runs` read these files.
 
 import json
 import os
-import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
@@ -262,11 +261,6 @@ def read_start_time(run_dir: AnyPath) -> float:
     """Returns the Unix time of a run's first start, which identifies it. 0 if it has no events."""
     events = read_events(run_dir)
     return float(events[0]["time"]) if events else 0.0
-
-
-def list_dataset_losses(lines: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Returns the metrics `eval/NAME/loss` that occur in lines of metrics.jsonl."""
-    return list(dict.fromkeys(key for line in lines for key in line if re.fullmatch(r"eval/[^/]+/loss", key)))
 
 
 def read_latest_metrics(run_dir: Path) -> dict[str, Any]:
