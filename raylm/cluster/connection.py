@@ -68,16 +68,11 @@ _GRACE_S = 10
 
 
 @contextmanager
-def connect_to_ray(
-    address: str | None, *, num_cpus: int | None = None, environment: Mapping[str, str] | None = None
-) -> Iterator[ModuleType]:
+def connect_to_ray(address: str | None, *, num_cpus: int | None = None) -> Iterator[ModuleType]:
     """Yields the connected `ray` module.
 
     Reuses an open connection, or connects to the cluster that `find_cluster` chooses. Otherwise, starts Ray
     locally with `num_cpus` logical CPUs (default: one per core) and stops it when the last block using it exits.
-
-    Args:
-        environment: Variables for a local Ray instance.
 
     Raises:
         ClusterError: The cluster doesn't respond.
@@ -86,7 +81,7 @@ def connect_to_ray(
 
     if not ray.is_initialized():
         num_cpus = count_cores() if num_cpus is None else num_cpus
-        _CONNECTIONS.append(_Connection(_connect(ray, address, num_cpus, environment)))
+        _CONNECTIONS.append(_Connection(_connect(ray, address, num_cpus)))
     elif address and address not in ("auto", LOCAL) and has_started_ray():
         logger.warning(
             "This process already started its own Ray instance, so the cluster at %s is not used. Call "
@@ -148,9 +143,7 @@ _CONNECTIONS: list[_Connection] = []
 
 
 @contextmanager
-def _connect(
-    ray: ModuleType, address: str | None, num_cpus: int, environment: Mapping[str, str] | None
-) -> Iterator[None]:
+def _connect(ray: ModuleType, address: str | None, num_cpus: int) -> Iterator[None]:
     quiet_ray()
     remote = find_cluster(address)
     if remote:
@@ -172,7 +165,7 @@ def _connect(
             )
     else:
         logger.info("starting a local Ray instance")
-        with set_default_variables({**LOCAL_ENVIRONMENT, **(environment or {})}):
+        with set_default_variables(LOCAL_ENVIRONMENT):
             _start_local(ray, num_cpus)
     # Ray Data also reads _USAGE in this process, and would start an actor that collects usage statistics.
     variables = {_OWN_RAY: "0"} if remote else {_OWN_RAY: "1", _USAGE: "0"}  # a parent process may have a local Ray
