@@ -195,5 +195,5 @@ def _locate_tokenizer(config: "TrainConfig") -> "TokenizerSource":
     from raylm.models.files.folder import resolve_model_folder
 
     model = config.model
-    folder = resolve_model_folder(model.path, model.revision)
+    folder = resolve_model_folder(model.path)
     return TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)

@@ -82,7 +82,7 @@ def prepare_export_tokenizer(
     """
     model_config = config.model
     tokenizer = tokenizer or load_tokenizer(
-        resolve_model_folder(model_config.path, model_config.revision, needs_weights=False),
+        resolve_model_folder(model_config.path, needs_weights=False),
         revision=model_config.revision,
         trust_remote_code=model_config.trust_remote_code,
     )

@@ -67,7 +67,7 @@ def load_model_config(config: ModelConfig, *, setting: str = "model.path") -> "P
     """
     from transformers import AutoConfig
 
-    folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
+    folder = resolve_model_folder(config.path, needs_weights=False)
     # Transformers would load the base that a Hub adapter names, even a local path. A revision's answer is cached.
     if is_adapter(fetch_model_files(["adapter_config.json"], folder, config.revision) if config.revision else folder):
         raise ModelError(config.path, "is an adapter, not a model.", "Use the model that it was trained on.")
@@ -439,7 +439,7 @@ def _load_reward_model(config: ModelConfig, hf_config: "PreTrainedConfig", **opt
 def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **options: Any) -> "PreTrainedModel":
     if config.rope is not None:
         options["config"] = hf_config
-    check_generation_config(resolve_model_folder(config.path, config.revision), config.revision, config.path)
+    check_generation_config(resolve_model_folder(config.path), config.revision, config.path)
     model, missing = _from_pretrained(_get_auto_class(hf_config), config, **options)
     if missing:
         problem = f"has no weights for {min(missing)}, which would be randomly initialized."

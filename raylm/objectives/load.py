@@ -80,7 +80,7 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
     check_chunked_attention(model_config, use.forward_tokens)
     check_attention_support(config, model_config)
     if not use.scores:
-        folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
+        folder = resolve_model_folder(config.path, needs_weights=False)
         check_generation_config(folder, config.revision, config.path)
     return model_config
 
@@ -157,7 +157,7 @@ def freeze_model(model: "PreTrainedModel", precision: str) -> FrozenModel:
 
 def locate_tokenizer(config: ModelConfig) -> TokenizerSource:
     """Returns where to load a model's tokenizer from, with its revision and remote code setting."""
-    folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
+    folder = resolve_model_folder(config.path, needs_weights=False)
     return TokenizerSource(folder, config.path, config.revision, config.trust_remote_code)
 
 

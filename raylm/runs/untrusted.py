@@ -34,7 +34,7 @@ def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust
     model = config.model
     if trust_remote_code or not model.trust_remote_code:
         return config
-    location = resolve_model_folder(model.path, model.revision, needs_weights=False)
+    location = resolve_model_folder(model.path, needs_weights=False)
     folder = fetch_model_files(_CLASS_FILES, location, model.revision)
     if any(read_json(Path(folder, name)).get("auto_map") for name in _CLASS_FILES):
         words = shlex.join(["raylm", command, str(run.store), "--trust-remote-code"])

@@ -246,7 +246,7 @@ def check_settings(config: TrainConfig) -> None:
 
 
 def _read_context(path: str, revision: str | None) -> int:
-    folder = resolve_model_folder(path, revision, needs_weights=False)
+    folder = resolve_model_folder(path, needs_weights=False)
     return get_max_positions(read_config_json(folder, revision)) or sys.maxsize
 
 

@@ -129,5 +129,5 @@ class BatchReader:
         from raylm.models.tokenizer import load_processor
 
         model_config = self._model_config
-        folder = resolve_model_folder(model_config.path, model_config.revision)
+        folder = resolve_model_folder(model_config.path)
         return load_processor(folder, revision=model_config.revision, trust_remote_code=model_config.trust_remote_code)

@@ -72,7 +72,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     output = Path(config.output).expanduser()
     old_vocab_size = check_extension(config)
     config = resolve_models(config)
-    folder = fetch_model(resolve_model_folder(config.model, config.revision), weights=False)
+    folder = fetch_model(resolve_model_folder(config.model), weights=False)
     tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if config.corpus:
         check_supports_merges(tokenizer.backend_tokenizer, config.model)

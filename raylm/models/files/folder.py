@@ -93,7 +93,7 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
     return ModelLocation("hub", path)
 
 
-def resolve_model_folder(path: str, revision: str | None = None, *, needs_weights: bool = True) -> str:
+def resolve_model_folder(path: str, *, needs_weights: bool = True) -> str:
     """Returns a Hub ID or a URI (see download.py) unchanged, and otherwise a local folder.
 
     Args:
@@ -168,7 +168,7 @@ def find_downloaded_commit(path: str, revision: str | None = None) -> str | None
 def record_origin(hf_config: "PreTrainedConfig", path: str, revision: str | None) -> None:
     """Records a loaded config's origin, which exports copy extra files from and adapters name as their base. It's never
     a quantized model's bf16 copy, which exists only on this machine."""
-    hf_config.name_or_path = resolve_model_folder(path, revision, needs_weights=False)
+    hf_config.name_or_path = resolve_model_folder(path, needs_weights=False)
     setattr(hf_config, _COMMIT, find_downloaded_commit(path, revision))
 
 
@@ -255,7 +255,7 @@ def read_config_json(model: str, revision: str | None = None) -> dict[str, Any]:
 
 def read_hidden_size(path: str, revision: str | None = None) -> int | None:
     """Returns the width of a model's text decoder, or None if its config.json doesn't say."""
-    config = read_config_json(resolve_model_folder(path, revision, needs_weights=False), revision)
+    config = read_config_json(resolve_model_folder(path, needs_weights=False), revision)
     config = config.get("text_config") or config
     sizes = (config.get(key) for key in ("hidden_size", "n_embd", "n_embed", "d_model"))
     return next((size for size in sizes if isinstance(size, int)), None)

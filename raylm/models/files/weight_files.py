@@ -176,7 +176,7 @@ def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
     """
     from transformers.utils.hub import cached_file, cached_files
 
-    location = resolve_model_folder(config.path, config.revision, needs_weights=False)
+    location = resolve_model_folder(config.path, needs_weights=False)
     folder = Path(fetch_model(location, weights=download))
     if download and get_scheme(location):
         check_weight_files(folder)
@@ -327,12 +327,12 @@ def get_fp32_names(model: "PreTrainedModel") -> frozenset[str]:
 
 def read_original_config(config: ModelConfig) -> dict[str, Any]:
     """Returns the content of a model's config.json, with the `quantization_config` that its bf16 form lacks."""
-    return read_config_json(resolve_model_folder(config.path, config.revision, needs_weights=False), config.revision)
+    return read_config_json(resolve_model_folder(config.path, needs_weights=False), config.revision)
 
 
 def _find_converted_commit(config: ModelConfig) -> Path | None:
     """Returns the bf16 form of a Hub model if it exists, even after its original weights were deleted."""
-    location = resolve_model_folder(config.path, config.revision, needs_weights=False)
+    location = resolve_model_folder(config.path, needs_weights=False)
     return find_converted_snapshot(Path(fetch_model_files(["config.json"], location, config.revision)))
 
 

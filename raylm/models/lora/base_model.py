@@ -34,7 +34,7 @@ def sample_base(model: str, revision: str | None = None) -> BaseSample:
 
     if not model:  # it was built in memory
         return BaseSample(model, {}, None)
-    location = resolve_model_folder(model, revision, needs_weights=False)
+    location = resolve_model_folder(model, needs_weights=False)
     folder = parse_path(location if get_scheme(location) else fetch_model_files(["config.json"], location, revision))
     # Quantizers also rescale the weights that they leave in floating point, so none can be compared.
     rows = {} if get_quantization(read_json(folder / "config.json")) else sample_weights(folder)

@@ -49,7 +49,7 @@ def read_declared_end_ids(
     model: ModelConfig, model_config: "PretrainedConfig", tokenizer: "PreTrainedTokenizerBase"
 ) -> set[int]:
     """Returns the end tokens declared in a model's config, generation settings and tokenizer."""
-    location = resolve_model_folder(model.path, model.revision, needs_weights=False)
+    location = resolve_model_folder(model.path, needs_weights=False)
     folder = fetch_model_files([GENERATION_FILE], location, model.revision)
     entries = (
         read_json(Path(folder) / GENERATION_FILE).get("eos_token_id"),
