@@ -187,7 +187,6 @@ def _work(options: argparse.Namespace) -> None:
         lambda trainable: build_optimizer(trainable, config.optimizer),
         device,
         precision=precision,
-        world_size=world,
     )
     lisa = None
     if config.training.method == "lisa":

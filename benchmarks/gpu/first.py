@@ -77,7 +77,6 @@ def build(size: str, attention: str, *settings: str) -> Strategy:
         lambda trained: build_optimizer(trained, config.optimizer),
         GPU,
         precision=PRECISION,
-        world_size=1,
     )
     if config.training.method == "lisa":
         last = {id(parameter) for parameter in get_decoder_blocks(model)[-2:].parameters()}

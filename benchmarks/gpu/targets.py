@@ -167,7 +167,6 @@ def measure(config: TrainConfig, device: torch.device) -> dict[str, float]:
         lambda trainable: build_optimizer(trainable, config.optimizer),
         device,
         precision=PRECISION,
-        world_size=config.cluster.max_workers,
     )
     lisa = None
     if config.training.method == "lisa":

@@ -192,7 +192,7 @@ def locate_lisa_weights(rank: int, world_size: int, model: Path, precision: str)
         module = load_module(config, GPU, precision)
         assert not any(weight.is_cuda for weight in module.parameters()), "the files have fp32"
         build = partial(build_optimizer, config=config.optimizer)
-        strategy = build_strategy(config, module, build, GPU, precision=precision, world_size=1)
+        strategy = build_strategy(config, module, build, GPU, precision=precision)
         assert strategy.parking is not None
         names = frozenset(name for name, weight in module.named_trainable_parameters() if ".0.mlp" in name)
         located = []

@@ -18,7 +18,6 @@ def build_strategy(
     device: torch.device,
     *,
     precision: str,
-    world_size: int,
 ) -> Strategy:
     """Builds the strategy that `config` selects. FSDP2 and ZeRO-3 shard the module in place. All ranks must call it."""
     if config.strategy == "deepspeed":

@@ -107,7 +107,6 @@ def train_worker(
             ),
             device,
             precision=precision,
-            world_size=world_size,
         )
         if events:
             events.write(Phase.CHECKING_MODEL)  # what `load_checked` does next

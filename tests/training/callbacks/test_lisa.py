@@ -74,9 +74,7 @@ def _walk(
     settings = [f"training.strategy={strategy_name}", f"cluster.num_workers={world_size}"]
     config = make_config(Path(folder), Path("unused"), *settings, "training.global_batch_size=4")
     optimizer = OptimizerConfig(learning_rate=1e-2, weight_decay=0.1)
-    strategy = build_strategy(
-        config, module, lambda named: build_optimizer(named, optimizer), device, precision="fp32", world_size=world_size
-    )
+    strategy = build_strategy(config, module, lambda named: build_optimizer(named, optimizer), device, precision="fp32")
     lisa = Lisa(
         LisaConfig(num_active_layers=1, interval_steps=2), module.model, module.named_trainable_parameters(), seed=3
     )

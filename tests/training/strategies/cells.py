@@ -80,7 +80,6 @@ def strategy_of(config: TrainConfig, world_size: int) -> Any:
         lambda named: build_optimizer(named, config.optimizer, head_dims=list_head_dims(module.model.config)),
         device,
         precision="fp32",
-        world_size=world_size,
     )
 
 

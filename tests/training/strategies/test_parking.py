@@ -195,7 +195,6 @@ def _build(config: TrainConfig, world_size: int) -> Strategy:
         lambda named: build_optimizer(named, config.optimizer),
         CPU,
         precision="bf16",
-        world_size=world_size,
     )
 
 
