@@ -22,7 +22,7 @@ import pyarrow.compute as pc
 from raylm.cluster.connection import set_default_variables
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.pieces import PieceContent, group_reads
-from raylm.data.sources.windows import PiecePart
+from raylm.data.sources.windows import PieceSlice
 from raylm.data.stages import as_stage, as_table_stage, from_values, place_reads, place_work, stream_values
 from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PieceTokens, TokenizerSettings
 
@@ -36,25 +36,25 @@ _BLOCKS_PER_PIECE = 8
 
 
 def read_and_tokenize(
-    parts: Sequence[PiecePart],
+    slices: Sequence[PieceSlice],
     source: PieceSource,
     settings: "ObjectRef[TokenizerSettings]",
     *,
     name: str,
     is_background: bool,
-    only_parts: bool = False,
+    only_slices: bool = False,
 ) -> Iterator[PieceTokens]:
     """Yields the tokens of a window's pieces, in any order.
 
     Args:
         name: The execution's name in Ray's dashboard.
         is_background: Whether workers are training at the same time.
-        only_parts: Whether to tokenize the parts without the rest of their piece.
+        only_slices: Whether to tokenize the slices without the rest of their piece.
 
     Raises:
         DataError: A file can't be read or has changed.
     """
-    pieces = [part.piece for part in parts]
+    pieces = [slice_.piece for slice_ in slices]
     reads = group_reads(pieces)
     work = place_work(is_background=is_background)
     reading = work  # Ray Data fuses stages that have the same options
@@ -65,7 +65,7 @@ def read_and_tokenize(
 
     def tokenize_piece(read: PieceContent) -> pa.Table:
         number = pieces.index(read.piece)
-        tokens = _tokenize(_load_tokenizer(settings), parts[number], read.content, only_part=only_parts)
+        tokens = _tokenize(_load_tokenizer(settings), slices[number], read.content, only_slice=only_slices)
         piece = {"number": number, "num_sequences": tokens.table.num_rows, "may_cache": tokens.may_cache}
         return tokens.table.append_column("piece", pa.repeat(piece, tokens.table.num_rows))
 
@@ -75,10 +75,10 @@ def read_and_tokenize(
         .flat_map(as_stage(source.read_pieces), **reading)
         .map_batches(as_table_stage(tokenize_piece), batch_size=None, batch_format="pyarrow", **work)
     )
-    return _collect_pieces(stream_values(dataset, name=name), parts)
+    return _collect_pieces(stream_values(dataset, name=name), slices)
 
 
-def _collect_pieces(blocks: Iterable[pa.Table], parts: Sequence[PiecePart]) -> Iterator[PieceTokens]:
+def _collect_pieces(blocks: Iterable[pa.Table], slices: Sequence[PieceSlice]) -> Iterator[PieceTokens]:
     """Yields each piece once all its sequences have arrived. Filtering copies them, which frees the object store."""
     arrived: defaultdict[int, list[pa.Table]] = defaultdict(list)
     for block in blocks:
@@ -88,14 +88,14 @@ def _collect_pieces(blocks: Iterable[pa.Table], parts: Sequence[PiecePart]) -> I
             piece = rows["piece"][0].as_py()
             arrived[number].append(rows.drop_columns("piece"))
             if sum(map(len, arrived[number])) == piece["num_sequences"]:
-                yield PieceTokens(parts[number], pa.concat_tables(arrived.pop(number)), piece["may_cache"])
+                yield PieceTokens(slices[number], pa.concat_tables(arrived.pop(number)), piece["may_cache"])
 
 
-def _tokenize(tokenizer: PieceTokenizer, part: PiecePart, content: bytes, *, only_part: bool) -> PieceTokens:
+def _tokenize(tokenizer: PieceTokenizer, slice_: PieceSlice, content: bytes, *, only_slice: bool) -> PieceTokens:
     gc.disable()  # garbage collection would take a fifth of the time
     try:
         with set_default_variables({"TOKENIZERS_PARALLELISM": "false"}):  # or each task would use all cores
-            return tokenizer.tokenize(part, content, only_part=only_part)
+            return tokenizer.tokenize(slice_, content, only_slice=only_slice)
     finally:
         gc.enable()
 

@@ -18,7 +18,7 @@ from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.sources.windows import PiecePart
+from raylm.data.sources.windows import PieceSlice
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import SourceWeights, TokenTable
@@ -99,7 +99,7 @@ def open_windows(model: Path, folder: Path, train: Any, **options: Any) -> Windo
 
 def fill_cache(dataset: WindowedDataset) -> int:
     """Reads each piece by itself, which needs no Ray. Returns the number of pieces that were not in the cache."""
-    windows = [[PiecePart(piece, 0, piece.num_rows)] for piece in dataset.pieces]
+    windows = [[PieceSlice(piece, 0, piece.num_rows)] for piece in dataset.pieces]
     reader = WindowReader(replace(dataset, windows=windows), "test")
     for number in range(len(windows)):
         reader.read(number)

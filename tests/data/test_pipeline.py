@@ -28,18 +28,18 @@ def test_ray_sees_a_typed_row_per_sequence_and_pieces_arrive_whole(
     pq.write_table(pa.Table.from_pylist(rows), file)
     (whole,) = open_windows(tiny_model_dir, tmp_path, file, piece_bytes=2**20).pieces
     dataset = open_windows(tiny_model_dir, tmp_path, file, piece_bytes=whole.num_bytes // num_pieces, max_seq_len=256)
-    (parts,) = dataset.windows
-    assert len(parts) == num_pieces
+    (slices,) = dataset.windows
+    assert len(slices) == num_pieces
     executions = []
     monkeypatch.setattr("ray.data.Dataset.set_name", lambda self, name: executions.append(self))
 
-    results = read_and_tokenize(parts, dataset.piece_source, ray.put(dataset.settings), name="a", is_background=True)
-    tables = {tokens.part: tokens.table for tokens in results}
+    results = read_and_tokenize(slices, dataset.piece_source, ray.put(dataset.settings), name="a", is_background=True)
+    tables = {tokens.slice: tokens.table for tokens in results}
 
     tokenizer = PieceTokenizer(dataset.settings)
-    for part, read in zip(parts, dataset.piece_source.read_pieces(dataset.pieces), strict=True):
-        assert set(tables[part]["reason"].to_pylist()) == {""}
-        assert tables[part].to_pylist() == tokenizer.tokenize(part, read.content).table.to_pylist()
+    for slice_, read in zip(slices, dataset.piece_source.read_pieces(dataset.pieces), strict=True):
+        assert set(tables[slice_]["reason"].to_pylist()) == {""}
+        assert tables[slice_].to_pylist() == tokenizer.tokenize(slice_, read.content).table.to_pylist()
     output = executions[0].materialize()
     assert list(output.schema().base_schema)[:-1] == list(TOKENS_SCHEMA)
     assert output.count() == 30

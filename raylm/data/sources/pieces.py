@@ -200,7 +200,7 @@ def parse_piece(piece: DataPiece, content: bytes, indices: np.ndarray | None = N
     return table if indices is None else table.filter(np.isin(table["index"], indices))
 
 
-def parse_part(piece: DataPiece, content: bytes, positions: np.ndarray) -> pa.Table:
+def parse_slice(piece: DataPiece, content: bytes, positions: np.ndarray) -> pa.Table:
     """Returns the rows at some ascending positions in a piece, as RAW_SCHEMA."""
     if piece.row_group is None:
         return parse_piece(piece, content).take(positions)

@@ -34,7 +34,7 @@ _GOLDEN_STEP = np.uint64(0x9E3779B97F4A7C15)
 
 
 @dataclass(frozen=True, slots=True)
-class PiecePart:
+class PieceSlice:
     """The rows that a window takes from a piece: the slice `start:stop` of an order of its rows.
 
     Attributes:
@@ -48,7 +48,7 @@ class PiecePart:
 
     @property
     def num_rows(self) -> int:
-        """The number of rows in the part."""
+        """The number of rows in the slice."""
         return self.stop - self.start
 
     def list_rows(self) -> np.ndarray:
@@ -61,8 +61,8 @@ class PiecePart:
 
 def assign_windows(
     pieces: Sequence[DataPiece], files: Sequence[SourceFile], *, window_bytes: int | None, shuffle: bool, seed: int
-) -> list[list[PiecePart]]:
-    """Returns the parts of each window, in file order. Each row is in one window, and there is at least one window.
+) -> list[list[PieceSlice]]:
+    """Returns the slices of each window, in file order. Each row is in one window, and there is at least one window.
 
     Args:
         pieces: In file order.
@@ -78,14 +78,14 @@ def assign_windows(
     else:
         shares = [1] * math.ceil(size)
         numbered = _split_by_bytes(pieces, shares, is_spread=False)
-    windows: list[list[PiecePart]] = [[] for _ in shares]
-    for number, part in numbered:
-        windows[number].append(part)
-    return [parts for parts in windows if parts] or [[]]
+    windows: list[list[PieceSlice]] = [[] for _ in shares]
+    for number, slice_ in numbered:
+        windows[number].append(slice_)
+    return [slices for slices in windows if slices] or [[]]
 
 
 def estimate_examples(
-    pieces: Sequence[DataPiece], files: Sequence[SourceFile], window: Sequence[PiecePart], example_keys: np.ndarray
+    pieces: Sequence[DataPiece], files: Sequence[SourceFile], window: Sequence[PieceSlice], example_keys: np.ndarray
 ) -> dict[int, float]:
     """Returns about how many examples each dataset has in all windows, by the dataset's index.
 
@@ -96,9 +96,9 @@ def estimate_examples(
     Args:
         example_keys: (examples,) the row that each of the window's examples comes from (`make_row_keys`).
     """
-    starts = make_row_keys([part.piece.file for part in window], [part.piece.first_index for part in window])
+    starts = make_row_keys([slice_.piece.file for slice_ in window], [slice_.piece.first_index for slice_ in window])
     counts = np.bincount(np.searchsorted(starts, example_keys, side="right") - 1, minlength=len(window))
-    per_row = {part.piece: count / part.num_rows for part, count in zip(window, counts, strict=True)}
+    per_row = {slice_.piece: count / slice_.num_rows for slice_, count in zip(window, counts, strict=True)}
     estimates = {}
     for dataset in _group_by_dataset(pieces, files):
         dataset.sort(key=lambda piece: piece.num_bytes / piece.num_rows)
@@ -109,25 +109,25 @@ def estimate_examples(
     return estimates
 
 
-def sample_datasets(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) -> list[PiecePart]:
+def sample_datasets(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) -> list[PieceSlice]:
     """Returns a few whole pieces from all over each dataset. Unlike a window, it has enough rows of a small one."""
     datasets = _group_by_dataset(pieces, files)
     sampled = [piece for dataset in datasets for piece in dataset[:: math.ceil(len(dataset) / _SAMPLE_PIECES)]]
-    return [PiecePart(piece, 0, piece.num_rows) for piece in sampled]
+    return [PieceSlice(piece, 0, piece.num_rows) for piece in sampled]
 
 
 def select_small_datasets(
     pieces: Sequence[DataPiece], files: Sequence[SourceFile], window_bytes: int
-) -> list[PiecePart]:
+) -> list[PieceSlice]:
     """Returns all pieces of the datasets that are much smaller than a window, and so are quick to check in full."""
     datasets = _group_by_dataset(pieces, files)
     small = [dataset for dataset in datasets if _count_bytes(dataset) <= _SMALL_WINDOW_SHARE * window_bytes]
-    return [PiecePart(piece, 0, piece.num_rows) for dataset in small for piece in dataset]
+    return [PieceSlice(piece, 0, piece.num_rows) for dataset in small for piece in dataset]
 
 
-def count_decoded_bytes(parts: Sequence[PiecePart], pieces: Sequence[DataPiece]) -> int:
-    """Estimates how many Parquet bytes must be decoded to reach a window's `parts`, given all windows' `pieces`."""
-    last_index = {(part.piece.file, part.piece.row_group): part.piece.first_index for part in parts}
+def count_decoded_bytes(slices: Sequence[PieceSlice], pieces: Sequence[DataPiece]) -> int:
+    """Estimates how many Parquet bytes must be decoded to reach a window's `slices`, given all windows' `pieces`."""
+    last_index = {(slice_.piece.file, slice_.piece.row_group): slice_.piece.first_index for slice_ in slices}
     return sum(
         piece.num_bytes
         for piece in pieces
@@ -136,13 +136,13 @@ def count_decoded_bytes(parts: Sequence[PiecePart], pieces: Sequence[DataPiece])
 
 
 def count_rows_before(
-    windows: Sequence[Sequence[PiecePart]], files: Sequence[SourceFile], num_sources: int
+    windows: Sequence[Sequence[PieceSlice]], files: Sequence[SourceFile], num_sources: int
 ) -> np.ndarray:
     """Returns (windows, datasets) int64: the rows of each dataset in all earlier windows."""
     counts = np.zeros((len(windows), num_sources), np.int64)
-    for number, parts in enumerate(windows):
-        for part in parts:
-            counts[number, files[part.piece.file].source] += part.num_rows
+    for number, slices in enumerate(windows):
+        for slice_ in slices:
+            counts[number, files[slice_.piece.file].source] += slice_.num_rows
     return np.cumsum(counts, axis=0) - counts
 
 
@@ -152,7 +152,7 @@ def _group_by_dataset(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) 
 
 def _split_strata(
     datasets: Sequence[list[DataPiece]], shares: list[int], *, spare_bytes: int, seed: int
-) -> Iterator[tuple[int, PiecePart]]:
+) -> Iterator[tuple[int, PieceSlice]]:
     """Yields each window's share of each stratum, with the window's number."""
     rng = np.random.default_rng(seed)
     first_pieces = {dataset[0] for dataset in datasets}
@@ -160,8 +160,8 @@ def _split_strata(
         # Without a random shift, a window could hit the same spot in each of many similarly sorted files. But the
         # checks before training need a row of even the smallest dataset, so each one begins in the first window.
         shift = 0 if stratum[0] in first_pieces else int(rng.integers(len(shares)))
-        for number, part in _split_by_bytes(stratum, shares[shift:] + shares[:shift], is_spread=True):
-            yield (number + shift) % len(shares), part
+        for number, slice_ in _split_by_bytes(stratum, shares[shift:] + shares[:shift], is_spread=True):
+            yield (number + shift) % len(shares), slice_
 
 
 def _list_strata(datasets: Sequence[list[DataPiece]], num_windows: int, *, spare_bytes: int) -> list[list[DataPiece]]:
@@ -198,8 +198,8 @@ def _cut_strata(pieces: Sequence[DataPiece], spare_bytes: int) -> list[list[Data
 
 def _split_by_bytes(
     pieces: Sequence[DataPiece], shares: Sequence[int], *, is_spread: bool
-) -> Iterator[tuple[int, PiecePart]]:
-    """Yields parts of the pieces with the number of their window, whose bytes are proportional to its share. The rows
+) -> Iterator[tuple[int, PieceSlice]]:
+    """Yields slices of the pieces with the number of their window, whose bytes are proportional to its share. The rows
     of a piece count as equally long."""
     borders = list(accumulate(shares))
     total_bytes = _count_bytes(pieces)
@@ -213,7 +213,7 @@ def _split_by_bytes(
             number = bisect_right(borders, (position + start * piece.num_bytes) * borders[-1] // end)
             border = _divide_up(borders[number] * end, borders[-1])
             stop = min(piece.num_rows, _divide_up(border - position, piece.num_bytes))
-            yield number, PiecePart(piece, start, stop, is_spread)
+            yield number, PieceSlice(piece, start, stop, is_spread)
             start = stop
         bytes_before += piece.num_bytes
 

@@ -12,10 +12,10 @@ from raylm.config.objective import LABELED
 from raylm.data.cache import compute_key
 from raylm.data.drop_reason import DropReason
 from raylm.data.formats.content import PromptUse
-from raylm.data.sources.pieces import parse_part, parse_piece
+from raylm.data.sources.pieces import parse_piece, parse_slice
 from raylm.data.sources.raw_tables import BATCH_ROWS
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.windows import PiecePart
+from raylm.data.sources.windows import PieceSlice
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer, load_template
@@ -74,7 +74,7 @@ class TokenizerSettings:
 
 @dataclass(frozen=True, slots=True)
 class PieceTokens:
-    """The tokens of a whole piece, or only of the part that a window needs.
+    """The tokens of a whole piece, or only of the slice that a window needs.
 
     Attributes:
         table: TOKENS_SCHEMA or PROMPTS_SCHEMA.
@@ -82,7 +82,7 @@ class PieceTokens:
             hit an internal error, which shouldn't outlive its fix.
     """
 
-    part: PiecePart
+    slice: PieceSlice
     table: pa.Table
     may_cache: bool
 
@@ -108,27 +108,27 @@ class PieceTokenizer:
         arguments = (settings.files, settings.config, settings.source, settings.tokenizer)
         self._rows = choose_row_tokenizer(*arguments, settings.prompts)
 
-    def tokenize(self, part: PiecePart, content: bytes, *, only_part: bool = False) -> PieceTokens:
+    def tokenize(self, slice_: PieceSlice, content: bytes, *, only_slice: bool = False) -> PieceTokens:
         """Returns the tokens of a piece's rows, and the reasons why rows cannot be used.
 
-        The rows outside `part` are tokenized too, so that other windows find them in the cache. Prompts and image
+        The rows outside the slice are tokenized too, so that other windows find them in the cache. Prompts and image
         datasets are the exception, because they aren't cached.
 
         Args:
-            only_part: Skips the other rows, unless that would change the part's tokens.
+            only_slice: Skips the other rows, unless that would change the slice's tokens.
         """
-        positions = part.list_rows()
+        positions = slice_.list_rows()
         count_before = self._count_rows_with_images()
-        self._tokenize_rows(parse_part(part.piece, content, positions[:1]))
+        self._tokenize_rows(parse_slice(slice_.piece, content, positions[:1]))
         is_uncached = isinstance(self._rows, PromptReader) or self._count_rows_with_images() > count_before
-        needs_whole = part.num_rows == part.piece.num_rows or not (only_part or is_uncached)
-        rows = parse_piece(part.piece, content) if needs_whole else parse_part(part.piece, content, positions)
+        needs_whole = slice_.num_rows == slice_.piece.num_rows or not (only_slice or is_uncached)
+        rows = parse_piece(slice_.piece, content) if needs_whole else parse_slice(slice_.piece, content, positions)
         table = self._tokenize_rows(rows)
         if not (needs_whole or is_uncached) and LABELED in pc.unique(table["kind"]).to_pylist():
-            return self.tokenize(part, content)  # KTO stores each row with its neighbor's completion
+            return self.tokenize(slice_, content)  # KTO stores each row with its neighbor's completion
         has_images = self._count_rows_with_images() > count_before
         has_bug = DropReason.INTERNAL_ERROR in pc.unique(table["reason"]).to_pylist()
-        return PieceTokens(part, table, may_cache=not (has_images or has_bug))
+        return PieceTokens(slice_, table, may_cache=not (has_images or has_bug))
 
     def _tokenize_rows(self, rows: pa.Table) -> pa.Table:
         starts = range(0, rows.num_rows, BATCH_ROWS)

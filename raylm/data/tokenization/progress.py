@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 
 from raylm.data.sources.pieces import DataPiece
-from raylm.data.sources.windows import PiecePart
+from raylm.data.sources.windows import PieceSlice
 from raylm.utils.formatting import format_duration
 
 ShowProgress = Callable[[str], None]
@@ -16,11 +16,11 @@ INTERVAL_S = 5.0
 class TokenizingProgress:
     """The progress of reading some windows. Time is estimated from bytes, since files may be sorted by length."""
 
-    def __init__(self, parts: Iterable[PiecePart], show: ShowProgress) -> None:
+    def __init__(self, slices: Iterable[PieceSlice], show: ShowProgress) -> None:
         self._show = show
         self._rows_left = Counter[DataPiece]()
-        for part in parts:
-            self._rows_left[part.piece] += part.num_rows
+        for slice_ in slices:
+            self._rows_left[slice_.piece] += slice_.num_rows
         self._num_rows = self._rows_left.total()
         self._tokenized_bytes = 0.0
         self._started = time.monotonic()

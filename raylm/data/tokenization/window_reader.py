@@ -31,7 +31,7 @@ from raylm.data.sources.pieces import DataPiece, digest_pieces, is_small
 from raylm.data.sources.raw_tables import make_row_keys, set_file
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.windows import (
-    PiecePart,
+    PieceSlice,
     assign_windows,
     count_decoded_bytes,
     count_rows_before,
@@ -60,7 +60,7 @@ _SLOW_READ_FACTOR = 32
 """If a window decodes this many times its size, reading it takes a noticeable part of the time."""
 
 
-class _PartTokens(NamedTuple):
+class _SliceTokens(NamedTuple):
     """The tokens that a window takes from a piece.
 
     Attributes:
@@ -84,7 +84,7 @@ class WindowedDataset:
     sources: tuple[SourceConfig, ...]
     piece_source: PieceSource
     pieces: list[DataPiece]
-    windows: list[list[PiecePart]]
+    windows: list[list[PieceSlice]]
     settings: TokenizerSettings
     keys: tuple[str, ...]
     cache: Cache | None
@@ -230,7 +230,7 @@ class WindowReader:
         progress = TokenizingProgress(chain.from_iterable(windows), self._show_progress)
         heads = [HEAD_SCHEMA.empty_table()]
         for number in range(len(windows)):
-            heads += [tokens.rows.select(HEAD_SCHEMA.names) for tokens in self._read_parts(number, progress)]
+            heads += [tokens.rows.select(HEAD_SCHEMA.names) for tokens in self._read_slices(number, progress)]
         return pa.concat_tables(heads)
 
     def read_sample(self) -> TokenTable:
@@ -240,76 +240,76 @@ class WindowReader:
     def count_small_datasets(self) -> DataReport:
         """Returns the counts of all rows of `select_small_datasets`."""
         settings = self._dataset.settings
-        parts = select_small_datasets(self._dataset.pieces, settings.files, settings.config.window_bytes)
-        return self._read_extra(parts)[1]
+        slices = select_small_datasets(self._dataset.pieces, settings.files, settings.config.window_bytes)
+        return self._read_extra(slices)[1]
 
     def is_quick(self, number: int) -> bool:
         """Returns whether `read` takes at most seconds and needs no Ray, because the window is small or cached."""
-        parts = self._dataset.windows[number]
-        cached = self._read_cached(parts)
-        return self._is_small([part for part in parts if part not in cached])
+        slices = self._dataset.windows[number]
+        cached = self._read_cached(slices)
+        return self._is_small([slice_ for slice_ in slices if slice_ not in cached])
 
     def _read(self, number: int, progress: TokenizingProgress) -> tuple[TokenTable, DataReport]:
         dataset = self._dataset
-        parts = self._read_parts(number, progress)
-        blocks = [tokens.rows for tokens in parts]
+        slices = self._read_slices(number, progress)
+        blocks = [tokens.rows for tokens in slices]
         if number:
             blocks = [_reject_kinds(block, self._wrong_kinds) for block in blocks]
         table, report = make_table(blocks, dataset.settings.files, dataset.sources)
         return replace(table, weights=replace(table.weights, rows_before=self._rows_before[number])), report
 
-    def _read_extra(self, parts: list[PiecePart]) -> tuple[TokenTable, DataReport]:
-        sample = replace(self._dataset, windows=[parts])
+    def _read_extra(self, slices: list[PieceSlice]) -> tuple[TokenTable, DataReport]:
+        sample = replace(self._dataset, windows=[slices])
         return WindowReader(sample, "raylm-sample", show_progress=self._show_progress).read(0)
 
-    def _read_parts(self, number: int, progress: TokenizingProgress) -> list[_PartTokens]:
+    def _read_slices(self, number: int, progress: TokenizingProgress) -> list[_SliceTokens]:
         dataset = self._dataset
-        parts = dataset.windows[number]
-        found = self._read_cached(parts)
-        for part, cached in found.items():
-            progress.advance(part.piece, cached.num_tokenized, is_cached=True)
-        missing = [part for part in parts if part not in found]
-        if parts and not missing and number == 0 and dataset.cache:
+        slices = dataset.windows[number]
+        found = self._read_cached(slices)
+        for slice_, cached in found.items():
+            progress.advance(slice_.piece, cached.num_tokenized, is_cached=True)
+        missing = [slice_ for slice_ in slices if slice_ not in found]
+        if slices and not missing and number == 0 and dataset.cache:
             logger.debug("%s: reading tokenized rows from the cache %s", self._name, dataset.cache.where)
         if not self._is_small(missing):
             progress.show()
         for tokens in self._tokenize(missing, number):
             self._store(tokens)
-            found[tokens.part] = _select_part(tokens.table, tokens.part)
-            progress.advance(tokens.part.piece, found[tokens.part].num_tokenized, is_cached=False)
-        return [found[part] for part in parts]
+            found[tokens.slice] = _select_slice(tokens.table, tokens.slice)
+            progress.advance(tokens.slice.piece, found[tokens.slice].num_tokenized, is_cached=False)
+        return [found[slice_] for slice_ in slices]
 
-    def _read_cached(self, parts: Sequence[PiecePart]) -> dict[PiecePart, _PartTokens]:
+    def _read_cached(self, slices: Sequence[PieceSlice]) -> dict[PieceSlice, _SliceTokens]:
         cache = self._dataset.cache
         if cache is None:
             return {}
 
-        def read(part: PiecePart) -> _PartTokens | None:
-            encoded = cache.read(self._get_name(part.piece)) or cache.read(self._get_part_name(part))
-            return None if encoded is None else _select_part(decode_table(encoded), part)
+        def read(slice_: PieceSlice) -> _SliceTokens | None:
+            encoded = cache.read(self._get_name(slice_.piece)) or cache.read(self._get_slice_name(slice_))
+            return None if encoded is None else _select_slice(decode_table(encoded), slice_)
 
         with ThreadPoolExecutor(READ_THREADS) as threads:
-            results = zip(parts, threads.map(read, parts), strict=True)
-            return {part: tokens for part, tokens in results if tokens is not None}
+            results = zip(slices, threads.map(read, slices), strict=True)
+            return {slice_: tokens for slice_, tokens in results if tokens is not None}
 
-    def _is_small(self, parts: Sequence[PiecePart]) -> bool:
-        """Returns whether tokenizing the parts' pieces takes less time than starting a process."""
-        return is_small([part.piece for part in parts], self._dataset.settings.config.piece_bytes)
+    def _is_small(self, slices: Sequence[PieceSlice]) -> bool:
+        """Returns whether tokenizing the slices' pieces takes less time than starting a process."""
+        return is_small([slice_.piece for slice_ in slices], self._dataset.settings.config.piece_bytes)
 
-    def _tokenize(self, parts: Sequence[PiecePart], number: int) -> Iterator[PieceTokens]:
-        """Yields the tokens for some parts of a window, in any order."""
+    def _tokenize(self, slices: Sequence[PieceSlice], number: int) -> Iterator[PieceTokens]:
+        """Yields the tokens for some slices of a window, in any order."""
         source = self._dataset.piece_source
-        self.num_tokenized += len(parts)
-        only_parts = number == 0  # training starts sooner without the rest of their pieces
-        if self._is_small(parts):
-            reads = source.read_pieces([part.piece for part in parts])
+        self.num_tokenized += len(slices)
+        only_slices = number == 0  # training starts sooner without the rest of their pieces
+        if self._is_small(slices):
+            reads = source.read_pieces([slice_.piece for slice_ in slices])
             return (
-                self._tokenizer.tokenize(part, read.content, only_part=only_parts)
-                for part, read in zip(parts, reads, strict=True)
+                self._tokenizer.tokenize(slice_, read.content, only_slice=only_slices)
+                for slice_, read in zip(slices, reads, strict=True)
             )
         name = f"{self._name}-{number}"
         return read_and_tokenize(
-            parts, source, self._settings, name=name, is_background=self._is_background, only_parts=only_parts
+            slices, source, self._settings, name=name, is_background=self._is_background, only_slices=only_slices
         )
 
     def _store(self, tokens: PieceTokens) -> None:
@@ -317,8 +317,8 @@ class WindowReader:
         cache = self._dataset.cache
         if cache is None or not tokens.may_cache:
             return
-        is_whole = len(pc.unique(tokens.table["index"])) == tokens.part.piece.num_rows
-        name = self._get_name(tokens.part.piece) if is_whole else self._get_part_name(tokens.part)
+        is_whole = len(pc.unique(tokens.table["index"])) == tokens.slice.piece.num_rows
+        name = self._get_name(tokens.slice.piece) if is_whole else self._get_slice_name(tokens.slice)
         try:
             cache.write(name, encode_table(tokens.table))
         except OSError as error:
@@ -332,8 +332,8 @@ class WindowReader:
         """Returns the name of the tokens of a piece in the cache. They contain the positions of their rows."""
         return compute_key(self._dataset.keys[piece.file], piece.digest, piece.first_index, piece.first_line)
 
-    def _get_part_name(self, part: PiecePart) -> str:
-        return compute_key(self._get_name(part.piece), part.start, part.stop, part.is_spread)
+    def _get_slice_name(self, slice_: PieceSlice) -> str:
+        return compute_key(self._get_name(slice_.piece), slice_.start, slice_.stop, slice_.is_spread)
 
     @cached_property
     def _tokenizer(self) -> PieceTokenizer:
@@ -356,10 +356,10 @@ def _reject_kinds(block: pa.Table, problems: Mapping[str, str]) -> pa.Table:
     return block
 
 
-def _select_part(table: pa.Table, part: PiecePart) -> _PartTokens:
-    """Returns a part's sequences from `PieceTokens.table`. A row can have several."""
-    table = set_file(table, part.piece.file)
+def _select_slice(table: pa.Table, slice_: PieceSlice) -> _SliceTokens:
+    """Returns a slice's sequences from `PieceTokens.table`. A row can have several."""
+    table = set_file(table, slice_.piece.file)
     indices, row_of_sequence = np.unique(table["index"], return_inverse=True)
-    if len(indices) > part.num_rows:
-        table = table.filter(np.isin(row_of_sequence, part.list_rows()))
-    return _PartTokens(table, len(indices))
+    if len(indices) > slice_.num_rows:
+        table = table.filter(np.isin(row_of_sequence, slice_.list_rows()))
+    return _SliceTokens(table, len(indices))

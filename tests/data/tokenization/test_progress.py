@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from raylm.data.sources.pieces import DataPiece
-from raylm.data.sources.windows import PiecePart
+from raylm.data.sources.windows import PieceSlice
 from raylm.data.tokenization.progress import TokenizingProgress
 
 
@@ -14,7 +14,7 @@ def test_time_left_follows_the_bytes_and_a_piece_counts_once(monkeypatch: pytest
     monkeypatch.setattr("raylm.data.tokenization.progress.time", clock)
     pieces = [DataPiece(file, "", 5000, num_rows, 0, 1, 1) for file, num_rows in enumerate([1000, 500, 20, 10])]
     shown: list[str] = []
-    progress = TokenizingProgress([PiecePart(piece, 0, piece.num_rows) for piece in pieces], shown.append)
+    progress = TokenizingProgress([PieceSlice(piece, 0, piece.num_rows) for piece in pieces], shown.append)
     for now, number, is_cached in [(1, 0, True), (10, 1, False), (20, 1, True), (30, 2, False), (31, 3, False)]:
         clock.now = now
         progress.advance(pieces[number], pieces[number].num_rows, is_cached=is_cached)

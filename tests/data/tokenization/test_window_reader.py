@@ -17,7 +17,7 @@ from PIL import Image
 from raylm.data.cache import decode_table
 from raylm.data.formats.content import NO_REWARDS
 from raylm.data.sources.raw_tables import read_files
-from raylm.data.sources.windows import PiecePart
+from raylm.data.sources.windows import PieceSlice
 from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PromptOptions
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
@@ -189,9 +189,9 @@ def test_each_image_belongs_to_one_window(vision_model_dir: Path, tmp_path: Path
     file = write_rows(tmp_path / "a.jsonl", [{**chat(f"<image>{n}?", "red"), "images": ["a.png"]} for n in range(12)])
     dataset = open_windows(vision_model_dir, tmp_path, file, window_bytes=512, max_seq_len=256)
     assert _read(dataset) == _read_plainly(dataset)
-    (part,) = dataset.windows[1]
-    tokens = PieceTokenizer(dataset.settings).tokenize(part, file.read_bytes())
-    assert tokens.table.num_rows == part.stop - part.start < 6
+    (slice_,) = dataset.windows[1]
+    tokens = PieceTokenizer(dataset.settings).tokenize(slice_, file.read_bytes())
+    assert tokens.table.num_rows == slice_.stop - slice_.start < 6
 
 
 def test_prompts_name_their_own_file(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -248,7 +248,7 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
     tokenizer = PieceTokenizer(dataset.settings)
     assert dataset.cache is not None
     for piece, content in zip(dataset.pieces, contents, strict=True):
-        tokens = tokenizer.tokenize(PiecePart(piece, 0, 1), content)
+        tokens = tokenizer.tokenize(PieceSlice(piece, 0, 1), content)
         cached = decode_table(dataset.cache.read(reader._get_name(piece)))
         assert cached.schema == tokens.table.schema
         assert cached.to_pylist() == tokens.table.to_pylist()
