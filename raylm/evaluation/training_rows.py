@@ -95,7 +95,7 @@ def search_training_rows(
 
 def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | None) -> dict[str, NearDuplicates]:
     stages = _list_complete_stages(run)
-    config = run.find_copies(stages[-1].attempt.load_config())
+    config = run.find_snapshots(stages[-1].attempt.load_config())
     files = list_files(config.data.train, "the run's data.train", by_line=config.objective.is_online)
     with open_texts(files, config.data, address=address) as texts:
         _check_unchanged(run, stages, texts)

@@ -135,7 +135,7 @@ def read_export_source(run: RunDir, step: int | str | None, *, trust_remote_code
         RaylmError: There is no such checkpoint, or the model needs code that the caller doesn't trust.
     """
     check_run_format(run.store)
-    config = run.find_copies(load_config(TrainConfig, run.path / CONFIG_FILE, is_stored=True))
+    config = run.find_snapshots(load_config(TrainConfig, run.path / CONFIG_FILE, is_stored=True))
     checkpoint = select_checkpoint(config, run) if step is None else None
     checkpoint = checkpoint or find_checkpoint(run.checkpoints, "last" if step is None else step)
     if attempts := read_meta(checkpoint).attempts:

@@ -17,10 +17,10 @@ import numpy as np
 from raylm.config.objective import PAIRS
 from raylm.config.train import TrainConfig
 from raylm.data.preview import Span, decode_tokens, format_spans, join_spans
-from raylm.data.sources.copies import find_digest
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.resolve import list_files, name_files
 from raylm.data.sources.rows import read_selected_rows
+from raylm.data.sources.snapshots import find_digest
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError, RunDirError
 from raylm.models.files.folder import resolve_model_folder
@@ -91,7 +91,7 @@ def _explain(run: RunDir, step: int | None, row: str | None, count: int, trust_r
     records = read_trained_rows(run)
     if not stages:
         raise RunDirError(str(run_dir), "has no record of its rows.", "It hasn't completed a step.")
-    config = run.find_copies(stages[-1].attempt.load_config())
+    config = run.find_snapshots(stages[-1].attempt.load_config())
     # A step of online training has no records if all its rollouts have the same reward.
     steps = [*records["step"].tolist(), *(line["step"] for line in read_metrics(run.path) if "train/loss" in line)]
     if not steps:
@@ -158,7 +158,7 @@ def _read_spans(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
 
 
 def _is_same_file(recorded: str, path: str) -> bool:
-    """Returns whether a path points to a recorded file. A Ray job records relative paths, and the copy of an
+    """Returns whether a path points to a recorded file. A Ray job records relative paths, and the snapshot of an
     object may have moved with its run."""
     return path in (recorded, os.path.realpath(recorded)) or bool(
         find_digest(os.path.dirname(path)) and Path(recorded).parts[-2:] == Path(path).parts[-2:]

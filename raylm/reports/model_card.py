@@ -14,7 +14,7 @@ from raylm.config.base import flatten_settings, list_object_names
 from raylm.config.deepspeed import find_overridden_settings
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
-from raylm.data.sources.copies import find_digest
+from raylm.data.sources.snapshots import find_digest
 from raylm.models.files.folder import locate_model, sign_card
 from raylm.runs.attempts import Attempt, DatasetRecord, describe_code_changes
 from raylm.runs.checkpoints.layout import CheckpointMeta
@@ -64,7 +64,7 @@ def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: Check
 def _describe_dataset(dataset: DatasetRecord) -> str:
     rows = "streamed in windows" if dataset.num_rows is None else format_count(dataset.num_rows, "row")
     version = f"digest `{dataset.digest}`" if dataset.digest else "version unknown"
-    origin = " (copied from a Python object)" if find_digest(dataset.path) else ""
+    origin = " (snapshot of a Python object)" if find_digest(dataset.path) else ""
     return f"- {hide_folders(dataset.path)}{origin}: {rows}, {version}"
 
 

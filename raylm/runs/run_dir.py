@@ -21,7 +21,7 @@ from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, ma
 from raylm.config.data import EvalSourceConfig, SourceConfig
 from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig
-from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, find_digest
+from raylm.data.sources.snapshots import SNAPSHOTS_FOLDER, SnapshotFolder, find_digest
 from raylm.errors import RunDirError
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.folder import derive_model_name, list_model_files
@@ -133,21 +133,21 @@ class RunDir:
         """Folder for copies of rows that aren't cached. It exists only while the run is training."""
         return self.path / "copied-rows"
 
-    datasets = _Path(COPIES_FOLDER)
-    """Folder with the copies of datasets that were Python objects (training/resume/copies.py)."""
+    datasets = _Path(SNAPSHOTS_FOLDER)
+    """Folder with the snapshots of datasets that were Python objects (training/resume/snapshots.py)."""
 
     @property
-    def copies(self) -> CopyFolder:
+    def snapshots(self) -> SnapshotFolder:
         """The folder `datasets`, which is in the object storage if the run has a URI."""
-        return CopyFolder(self.datasets, self.uri and join_url(self.uri, COPIES_FOLDER))
+        return SnapshotFolder(self.datasets, self.uri and join_url(self.uri, SNAPSHOTS_FOLDER))
 
-    def find_copies(self, config: TrainConfig) -> TrainConfig:
-        """Returns the stored settings with the current paths to the run's dataset copies and its parent's links."""
+    def find_snapshots(self, config: TrainConfig) -> TrainConfig:
+        """Returns the stored settings with the current paths to the run's dataset snapshots and its parent's links."""
 
         def locate(source: SourceConfig) -> SourceConfig:
             if not find_digest(source.path):
                 return source
-            path = parse_path(self.copies.locate(get_basename(source.path)))
+            path = parse_path(self.snapshots.locate(get_basename(source.path)))
             return source.model_copy(update={"path": to_location(path)}) if path.is_dir() else source
 
         config = use_links(config, self.path)
@@ -160,7 +160,7 @@ class RunDir:
         Raises:
             ConfigError: The run's config.yaml is missing, unreadable or invalid.
         """
-        config = self.find_copies(load_config(TrainConfig, self.path / CONFIG_FILE, is_stored=True))
+        config = self.find_snapshots(load_config(TrainConfig, self.path / CONFIG_FILE, is_stored=True))
         held_out = self.store / HELD_OUT_FILE
         if config.data.eval or not held_out.is_file():
             return config
@@ -208,7 +208,7 @@ _NAMES = (
     "wandb",
 )
 """All files and folders that raylm writes into a run directory. Others belong to the user and are never deleted."""
-_NEEDED_BY_START = ("ranks", "raylm-start", COPIES_FOLDER)
+_NEEDED_BY_START = ("ranks", "raylm-start", SNAPSHOTS_FOLDER)
 _WEIGHTS = (*_MODEL_FOLDERS, *PARENT_FOLDERS.values(), _CHECKPOINTS)
 _NOT_HISTORY = (*_NEEDED_BY_START, *_WEIGHTS, "ray", "placement_group", PAUSE_FILE, STOP_FILE, TRACES_FOLDER)
 HISTORY_NAMES = tuple(name for name in _NAMES if name not in _NOT_HISTORY)
@@ -248,9 +248,9 @@ def _delete_entry(entry: AnyPath) -> None:
         _delete([*list_checkpoint_folders(entry), *entry.glob(".step-*")])
     elif entry.name in _MODEL_FOLDERS and entry.is_dir():
         delete_model(entry)
-    elif entry.name == COPIES_FOLDER:
-        assert isinstance(entry, Path), "`begin_run` deletes the copies in object storage"
-        CopyFolder(entry).delete_copies()
+    elif entry.name == SNAPSHOTS_FOLDER:
+        assert isinstance(entry, Path), "`begin_run` deletes the snapshots in object storage"
+        SnapshotFolder(entry).delete_snapshots()
     else:
         delete_path(entry)
     if entry.is_dir() and not entry.is_symlink() and not any(entry.glob("*")):  # a link can lead to a larger disk
@@ -385,7 +385,7 @@ def _check_inputs(config: TrainConfig, run_dir: AnyPath) -> None:
         path = _make_comparable(name)
         if path.is_relative_to(root):
             first = next(iter(path.relative_to(root).parts), "rollouts")
-            if first != COPIES_FOLDER and fnmatch.filter(_NAMES, first):  # `begin_run` keeps the copies that it reads
+            if first != SNAPSHOTS_FOLDER and fnmatch.filter(_NAMES, first):  # `begin_run` keeps the ones that it reads
                 raise RunDirError(
                     str(run_dir),
                     f"contains {format_path(name)}, which this run reads and would delete.",
@@ -423,7 +423,7 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
         if not (store / MARKER).is_file():
             (store / MARKER).write_bytes(b"")
         if (store / _DELETING).is_file():
-            delete_run(store, keep=[COPIES_FOLDER])
+            delete_run(store, keep=[SNAPSHOTS_FOLDER])
         _delete([run.start, *run.ranks.glob("attempt-*")])
         run.start.mkdir()
         run.ranks.mkdir(exist_ok=True)
@@ -441,8 +441,8 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
     if not config.training.resume:
         for place in {run.store, run.path}:
             delete_run(place, keep=_NEEDED_BY_START)
-    if not read_attempts(run.path):  # no earlier attempt needs a copy
-        _delete_unread_copies(config, run)
+    if not read_attempts(run.path):  # no earlier attempt needs a snapshot
+        _delete_unread_snapshots(config, run)
     outdated = [run.path / name for name in (STOP_FILE, PAUSE_FILE, REJECTED_FILE)]  # each attempt lists these rows
     for file in (run.failure, run.stopped, run.stuck, *outdated):
         file.unlink(missing_ok=True)
@@ -453,13 +453,13 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
     write_atomically(run.path / CONFIG_FILE, to_yaml(dump_stored_settings(config)))
 
 
-def _delete_unread_copies(config: TrainConfig, run: RunDir) -> None:
-    """Deletes the copies of objects that this run does not read. Keeps all if it reads their folder or a pattern."""
+def _delete_unread_snapshots(config: TrainConfig, run: RunDir) -> None:
+    """Deletes the snapshots of objects that this run does not read. Keeps all if it reads their folder or a pattern."""
     paths = [source.path for source in (*config.data.train, *config.data.eval)]
-    folder = format_path(run.copies.uri or str(run.datasets.resolve()))
+    folder = format_path(run.snapshots.uri or str(run.datasets.resolve()))
     other_paths = [path if get_scheme(path) else str(Path(path).resolve()) for path in paths if not find_digest(path)]
     if not any(path.startswith(folder) for path in other_paths):
-        run.copies.delete_copies(unless_named_in=" ".join(paths))
+        run.snapshots.delete_snapshots(unless_named_in=" ".join(paths))
 
 
 def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:

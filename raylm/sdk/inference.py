@@ -80,8 +80,8 @@ def generate(
         raylm.generate("runs/mine", data=frame, output="completions.jsonl").to_dataset().show(3)
     """
     from raylm.config.generate import GenerateConfig
-    from raylm.data.sources.copies import copy_for_results
     from raylm.data.sources.objects import load_with_objects
+    from raylm.data.sources.snapshots import snapshot_for_results
 
     _refuse_overrides_as_prompts(prompts)
     keywords = drop_defaults(
@@ -110,8 +110,8 @@ def generate(
 
     loaded.check_without_rows(check_generation)
     job = loaded.config
-    with copy_for_results(loaded, job.output, max_rows=job.max_rows, overwrite=job.overwrite) as copied:
-        return run_generation(copied)
+    with snapshot_for_results(loaded, job.output, max_rows=job.max_rows, overwrite=job.overwrite) as saved:
+        return run_generation(saved)
 
 
 @api_function
@@ -154,8 +154,8 @@ def score(
         result.to_dataset().show(3)
     """
     from raylm.config.score import ScoreConfig
-    from raylm.data.sources.copies import copy_for_results
     from raylm.data.sources.objects import load_with_objects
+    from raylm.data.sources.snapshots import snapshot_for_results
 
     keywords = drop_defaults(
         model=model,
@@ -172,8 +172,8 @@ def score(
 
     loaded.check_without_rows(check_scoring)
     job = loaded.config
-    with copy_for_results(loaded, job.output, max_rows=job.max_rows, overwrite=job.overwrite) as copied:
-        return run_scoring(copied)
+    with snapshot_for_results(loaded, job.output, max_rows=job.max_rows, overwrite=job.overwrite) as saved:
+        return run_scoring(saved)
 
 
 @api_function
@@ -229,8 +229,8 @@ def evaluate(
         print(result.verdict, result.rows_dataframe)
     """
     from raylm.config.evaluation import EvaluateConfig
-    from raylm.data.sources.copies import copy_for_results
     from raylm.data.sources.objects import load_with_objects
+    from raylm.data.sources.snapshots import snapshot_for_results
 
     keywords = drop_defaults(
         model=model,
@@ -252,8 +252,8 @@ def evaluate(
 
     loaded.check_without_rows(check_evaluation)
     job = loaded.config
-    with copy_for_results(loaded, f"{job.output}/results", is_shared=True) as copied:
-        return run_evaluation(copied)
+    with snapshot_for_results(loaded, f"{job.output}/results", is_shared=True) as saved:
+        return run_evaluation(saved)
 
 
 def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> EvaluationResult:

@@ -57,7 +57,7 @@ def train(
 
     Uses the current Ray connection or a running cluster, and otherwise starts Ray locally. Workers always run as
     separate processes. `data` and `eval` also accept a `ray.data.Dataset`, a `datasets.Dataset`, a DataFrame, an
-    Arrow table or a list of rows. The run saves a copy so that it can resume (docs/data.md#python-objects).
+    Arrow table or a list of rows. The run saves a snapshot so that it can resume (docs/data.md#python-objects).
     A reward, loss, environment or agent can be the function or class itself. Pass it again to resume
     (docs/training.md#functions-as-python-objects).
 
@@ -171,8 +171,8 @@ def plan(
         print(plan.steps, plan.fits)
     """
     from raylm.config.train import TrainConfig
-    from raylm.data.sources.copies import copy_temporarily, count_needed_rows
     from raylm.data.sources.objects import load_with_objects
+    from raylm.data.sources.snapshots import count_needed_rows, snapshot_temporarily
 
     keywords = drop_defaults(
         model=model, data=data, method=method, max_seq_len=max_seq_len, num_workers=num_workers, **settings
@@ -183,8 +183,8 @@ def plan(
 
     loaded.check_without_rows(check_planned_run)
     data = loaded.config.data
-    with copy_temporarily(loaded, max_rows=count_needed_rows(data.max_rows, data.sample)) as copied:
-        resolved = check_planned_run(copied)
+    with snapshot_temporarily(loaded, max_rows=count_needed_rows(data.max_rows, data.sample)) as saved:
+        resolved = check_planned_run(saved)
         from raylm.training.planning.estimate import plan_training
 
         return plan_training(
@@ -291,13 +291,13 @@ def start_or_resume_sweep(
 
         return resume_sweep(resume, overrides, keywords, retry_failed=retry_failed)
     loaded = load_with_objects(SweepConfig, config, overrides, keywords)
-    from raylm.tuning.run import copy_into_sweep, has_started, resume_same_sweep, run_sweep
+    from raylm.tuning.run import has_started, resume_same_sweep, run_sweep, snapshot_into_sweep
 
     if resume and has_started(loaded.config):
         return resume_same_sweep(loaded.config, retry_failed=retry_failed)
     source = os.fspath(config) if is_yaml_file(config) else ""
-    with copy_into_sweep(loaded, source) as copied:
-        return run_sweep(copied, source)
+    with snapshot_into_sweep(loaded, source) as saved:
+        return run_sweep(saved, source)
 
 
 @api_function

@@ -132,8 +132,8 @@ def extend_vocabulary(
         raylm.extend_vocabulary("openai-community/gpt2", tokens=["raylm"], output="extended")
     """
     from raylm.config.vocabulary import VocabularyConfig
-    from raylm.data.sources.copies import copy_temporarily
     from raylm.data.sources.objects import load_with_objects
+    from raylm.data.sources.snapshots import snapshot_temporarily
 
     keywords = drop_defaults(
         model=model, output=output, tokens=tokens, special=special, corpus=corpus, size=size, **settings
@@ -142,5 +142,5 @@ def extend_vocabulary(
     from raylm.exporting.vocabulary.extend import check_extension, run_extension
 
     loaded.check_without_rows(check_extension)
-    with copy_temporarily(loaded) as copied:
-        return run_extension(copied)
+    with snapshot_temporarily(loaded) as saved:
+        return run_extension(saved)

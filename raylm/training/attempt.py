@@ -48,7 +48,6 @@ from raylm.training.data.steps import describe_choice, describe_steps, warn_abou
 from raylm.training.job import Layout, Resources, WorkerJob
 from raylm.training.resolve import ResolvedRun
 from raylm.training.result import has_all_results, read_end_event
-from raylm.training.resume.copies import check_lazy_objects
 from raylm.training.resume.fingerprint import (
     describe_changed_piece,
     fingerprint_inputs,
@@ -56,6 +55,7 @@ from raylm.training.resume.fingerprint import (
 )
 from raylm.training.resume.point import ResumePoint, describe_resume, find_resume_point
 from raylm.training.resume.score_name import name_score
+from raylm.training.resume.snapshots import check_lazy_objects
 from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)

@@ -28,8 +28,8 @@ from raylm.training.launch.startup import start_ray_and_import
 from raylm.training.planning.hardware import Machines, find_machines
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.training.result import TrainResult, report_finished_run, report_run
-from raylm.training.resume.copies import copy_into_run
 from raylm.training.resume.point import name_output_in_advice
+from raylm.training.resume.snapshots import snapshot_into_run
 
 logger = logging.getLogger(__name__)
 
@@ -95,4 +95,4 @@ def _check_and_resolve(loaded: LoadedConfig[TrainConfig]) -> ResolvedRun:
     logger.info("preparing to train %s", hide_secrets(loaded.config.model.path))
     loaded.check_without_rows(check_run)
     check_destination(loaded.config)
-    return resolve(copy_into_run(loaded))
+    return resolve(snapshot_into_run(loaded))

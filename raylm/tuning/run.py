@@ -16,8 +16,8 @@ from raylm.cluster.placement import list_nodes
 from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, make_job_paths_relative
 from raylm.config.load import Overrides, load_config, to_yaml
 from raylm.config.sweep import SweepConfig
-from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, count_needed_rows
 from raylm.data.sources.objects import DataObject, LoadedConfig, load_with_objects
+from raylm.data.sources.snapshots import SNAPSHOTS_FOLDER, SnapshotFolder, count_needed_rows
 from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.progress import show_progress
@@ -96,11 +96,11 @@ def run_sweep(config: SweepConfig, source: str = "") -> SweepResult:
 
 
 @contextmanager
-def copy_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> Iterator[SweepConfig]:
-    """Copies a new sweep's in-memory datasets into its folder, and yields a config that points all trials to them.
+def snapshot_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> Iterator[SweepConfig]:
+    """Saves a new sweep's in-memory datasets in its folder, and yields a config that points all trials to them.
 
     Raises:
-        RaylmError: The output folder is already in use, the settings fail a check, or a dataset can't be copied.
+        RaylmError: The output folder is already in use, the settings fail a check, or a dataset can't be saved.
     """
     config = loaded.config
     if not loaded.objects:
@@ -108,7 +108,7 @@ def copy_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> Iter
         return
     sweep_dir = _locate_new_sweep(config)
     loaded.check_without_rows(lambda checked: _check(checked, sweep_dir, source))
-    folder = CopyFolder(sweep_dir / COPIES_FOLDER)
+    folder = SnapshotFolder(sweep_dir / SNAPSHOTS_FOLDER)
     max_rows = None
     if config.space.keys().isdisjoint(("data.max_rows", "data.sample")):
         settings = TrialConfigs(config, sweep_dir).base_settings
@@ -119,14 +119,14 @@ def copy_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> Iter
         with lock_file(sweep_dir / MARKER):
             for data_object in loaded.objects:
                 if data_object.setting not in replaced_settings:
-                    paths[data_object] = folder.copy_object(data_object, max_rows=max_rows).path
+                    paths[data_object] = folder.save_object(data_object, max_rows=max_rows).path
         yield loaded.with_paths(paths)
     finally:
-        # Other copies are from a start that was refused, or from a sweep that has ended before its first trial.
+        # Other snapshots are from a start that was refused, or from a sweep that has ended before its first trial.
         with suppress(RunDirError), lock_file(sweep_dir / MARKER):
             file = sweep_dir / SWEEP_FILE
             settings_text = file.read_text() if file.is_file() else ""
-            folder.delete_copies(unless_named_in=settings_text + repr(config))
+            folder.delete_snapshots(unless_named_in=settings_text + repr(config))
 
 
 def _check_unused(sweep_dir: Path) -> None:
@@ -172,7 +172,7 @@ def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry
         RaylmError: The sweep can't be resumed.
     """
     folder, original = _open_sweep(os.fspath(sweep_dir))
-    # An object differs from the path of its copy.
+    # An object differs from the path of its snapshot.
     resumed = load_with_objects(SweepConfig, folder / SWEEP_FILE, *overrides).config
     return _resume(folder, original, resumed, retry_failed=retry_failed)
 

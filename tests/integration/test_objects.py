@@ -11,9 +11,9 @@ import pandas as pd
 import pytest
 
 import raylm
-from raylm.data.sources import copy_writer
-from raylm.data.sources.copies import CopyFolder
+from raylm.data.sources import snapshot_writer
 from raylm.data.sources.objects import DataObject
+from raylm.data.sources.snapshots import SnapshotFolder
 from raylm.errors import CheckpointError, DataError
 from raylm.runs.metrics import read_metrics
 from raylm.storage.remote_path import parse_path
@@ -38,7 +38,7 @@ def read_losses(run_dir: Path) -> dict[int, float]:
     return {line["step"]: line["train/loss"] for line in read_metrics(run_dir) if "train/loss" in line}
 
 
-def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_snapshot(tiny_model_dir: Path, tmp_path: Path) -> None:
     import ray.data
 
     calls = tmp_path / "calls"
@@ -63,24 +63,24 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
     }
     result = raylm.train(settings)
     assert {"eval/eval-0/loss", "eval/eval-1/loss"} <= result.metrics.keys()
-    assert "(copied from a Python object): 30 rows" in (run / "export" / "README.md").read_text()
+    assert "(snapshot of a Python object): 30 rows" in (run / "export" / "README.md").read_text()
     assert not shuffled.context.execution_options.preserve_order
     assert shuffled.name is None
     losses = read_losses(run)
 
-    (copy,) = run.glob("datasets/train-0-*")
-    assert read_dataset(copy) != ROWS[:30]
-    assert sorted(read_dataset(copy), key=ROWS.index) == ROWS[:30]
+    (snapshot,) = run.glob("datasets/train-0-*")
+    assert read_dataset(snapshot) != ROWS[:30]
+    assert sorted(read_dataset(snapshot), key=ROWS.index) == ROWS[:30]
     for explained in raylm.explain(run, step=3):
         name, _, line = explained.row.rpartition(":")
-        prompts = [row["prompt"] for row in read_dataset(copy)] if "train-0" in name else others["ask"]
+        prompts = [row["prompt"] for row in read_dataset(snapshot)] if "train-0" in name else others["ask"]
         assert f"user\n{prompts[int(line) - 1]}<|im_end|>" in explained.text
 
     branch = tmp_path / "branch"
     from_checkpoint = {"run.output": str(branch), "training.resume": str(run / "checkpoints/step-00000002")}
-    with pytest.raises(CheckpointError, match=r"data\.train\.0: differs in rows.* the path of this copy"):
+    with pytest.raises(CheckpointError, match=r"data\.train\.0: differs in rows.* the path of this snapshot"):
         in_process.train(settings, from_checkpoint | {"data.train": [ray.data.from_items(ROWS[:2]), weighted]})
-    in_process.train(settings, from_checkpoint | {"data.train": [str(copy), weighted]})
+    in_process.train(settings, from_checkpoint | {"data.train": [str(snapshot), weighted]})
     assert read_losses(branch) == pytest.approx({step: losses[step] for step in (3, 4)})
     shutil.rmtree(run / "checkpoints/step-00000004")
     with pytest.raises(CheckpointError, match=r"data\.eval\.0: differs in rows"):
@@ -111,14 +111,14 @@ def test_tasks_save_a_dataset_in_order_even_if_one_is_retried(tmp_path: Path, mo
         return row
 
     last_prompt = ROWS[-1]["prompt"]
-    monkeypatch.setattr(copy_writer, "FILE_BYTES", 1500)
+    monkeypatch.setattr(snapshot_writer, "FILE_BYTES", 1500)
     expected = save_object(ROWS, tmp_path / "list")
     for method in ("_stage", "_write_file"):  # only in the driver
-        monkeypatch.delattr(copy_writer.CopyWriter, method)
+        monkeypatch.delattr(snapshot_writer.SnapshotWriter, method)
     dataset = ray.data.from_items(ROWS, override_num_blocks=3).map(die_once)
     assert read_files(save_object(dataset, tmp_path / "ray").parent) == read_files(expected.parent)
-    uri = f"s3://data/copies?endpoint_override={os.environ['AWS_ENDPOINT_URL']}"  # Ray started without the variable
-    stored = CopyFolder(tmp_path, uri).copy_object(DataObject("data", 0, dataset, {}))
+    uri = f"s3://data/snapshots?endpoint_override={os.environ['AWS_ENDPOINT_URL']}"  # Ray started without the variable
+    stored = SnapshotFolder(tmp_path, uri).save_object(DataObject("data", 0, dataset, {}))
     assert read_dataset(stored.path) == ROWS
 
 
@@ -126,7 +126,7 @@ def test_the_driver_writes_to_a_folder_that_tasks_cannot_see(tmp_path: Path, mon
     import ray.data
 
     monkeypatch.chdir(tmp_path)
-    unshared = Path("/proc/self/cwd/copies")  # a different folder in each process
+    unshared = Path("/proc/self/cwd/snapshots")  # a different folder in each process
     assert read_dataset(save_object(ray.data.from_items(ROWS, override_num_blocks=2), unshared)) == ROWS
 
 
@@ -155,7 +155,7 @@ def test_blocks_of_each_kind_keep_their_order_and_their_values(tmp_path: Path) -
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("bucket")
-def test_another_machine_resumes_with_the_copy_in_object_storage(
+def test_another_machine_resumes_with_the_snapshot_in_object_storage(
     s3_server: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import ray.data

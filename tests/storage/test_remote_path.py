@@ -9,8 +9,8 @@ import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.sources.copies import CopyFolder, is_complete
 from raylm.data.sources.objects import DataObject
+from raylm.data.sources.snapshots import SnapshotFolder, is_complete
 from raylm.errors import ConfigError, StorageError
 from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, read_meta
 from raylm.runs.checkpoints.reader import SavedState
@@ -131,14 +131,14 @@ def test_dataset_folders_and_patterns(store: AnyPath) -> None:
         assert paths(to_location(store / name)) == expected, name
 
 
-def test_copies_of_objects_are_reused_and_deleted(store: AnyPath, tmp_path: Path) -> None:
-    folder = CopyFolder(store) if isinstance(store, Path) else CopyFolder(tmp_path, store.url)
+def test_snapshots_of_objects_are_reused_and_deleted(store: AnyPath, tmp_path: Path) -> None:
+    folder = SnapshotFolder(store) if isinstance(store, Path) else SnapshotFolder(tmp_path, store.url)
     fill(store, "mine/a", ".copying.1/lock")
-    first, second = (folder.copy_object(DataObject("data", 0, ROWS, {})) for _ in range(2))
+    first, second = (folder.save_object(DataObject("data", 0, ROWS, {})) for _ in range(2))
     assert (first.is_new, second.is_new) == (True, False)
     assert values_of(read(first.path)) == ROWS
     assert list_names(store) == [parse_path(first.path).name, "mine"]
-    folder.delete_copies()
+    folder.delete_snapshots()
     assert not is_complete(first.path)
     assert list_names(store) == ["mine"]
 

@@ -1,4 +1,4 @@
-"""One table with every kind of column, the JSON that it must become, and helpers to read saved copies."""
+"""One table with every kind of column, the JSON that it must become, and helpers to read snapshots."""
 
 import datetime
 import json
@@ -11,10 +11,10 @@ from typing import Any
 import pyarrow as pa
 
 from raylm.config.data import SourceConfig
-from raylm.data.sources.copies import CopyFolder
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
+from raylm.data.sources.snapshots import SnapshotFolder
 
 _EVENING = datetime.datetime(2026, 12, 24, 18)
 _MESSAGES = [
@@ -71,8 +71,8 @@ def read_dataset(path: Path | str) -> list[Any]:
 
 
 def save_object(value: Any, folder: Path, *, max_rows: int | None = None, **columns: str) -> Path:
-    """Saves an object as `data.train.1`, and returns its copy."""
-    return Path(CopyFolder(folder).copy_object(DataObject("data.train", 1, value, columns), max_rows=max_rows).path)
+    """Saves an object as `data.train.1`, and returns its snapshot."""
+    return Path(SnapshotFolder(folder).save_object(DataObject("data.train", 1, value, columns), max_rows=max_rows).path)
 
 
 def read_files(folder: Path) -> dict[str, bytes]:

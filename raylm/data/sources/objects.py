@@ -1,8 +1,8 @@
 """Loads a configuration in which datasets are Python objects, such as a `ray.data.Dataset` or a list of rows.
 
 A configuration is frozen, written to files and sent to workers, so it cannot hold an object. It gets a placeholder as
-the path, and is validated before any row is read. Then the object is saved in a folder (copies.py), whose path replaces
-the placeholder. All later stages see only files. The cost is one copy of the rows on disk.
+the path, and is validated before any row is read. Then the object is saved in a folder (snapshots.py), whose path
+replaces the placeholder. All later stages see only files. The cost is one copy of the rows on disk.
 """
 
 import os
@@ -45,12 +45,12 @@ class DataObject:
 
     @property
     def name(self) -> str:
-        """Short name for its copy and its metrics: `train-0`."""
+        """Short name for its snapshot and its metrics: `train-0`."""
         return f"{self.setting.rpartition('.')[2]}-{self.index}"
 
     @property
     def placeholder(self) -> str:
-        """Its path in the configuration until it has a copy."""
+        """Its path in the configuration until it has a snapshot."""
         return f"<{self.where}>"
 
     @property
@@ -78,7 +78,7 @@ class LoadedConfig(Generic[ConfigT]):
         return config
 
     def check_without_rows(self, check: Callable[[ConfigT], object]) -> None:
-        """Runs a command's checks early with an empty file standing in for each object, since copying can take hours.
+        """Runs a command's checks early with an empty file standing in for each object, since saving can take hours.
         Without objects it does nothing, because the command runs the same checks at startup."""
         if not self.objects:
             return

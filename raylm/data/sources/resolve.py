@@ -14,10 +14,10 @@ from raylm.data.formats.columns import guess_response, guess_roles, list_columns
 from raylm.data.formats.parse import check_format
 from raylm.data.formats.renaming import IMAGE_KEYS, Aliases, Columns, get_mapped_columns, respell_columns
 from raylm.data.schema import parse_if_json
-from raylm.data.sources.copies import reject_incomplete_copy
 from raylm.data.sources.files import check_readable, fingerprint_file, get_suffix
 from raylm.data.sources.readers import TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.sources.selection import select_files
+from raylm.data.sources.snapshots import reject_incomplete_snapshot
 from raylm.errors import DataError, suggest_name
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.hub_files import HUB_SCHEME
@@ -89,7 +89,7 @@ def list_files(
     """
     files: list[SourceFile] = []
     for number, source in enumerate(sources):
-        reject_incomplete_copy(source.path)
+        reject_incomplete_snapshot(source.path)
         check_format(source.format, format_path(source.path))
         parts = select_files(source, setting, for_training=for_training, by_line=by_line).parts
         for position, (path, options) in enumerate(parts):

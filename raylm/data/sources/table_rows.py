@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from PIL import Image
 
 JSON_COLUMN = "raylm_json_row"
-"""The only column of a table whose rows are already JSON text, such as the copy of a Python object."""
+"""The only column of a table whose rows are already JSON text, such as the snapshot of a Python object."""
 SLICE_ROWS = 64
 """Number of table rows that become Python objects at once."""
 

@@ -164,8 +164,8 @@ def test_guessed_roles_leave_other_layouts_alone(
 
 def test_files_objects_and_rows_can_mix_layouts(tokenizer: Tokenizer, tmp_path: Path) -> None:
     rows = [chat(QUESTION, ANSWER), {"Question ": QUESTION, "Answer": ANSWER}, {"question": QUESTION, "answer": ANSWER}]
-    copy = save_object([{"customer": QUESTION, "reply": ANSWER}], tmp_path)
-    paths = [write(tmp_path / "b.jsonl", rows), write_table(tmp_path, "source,target", "q,a"), copy]
+    snapshot = save_object([{"customer": QUESTION, "reply": ANSWER}], tmp_path)
+    paths = [write(tmp_path / "b.jsonl", rows), write_table(tmp_path, "source,target", "q,a"), snapshot]
     assert [text.endswith(TURN) for text in train_on(list(map(str, paths)), tokenizer)] == [True] * 7
 
 

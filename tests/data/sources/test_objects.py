@@ -120,8 +120,9 @@ def test_paths_need_no_library_of_objects() -> None:
     code = """
 import sys
 from raylm.config.train import TrainConfig
-from raylm.data.sources import copies, objects
-with copies.copy_temporarily(objects.load_with_objects(TrainConfig, {"model.path": "m", "data.train": ["a.jsonl"]})):
+from raylm.data.sources import objects, snapshots
+loaded = objects.load_with_objects(TrainConfig, {"model.path": "m", "data.train": ["a.jsonl"]})
+with snapshots.snapshot_temporarily(loaded):
     assert not {"ray", "pandas", "datasets", "pyarrow", "numpy"} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,4 +1,4 @@
-"""The copies of objects in a run directory, through refused starts, overwriting and resuming."""
+"""The snapshots of objects in a run directory, through refused starts, overwriting and resuming."""
 
 import json
 import shutil
@@ -20,7 +20,7 @@ from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta
 from raylm.runs.run_dir import MARKER, RunDir, begin_run, delete_run, dump_stored_settings, open_run_dir
 from raylm.storage.locks import lock_file
 from raylm.training.resolve import make_paths_absolute
-from raylm.training.resume.copies import copy_into_run
+from raylm.training.resume.snapshots import snapshot_into_run
 from tests.support.tables import read_dataset
 
 pytestmark = pytest.mark.lengthy
@@ -40,7 +40,7 @@ def stream(texts: Iterable[str]) -> Any:
 def start(run_dir: Path | str, data: Any, overrides: Any = (), *, is_refused: bool = False) -> str:
     """Leaves the files of a run that has taken a step, and returns the texts that it has read."""
     settings = {"model.path": "m", "data.train": data, "run.output": str(run_dir)}
-    config = make_paths_absolute(copy_into_run(load_with_objects(TrainConfig, settings, overrides)))
+    config = make_paths_absolute(snapshot_into_run(load_with_objects(TrainConfig, settings, overrides)))
     with open_run_dir(config) as run:
         if is_refused:
             raise DataError("a row", "is bad.")
@@ -58,13 +58,13 @@ def write_checkpoint(run_dir: Path) -> Path:
     return folder
 
 
-def list_copies(run_dir: Path) -> list[Path]:
+def list_snapshots(run_dir: Path) -> list[Path]:
     return sorted((run_dir / "datasets").iterdir())
 
 
-def test_a_refused_start_leaves_the_copy_and_overwriting_replaces_it(tmp_path: Path) -> None:
+def test_a_refused_start_leaves_the_snapshot_and_overwriting_replaces_it(tmp_path: Path) -> None:
     start(tmp_path, rows("ab"))
-    (first,) = list_copies(tmp_path)
+    (first,) = list_snapshots(tmp_path)
     with pytest.raises(RunDirError, match="contains another run"):
         start(tmp_path, rows("cd"))
     with lock_file(tmp_path / MARKER), pytest.raises(RunDirError, match="is in use"):
@@ -73,9 +73,9 @@ def test_a_refused_start_leaves_the_copy_and_overwriting_replaces_it(tmp_path: P
         with pytest.raises(DataError, match="is bad"):
             start(tmp_path, rows(texts), OVERWRITE, is_refused=True)
     assert first.exists()
-    assert len(list_copies(tmp_path)) == 2, "the error names a row of the new copy"
+    assert len(list_snapshots(tmp_path)) == 2, "the error names a row of the new snapshot"
     assert start(tmp_path, rows("cd"), OVERWRITE) == "cd"
-    (second,) = list_copies(tmp_path)
+    (second,) = list_snapshots(tmp_path)
     assert second != first
 
 
@@ -84,7 +84,7 @@ def test_overwriting_keeps_what_the_run_reads_and_the_files_of_the_user(tmp_path
     path = load_config(TrainConfig, tmp_path / "config.yaml").data.train[0].path
     (tmp_path / ".raylm-deleting").touch()  # as after a kill while a run was replaced
     assert start(tmp_path, path, OVERWRITE) == "ab"
-    assert list_copies(tmp_path) == [Path(path)]
+    assert list_snapshots(tmp_path) == [Path(path)]
     own = tmp_path / "datasets" / "train-0.jsonl"
     own.write_text('{"text": "mine"}')
     start(tmp_path, str(own), OVERWRITE | {"data.eval": str(tmp_path / "datasets" / "*.jsonl")})
@@ -93,26 +93,30 @@ def test_overwriting_keeps_what_the_run_reads_and_the_files_of_the_user(tmp_path
     killed.mkdir()
     (killed / "lock").touch()
     delete_run(tmp_path)
-    assert list_copies(tmp_path) == [own]
+    assert list_snapshots(tmp_path) == [own]
 
 
 def test_other_rows_in_memory_stop_a_resume(tmp_path: Path) -> None:
     start(tmp_path, rows("ab"))
-    copies = list_copies(tmp_path)
-    with pytest.raises(CheckpointError, match=rf"data.train.0: differs in rows.* resumed run's copy, {copies[0]}"):
+    snapshots = list_snapshots(tmp_path)
+    with pytest.raises(
+        CheckpointError, match=rf"data.train.0: differs in rows.* resumed run's snapshot, {snapshots[0]}"
+    ):
         start(tmp_path, rows("abb"), RESUME)
     assert start(tmp_path, rows("ba"), RESUME) == "ab"
     assert start(tmp_path, rows("ab"), RESUME) == "ab"
-    assert list_copies(tmp_path) == copies
+    assert list_snapshots(tmp_path) == snapshots
 
 
-def test_a_stream_is_read_again_only_if_its_copy_is_missing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_stream_is_read_again_only_if_its_snapshot_is_missing(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     limited = RESUME | {"data.max_rows": 2}
     assert start(tmp_path / "run", stream("abc"), limited) == "ab"
     moved = (tmp_path / "run").rename(tmp_path / "moved")
     assert start(moved, stream("cba"), limited) == "ab"
     assert "data.train.0: any further steps use the rows saved in" in caplog.text
-    with pytest.raises(CheckpointError, match=r"was copied with data\.max_rows=2"):
+    with pytest.raises(CheckpointError, match=r"was saved with data\.max_rows=2"):
         start(moved, stream("abc"), RESUME)
     shutil.rmtree(moved / "datasets")
     with pytest.raises(CheckpointError, match="differs in rows"):
@@ -146,14 +150,14 @@ def test_an_inserted_evaluation_set_does_not_get_the_rows_of_another(tmp_path: P
     assert [read_dataset(source.path)[0]["text"] for source in sources] == ["d", "c"]
 
 
-def test_a_moved_run_finds_its_copies(tmp_path: Path) -> None:
+def test_a_moved_run_finds_its_snapshots(tmp_path: Path) -> None:
     start(tmp_path / "run", rows("ab"), {"data.eval": "other.jsonl"})
     moved = RunDir((tmp_path / "run").rename(tmp_path / "moved"))
-    data = moved.find_copies(load_config(TrainConfig, moved.path / "config.yaml")).data
-    assert [source.path for source in (*data.train, *data.eval)] == [str(list_copies(moved.path)[0]), "other.jsonl"]
+    data = moved.find_snapshots(load_config(TrainConfig, moved.path / "config.yaml")).data
+    assert [source.path for source in (*data.train, *data.eval)] == [str(list_snapshots(moved.path)[0]), "other.jsonl"]
 
 
-def test_the_copy_of_a_run_in_object_storage_is_there(
+def test_the_snapshot_of_a_run_in_object_storage_is_there(
     bucket: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

@@ -1,8 +1,8 @@
 """Saves datasets passed as Python objects to Parquet folders, which are kept with a command's results.
 
-A copy's name ends with the digest of its rows, as in `train-0-5d41402abc4b2a76`. So new rows never replace a copy
+A snapshot's name ends with the digest of its rows, as in `train-0-5d41402abc4b2a76`. So new rows never replace one
 that earlier results need, and equal rows keep their files. Object storage can't rename a folder, so a manifest, written
-last, marks a copy as complete.
+last, marks a snapshot as complete.
 """
 
 import fnmatch
@@ -26,15 +26,15 @@ from raylm.storage.remote_path import delete_path, list_names, parse_path, write
 
 logger = logging.getLogger(__name__)
 
-COPIES_FOLDER = "datasets"
-_COPY_NAME = re.compile(r"[a-z]+-\d+-(?P<digest>[0-9a-f]{16})")
+SNAPSHOTS_FOLDER = "datasets"
+_SNAPSHOT_NAME = re.compile(r"[a-z]+-\d+-(?P<digest>[0-9a-f]{16})")
 _MANIFEST = "_MANIFEST"
 _WORK = "copying"
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
-    """A complete copy of a dataset.
+class Snapshot:
+    """A complete snapshot of a dataset.
 
     Attributes:
         path: Its absolute path or URL.
@@ -46,12 +46,12 @@ class Copy:
 
 
 @dataclass(frozen=True, slots=True)
-class CopyFolder:
-    """A folder for copies. Any user files in it are left alone.
+class SnapshotFolder:
+    """A folder for snapshots. Any user files in it are left alone.
 
     Attributes:
         path: The local folder, absolute.
-        uri: The folder in object storage, if the copies belong there.
+        uri: The folder in object storage, if the snapshots belong there.
     """
 
     path: Path
@@ -61,35 +61,35 @@ class CopyFolder:
         """Returns the path or URL of an entry in the folder."""
         return join_url(self.uri, name) if self.uri else str(self.path / name)
 
-    def copy_object(self, data_object: DataObject, *, max_rows: int | None = None) -> Copy:
-        """Reads an object once and saves its first `max_rows` rows. On failure, raises DataError and leaves no copy."""
-        from raylm.data.sources.copy_writer import CopyWriter, digest_chunks
+    def save_object(self, data_object: DataObject, *, max_rows: int | None = None) -> Snapshot:
+        """Reads an object once and saves its first `max_rows` rows. On failure, raises DataError and leaves nothing."""
+        from raylm.data.sources.snapshot_writer import SnapshotWriter, digest_chunks
 
-        logger.info("%s: copying its rows to %s", data_object.where, format_path(self._location))
+        logger.info("%s: saving its rows to %s", data_object.where, format_path(self._location))
         with as_data_error(self._location, "written"), self._open_staging() as staging:
-            writer = CopyWriter(self._location, staging)
+            writer = SnapshotWriter(self._location, staging)
             chunks = writer.stage_rows(data_object, max_rows)
             name = f"{data_object.name}-{digest_chunks(chunks)}"
-            copy = Copy(self.locate(name), is_new=name not in _list_names(self._location))
+            snapshot = Snapshot(self.locate(name), is_new=name not in _list_names(self._location))
             try:
                 files = writer.write_files(data_object, chunks, name)
-                if not is_complete(copy.path):
-                    write_file(parse_path(copy.path) / _MANIFEST, "\n".join(files).encode())
-                if not is_complete(copy.path):
+                if not is_complete(snapshot.path):
+                    write_file(parse_path(snapshot.path) / _MANIFEST, "\n".join(files).encode())
+                if not is_complete(snapshot.path):
                     problem = f"doesn't match the file list in its {_MANIFEST}."
-                    raise DataError(format_path(copy.path), problem, "Delete the folder, and try again.")
+                    raise DataError(format_path(snapshot.path), problem, "Delete the folder, and try again.")
             except BaseException:
-                if copy.is_new:
+                if snapshot.is_new:
                     self.delete(name)
                 raise
-        return copy
+        return snapshot
 
-    def delete_copies(self, *, unless_named_in: str = "") -> None:
-        """Deletes all copies except the ones named in a text, such as a configuration. Also cleans up files staged by
+    def delete_snapshots(self, *, unless_named_in: str = "") -> None:
+        """Deletes all snapshots except those named in a text, such as a configuration. Also cleans up files staged by
         killed processes.
 
         Raises:
-            DataError: The copies can't be deleted.
+            DataError: The snapshots can't be deleted.
         """
         for name in _list_names(self._location):
             if name.startswith(f".{_WORK}."):
@@ -99,11 +99,11 @@ class CopyFolder:
                 self.delete(name)
 
     def delete(self, name: str) -> None:
-        """Deletes a copy if it exists. Raises DataError if its files can't be removed."""
+        """Deletes a snapshot if it exists. Raises DataError if its files can't be removed."""
         with as_data_error(self._location, "written"):
-            copy = parse_path(self._location) / name
-            if copy.is_dir():
-                delete_path(copy)
+            snapshot = parse_path(self._location) / name
+            if snapshot.is_dir():
+                delete_path(snapshot)
 
     @property
     def _location(self) -> str:
@@ -122,29 +122,29 @@ class CopyFolder:
 
 
 def find_digest(path: str) -> str | None:
-    """Returns the digest in a copy's name, or None if the path or URL isn't a copy."""
-    match = _COPY_NAME.fullmatch(get_basename(path))
+    """Returns the digest in a snapshot's name, or None if the path or URL isn't a snapshot."""
+    match = _SNAPSHOT_NAME.fullmatch(get_basename(path))
     return match["digest"] if match else None
 
 
-def reject_incomplete_copy(path: str) -> None:
-    """Raises DataError if a dataset's path names a copy that lacks files, for example after a kill."""
+def reject_incomplete_snapshot(path: str) -> None:
+    """Raises DataError if a dataset's path names a snapshot that lacks files, for example after a kill."""
     if find_digest(path) and not is_complete(os.path.expanduser(path)):
-        problem = "this copy of a Python object is missing or incomplete."
+        problem = "this snapshot of a Python object is missing or incomplete."
         raise DataError(format_path(path), problem, "Restore the whole folder, or pass the object again.")
 
 
-def is_complete(copy: str) -> bool:
-    """Returns whether a copy exists and has exactly the files in its manifest.
+def is_complete(snapshot: str) -> bool:
+    """Returns whether a snapshot exists and has exactly the files in its manifest.
 
     Raises:
         DataError: The folder or its manifest can't be read.
     """
-    names = _list_names(copy)
+    names = _list_names(snapshot)
     if _MANIFEST not in names:
         return False
-    with as_data_error(copy, "read"):
-        manifest = (parse_path(copy) / _MANIFEST).read_bytes()
+    with as_data_error(snapshot, "read"):
+        manifest = (parse_path(snapshot) / _MANIFEST).read_bytes()
     return manifest == "\n".join(fnmatch.filter(names, "[!.]*.parquet")).encode()
 
 
@@ -159,22 +159,22 @@ def count_needed_rows(max_rows: int | None, sample: float) -> int | None:
 
 
 @contextmanager
-def copy_temporarily(loaded: LoadedConfig[ConfigT], *, max_rows: int | None = None) -> Iterator[ConfigT]:
-    """Yields a config that points to temporary copies of its in-memory datasets, and deletes them on exit.
+def snapshot_temporarily(loaded: LoadedConfig[ConfigT], *, max_rows: int | None = None) -> Iterator[ConfigT]:
+    """Yields a config that points to temporary snapshots of its in-memory datasets, and deletes them on exit.
 
     Raises:
-        DataError: A dataset can't be read, or its copy can't be written.
+        DataError: A dataset can't be read, or its snapshot can't be written.
     """
     if not loaded.objects:
         yield loaded.config
         return
     with tempfile.TemporaryDirectory(prefix="raylm-datasets-") as path:
-        folder = CopyFolder(Path(path))
-        yield loaded.with_paths({item: folder.copy_object(item, max_rows=max_rows).path for item in loaded.objects})
+        folder = SnapshotFolder(Path(path))
+        yield loaded.with_paths({item: folder.save_object(item, max_rows=max_rows).path for item in loaded.objects})
 
 
 @contextmanager
-def copy_for_results(
+def snapshot_for_results(
     loaded: LoadedConfig[ConfigT],
     output: str | Path,
     *,
@@ -182,75 +182,75 @@ def copy_for_results(
     overwrite: bool = False,
     is_shared: bool = False,
 ) -> Iterator[ConfigT]:
-    """Yields the configuration with copies in a hidden folder next to `output`, for a command that resumes.
+    """Yields the configuration with snapshots in a hidden folder next to `output`, for a command that resumes.
 
     Each call reads the objects, because nothing else shows whether it is the same call. The command then compares the
-    copy with the one behind its stored results. If the block succeeds, other copies are deleted.
+    snapshot with the one behind its stored results. If the block succeeds, other snapshots are deleted.
 
     Args:
         overwrite: Whether the command starts from scratch.
-        is_shared: Whether calls with other data have the same output, so that their copies are kept.
+        is_shared: Whether calls with other data have the same output, so that their snapshots are kept.
 
     Raises:
-        DataError: An object can't be copied.
+        DataError: An object can't be saved.
     """
     if not loaded.objects:
         yield loaded.config
         return
     path = Path(output).expanduser().absolute()
-    folder = CopyFolder(path.with_name(f".{path.name}.{COPIES_FOLDER}"))
+    folder = SnapshotFolder(path.with_name(f".{path.name}.{SNAPSHOTS_FOLDER}"))
     if overwrite and not is_shared:
         for marker in list(folder.path.glob("*.unfinished")):
             marker.unlink(missing_ok=True)
-    copies: dict[DataObject, Path] = {}
+    snapshots: dict[DataObject, Path] = {}
     for data_object in loaded.objects:
-        copy = folder.copy_object(data_object, max_rows=max_rows)
-        copies[data_object] = Path(copy.path)
-        if data_object.is_lazy and copy.is_new and not overwrite and (earlier := _find_unfinished(Path(copy.path))):
+        saved = folder.save_object(data_object, max_rows=max_rows)
+        snapshots[data_object] = Path(saved.path)
+        if data_object.is_lazy and saved.is_new and not overwrite and (earlier := _find_unfinished(Path(saved.path))):
             logger.info("%s: continuing with the same rows in their earlier order, %s", data_object.where, earlier.name)
-            folder.delete(get_basename(copy.path))
-            copies[data_object] = earlier
-        _locate_marker(copies[data_object]).touch()
-    config = loaded.with_paths({data_object: str(file) for data_object, file in copies.items()})
+            folder.delete(get_basename(saved.path))
+            snapshots[data_object] = earlier
+        _locate_marker(snapshots[data_object]).touch()
+    config = loaded.with_paths({data_object: str(file) for data_object, file in snapshots.items()})
     yield config
-    markers = map(_locate_marker, copies.values()) if is_shared else folder.path.glob("*.unfinished")
+    markers = map(_locate_marker, snapshots.values()) if is_shared else folder.path.glob("*.unfinished")
     for marker in list(markers):
         marker.unlink(missing_ok=True)
     if not is_shared:
-        folder.delete_copies(unless_named_in=repr(config))
+        folder.delete_snapshots(unless_named_in=repr(config))
 
 
-def _locate_marker(copy: Path) -> Path:
-    """Returns the file that exists until a call with this copy has ended without an error."""
-    return copy.with_suffix(".unfinished")
+def _locate_marker(snapshot: Path) -> Path:
+    """Returns the file that exists until a call with this snapshot has ended without an error."""
+    return snapshot.with_suffix(".unfinished")
 
 
-def _find_unfinished(copy: Path) -> Path | None:
-    """Returns the copy of an unfinished call that has the same rows in another order. Ray Data does not promise an
+def _find_unfinished(snapshot: Path) -> Path | None:
+    """Returns the snapshot of an unfinished call that has the same rows in another order. Ray Data does not promise an
     order, even without `random_shuffle`."""
-    name = copy.name.rpartition("-")[0]
-    for marker in sorted(copy.parent.glob(f"{name}-*.unfinished")):
+    name = snapshot.name.rpartition("-")[0]
+    for marker in sorted(snapshot.parent.glob(f"{name}-*.unfinished")):
         other = marker.with_suffix("")
-        if other != copy and is_complete(str(other)) and has_same_rows(str(other), str(copy)):
+        if other != snapshot and is_complete(str(other)) and has_same_rows(str(other), str(snapshot)):
             return other
     return None
 
 
-def has_same_rows(copy: str, other: str) -> bool:
-    """Returns whether two complete copies have the same rows, in any order.
+def has_same_rows(snapshot: str, other: str) -> bool:
+    """Returns whether two complete snapshots have the same rows, in any order.
 
     Raises:
-        DataError: A copy's folder can't be listed.
+        DataError: A snapshot's folder can't be listed.
     """
-    return find_digest(copy) == find_digest(other) or _sum_rows(copy) == _sum_rows(other)
+    return find_digest(snapshot) == find_digest(other) or _sum_rows(snapshot) == _sum_rows(other)
 
 
-def _sum_rows(copy: str) -> int:
-    """Returns a digest of a copy's rows that doesn't depend on their order."""
+def _sum_rows(snapshot: str) -> int:
+    """Returns a digest of a snapshot's rows that doesn't depend on their order."""
     from raylm.data.sources.readers import read_rows
 
-    names = fnmatch.filter(_list_names(copy), "[!.]*.parquet")
-    texts = (row.text or row.problem for name in names for row in read_rows(join_url(copy, name)))
+    names = fnmatch.filter(_list_names(snapshot), "[!.]*.parquet")
+    texts = (row.text or row.problem for name in names for row in read_rows(join_url(snapshot, name)))
     return sum(int.from_bytes(hashlib.sha256(text.encode()).digest()) for text in texts)
 
 

@@ -1,11 +1,11 @@
-"""The files of a copy depend only on its rows."""
+"""The files of a snapshot depend only on its rows."""
 
 from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
 
-from raylm.data.sources import copy_writer
+from raylm.data.sources import snapshot_writer
 from raylm.errors import DataError
 from tests.support.tables import read_dataset, read_files, save_object
 
@@ -17,30 +17,30 @@ ROW_BYTES = len('{"text": "row 000"}\n')
 def test_the_same_rows_in_other_chunks_give_the_same_files(
     file_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copy_writer, "FILE_BYTES", file_bytes)
+    monkeypatch.setattr(snapshot_writer, "FILE_BYTES", file_bytes)
     first = save_object(ROWS, tmp_path / "first")
     assert len(list(first.glob("*.parquet"))) == 3
     assert read_dataset(first) == ROWS
     for chunk_bytes in (1, 70, 250):
-        monkeypatch.setattr(copy_writer, "_CHUNK_BYTES", chunk_bytes)
+        monkeypatch.setattr(snapshot_writer, "_CHUNK_BYTES", chunk_bytes)
         assert read_files(save_object(ROWS, tmp_path / str(chunk_bytes)).parent) == read_files(first.parent)
     assert save_object(ROWS[::-1], tmp_path).name != first.name
 
 
-def test_a_copy_is_compressed_in_small_row_groups(tmp_path: Path) -> None:
+def test_a_snapshot_is_compressed_in_small_row_groups(tmp_path: Path) -> None:
     (file,) = save_object([{"text": "a" * 2**16}] * 48, tmp_path).glob("*.parquet")
     assert pq.read_metadata(file).num_row_groups == 3
     assert file.stat().st_size < 2**16
 
 
 @pytest.mark.parametrize("missing", ["_MANIFEST", "part-000002.parquet"])
-def test_an_incomplete_copy_is_refused_until_it_is_saved_again(
+def test_an_incomplete_snapshot_is_refused_until_it_is_saved_again(
     missing: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copy_writer, "FILE_BYTES", 10 * ROW_BYTES)
-    copy = save_object(ROWS, tmp_path)
-    (copy / missing).unlink()
+    monkeypatch.setattr(snapshot_writer, "FILE_BYTES", 10 * ROW_BYTES)
+    snapshot = save_object(ROWS, tmp_path)
+    (snapshot / missing).unlink()
     with pytest.raises(DataError, match="missing or incomplete"):
-        read_dataset(copy)
+        read_dataset(snapshot)
     save_object(ROWS, tmp_path)
-    assert read_dataset(copy) == ROWS
+    assert read_dataset(snapshot) == ROWS

@@ -1,4 +1,4 @@
-"""Copies of objects are complete or absent, and stored results are reused only for the same rows."""
+"""Snapshots of objects are complete or absent, and stored results are reused only for the same rows."""
 
 import os
 import resource
@@ -11,9 +11,9 @@ import datasets
 import pytest
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.sources.copies import CopyFolder, copy_for_results, count_needed_rows
 from raylm.data.sources.files import fingerprint_file
 from raylm.data.sources.objects import DataObject, load_with_objects
+from raylm.data.sources.snapshots import SnapshotFolder, count_needed_rows, snapshot_for_results
 from raylm.errors import DataError
 from tests.support.tables import read_dataset
 
@@ -23,9 +23,9 @@ def stream(texts: Iterable[str]) -> Any:
 
 
 def call(output: Path, data: Any, *, is_interrupted: bool = False, **options: Any) -> Path:
-    """Returns the copy that a command would read."""
+    """Returns the snapshot that a command would read."""
     loaded = load_with_objects(GenerateConfig, {"model": "m", "data": data})
-    with suppress(KeyboardInterrupt), copy_for_results(loaded, output, **options) as config:
+    with suppress(KeyboardInterrupt), snapshot_for_results(loaded, output, **options) as config:
         if is_interrupted:
             raise KeyboardInterrupt
     return Path(config.data[0].path)
@@ -38,7 +38,7 @@ def read_texts(path: Path) -> str:
 def test_an_error_of_the_users_function_leaves_no_file(tmp_path: Path) -> None:
     rows = stream("ab").map(lambda row: {"number": 1 / "ba".index(row["text"])})
     with pytest.raises(DataError, match=r"data\.0: cannot be read: ZeroDivisionError: division by zero") as raised:
-        CopyFolder(tmp_path).copy_object(DataObject("data", 0, rows, {}))
+        SnapshotFolder(tmp_path).save_object(DataObject("data", 0, rows, {}))
     assert isinstance(raised.value.__cause__, ZeroDivisionError)
     assert not list(tmp_path.iterdir())
 
@@ -48,7 +48,7 @@ def test_a_full_disk_leaves_no_file(tmp_path: Path) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (2**20, limits[1]))
     try:
         with pytest.raises(DataError, match=r"cannot be written: .*File too large"):
-            CopyFolder(tmp_path).copy_object(DataObject("data", 0, [{"text": os.urandom(2**21).hex()}], {}))
+            SnapshotFolder(tmp_path).save_object(DataObject("data", 0, [{"text": os.urandom(2**21).hex()}], {}))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert not list(tmp_path.iterdir())

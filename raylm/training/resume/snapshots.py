@@ -1,9 +1,9 @@
 """Saves datasets passed as Python objects to the run's `datasets` folder before training starts.
 
-A resumed run needs the same rows, and a `ray.data.Dataset` may be random, so the run continues with its own copy. A new
-run always reads the objects it's given, even if it starts from another run's checkpoint.
+A resumed run needs the same rows, and a `ray.data.Dataset` may be random, so the run continues with its own snapshot.
+A new run always reads the objects it's given, even if it starts from another run's checkpoint.
 
-The copies survive a failed check, because the error may name their rows. `begin_run` deletes them later.
+The snapshots survive a failed check, because the error may name their rows. `begin_run` deletes them later.
 """
 
 import logging
@@ -11,8 +11,8 @@ from collections.abc import Sequence
 
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
-from raylm.data.sources.copies import Copy, count_needed_rows, find_digest, has_same_rows, is_complete
 from raylm.data.sources.objects import DataObject, LoadedConfig
+from raylm.data.sources.snapshots import Snapshot, count_needed_rows, find_digest, has_same_rows, is_complete
 from raylm.errors import CheckpointError
 from raylm.runs.run_dir import RunDir, open_run_dir
 from raylm.storage.filesystem import format_path, get_basename
@@ -22,19 +22,19 @@ from raylm.training.resume.point import find_resumed_attempt, starts_from_other_
 logger = logging.getLogger(__name__)
 
 _OTHER_ROWS_REMEDY = (
-    "Pass the same rows, or the path of this copy. To train on different rows, start a new run with "
+    "Pass the same rows, or the path of this snapshot. To train on different rows, start a new run with "
     "training.resume=null and a new output. Its model can be the earlier run."
 )
 
 
-def copy_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
-    """Returns the configuration with the paths of copies.
+def snapshot_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
+    """Returns the configuration with the paths of snapshots.
 
     A resumed run does not execute a lazy object again, and requires the same rows from all others, in any order.
     Another run's checkpoint has a position in the training data, so it requires the same rows in the same order.
 
     Raises:
-        RaylmError: An object can't be copied, or its rows have changed.
+        RaylmError: An object can't be saved, or its rows have changed.
     """
     if not loaded.objects:
         return loaded.config
@@ -48,8 +48,8 @@ def copy_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
         for data_object in loaded.objects:
             earlier_path = None
             if earlier and not (is_new_run and data_object.setting == "data.eval"):
-                earlier_path = _find_earlier_copy(data_object, earlier, config.data)
-            saved = _find_complete_copy(earlier_path, run) if earlier_path and not is_new_run else None
+                earlier_path = _find_earlier_snapshot(data_object, earlier, config.data)
+            saved = _find_complete_snapshot(earlier_path, run) if earlier_path and not is_new_run else None
             if saved and data_object.is_lazy:
                 where = data_object.where
                 logger.warning("%s: any further steps use the rows saved in %s", where, format_path(saved))
@@ -60,24 +60,24 @@ def copy_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
 
 
 def check_lazy_objects(objects: Sequence[DataObject], config: TrainConfig, run: RunDir) -> None:
-    """Executes the lazy objects that `copy_into_run` skipped, before a finished run is returned as their result.
+    """Executes the lazy objects that `snapshot_into_run` skipped, before a finished run is returned as their result.
 
     Raises:
-        CheckpointError: An object's rows differ from the run's copy.
+        CheckpointError: An object's rows differ from the run's snapshot.
     """
     lazy_objects = [data_object for data_object in objects if data_object.is_lazy]
     if not lazy_objects or starts_from_other_run(config, run) or not (attempt := find_resumed_attempt(config, run)):
         return
     max_rows = count_needed_rows(config.data.max_rows, config.data.sample)
     for data_object in lazy_objects:
-        earlier_path = _find_earlier_copy(data_object, attempt.load_config().data, config.data)
-        if earlier_path and (saved := _find_complete_copy(earlier_path, run)):
+        earlier_path = _find_earlier_snapshot(data_object, attempt.load_config().data, config.data)
+        if earlier_path and (saved := _find_complete_snapshot(earlier_path, run)):
             _check_same_rows(data_object, saved, run, max_rows)
 
 
-def _find_earlier_copy(data_object: DataObject, earlier: DataConfig, current: DataConfig) -> str | None:
-    """Returns the copy that the resumed run had in the place of an object. None if it had a file or nothing there, or
-    other evaluation sets, whose positions then mean nothing."""
+def _find_earlier_snapshot(data_object: DataObject, earlier: DataConfig, current: DataConfig) -> str | None:
+    """Returns the snapshot that the resumed run had in the place of an object. None if it had a file or nothing there,
+    or other evaluation sets, whose positions then mean nothing."""
     is_evaluated = data_object.setting == "data.eval"
     if is_evaluated and [source.name for source in earlier.eval] != [source.name for source in current.eval]:
         return None
@@ -88,37 +88,37 @@ def _find_earlier_copy(data_object: DataObject, earlier: DataConfig, current: Da
         earlier.max_rows, earlier.sample
     )
     if data_object.is_lazy and not had_same_limit:
-        problem = f"was copied with data.max_rows={earlier.max_rows or 'null'} and data.sample={earlier.sample:g}."
+        problem = f"was saved with data.max_rows={earlier.max_rows or 'null'} and data.sample={earlier.sample:g}."
         raise CheckpointError(data_object.where, problem, "Restore these settings to resume the run.")
     return sources[data_object.index].path
 
 
-def _find_complete_copy(earlier_path: str, run: RunDir) -> str | None:
-    own_path = run.copies.locate(get_basename(earlier_path))  # the run directory may have moved
+def _find_complete_snapshot(earlier_path: str, run: RunDir) -> str | None:
+    own_path = run.snapshots.locate(get_basename(earlier_path))  # the run directory may have moved
     return next(filter(is_complete, (own_path, earlier_path)), None)
 
 
 def _check_same_rows(data_object: DataObject, saved: str, run: RunDir, max_rows: int | None) -> None:
-    """Raises CheckpointError unless an object has a saved copy's rows, in any order."""
-    copy = run.copies.copy_object(data_object, max_rows=max_rows)
+    """Raises CheckpointError unless an object has a snapshot's rows, in any order."""
+    snapshot = run.snapshots.save_object(data_object, max_rows=max_rows)
     try:
-        if not has_same_rows(copy.path, saved):
-            problem = f"differs in rows from the resumed run's copy, {format_path(saved)}."
+        if not has_same_rows(snapshot.path, saved):
+            problem = f"differs in rows from the resumed run's snapshot, {format_path(saved)}."
             raise CheckpointError(data_object.where, problem, _OTHER_ROWS_REMEDY)
     finally:
-        _discard(copy, run)
+        _discard(snapshot, run)
 
 
 def _save_rows(data_object: DataObject, earlier_path: str | None, run: RunDir, max_rows: int | None) -> str:
-    """Returns the path of an object's new copy. Raises CheckpointError if it can't stand in for the earlier copy."""
-    copy = run.copies.copy_object(data_object, max_rows=max_rows)
-    if earlier_path and find_digest(copy.path) != find_digest(earlier_path):
-        _discard(copy, run)
-        problem = f"differs in rows or row order from the resumed run's copy, {format_path(earlier_path)}."
+    """Returns the path of an object's new snapshot. Raises CheckpointError if it can't stand in for the earlier one."""
+    snapshot = run.snapshots.save_object(data_object, max_rows=max_rows)
+    if earlier_path and find_digest(snapshot.path) != find_digest(earlier_path):
+        _discard(snapshot, run)
+        problem = f"differs in rows or row order from the resumed run's snapshot, {format_path(earlier_path)}."
         raise CheckpointError(data_object.where, problem, _OTHER_ROWS_REMEDY)
-    return copy.path
+    return snapshot.path
 
 
-def _discard(copy: Copy, run: RunDir) -> None:
-    if copy.is_new:
-        run.copies.delete(get_basename(copy.path))
+def _discard(snapshot: Snapshot, run: RunDir) -> None:
+    if snapshot.is_new:
+        run.snapshots.delete(get_basename(snapshot.path))

@@ -63,7 +63,7 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class _FilePlan:
-    """A file of a copy. It gets the lines that end after byte `start` of its chunks, up to byte `stop`."""
+    """A file of a snapshot. It gets the lines that end after byte `start` of its chunks, up to byte `stop`."""
 
     path: str
     chunks: list[Chunk]
@@ -80,8 +80,8 @@ def digest_chunks(chunks: Iterable[Chunk]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class CopyWriter:
-    """Writes one copy.
+class SnapshotWriter:
+    """Writes one snapshot.
 
     Attributes:
         root: The path or URL that the other paths are relative to. Each task connects by itself, which may fail.
@@ -157,7 +157,7 @@ class CopyWriter:
             dataset = dataset.limit(max_rows)
         # Blocks stay in their format: converting them to NumPy or pandas would change integers with nulls to floats.
         staged = dataset.map_batches(stage_block, batch_size=None, batch_format=None)
-        return stream_values(staged, name=f"raylm-copy-{data_object.name}")
+        return stream_values(staged, name=f"raylm-snapshot-{data_object.name}")
 
     def _write_on_ray(self, plans: Sequence[_FilePlan], name: str) -> set[str]:
         """Returns the paths that the tasks were able to write."""
