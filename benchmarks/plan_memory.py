@@ -8,7 +8,7 @@ Each case takes real steps in processes of its own, one a rank, and is measured 
   resident   growth of the process's own memory (RssAnon: without files and what is shared) from after the imports on;
              measured after the steps, so it includes what the C allocator loses to fragments, but isn't the peak
 The cases in bf16 use a model of 16 blocks and an eighth of the tokens, and LISA selects other blocks for step 2. `held`
-omits the exact values of parked blocks, which a run on GPUs keeps in host memory. These cases have no `allocated`,
+omits LISA's offloaded master weights, which a run on GPUs keeps in host memory. These cases have no `allocated`,
 because the allocator's account includes the memory-mapped files of their model.
 The last line of stdout is one JSON object.
 """
@@ -197,9 +197,9 @@ def _work(options: argparse.Namespace) -> None:
     def measured_update() -> None:
         nonlocal held
         gc.collect()
-        host_values = strategy.parking.host_values.values() if strategy.parking else ()
-        parked = sum(values.nbytes for values in host_values if values is not None)
-        held = _held() - held_before - parked
+        host_values = strategy.master_weights.host_values.values() if strategy.master_weights else ()
+        offloaded = sum(values.nbytes for values in host_values if values is not None)
+        held = _held() - held_before - offloaded
         update()
 
     strategy.optimizer_step = measured_update  # type: ignore[method-assign]

@@ -402,15 +402,15 @@ class TrainConfig(BaseConfig):
         """Whether each rank holds only a shard of the weights: with FSDP and ZeRO stage 3."""
         return self.strategy == "fsdp" or (self.strategy == "deepspeed" and self.deepspeed.stage == 3)
 
-    def parks_blocks(self, precision: str) -> bool:
-        """Returns whether LISA keeps frozen blocks in the data type of a step (training/strategies/parking.py).
+    def offloads_master_weights(self, precision: str) -> bool:
+        """Returns whether LISA offloads its frozen blocks' master weights (training/strategies/master_weights.py).
 
         DeepSpeed's flat buffers cannot change their data type. With `fsdp.cpu_offload`, the blocks are in host memory
         anyway.
         """
-        is_offloaded = self.strategy == "fsdp" and self.fsdp.cpu_offload
-        can_park = self.strategy != "deepspeed" and not is_offloaded
-        return self.training.method == "lisa" and can_park and precision != "fp32"
+        is_on_host = self.strategy == "fsdp" and self.fsdp.cpu_offload
+        can_offload = self.strategy != "deepspeed" and not is_on_host
+        return self.training.method == "lisa" and can_offload and precision != "fp32"
 
     @property
     def strategy(self) -> str:

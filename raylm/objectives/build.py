@@ -61,8 +61,8 @@ def make_objective(config: TrainConfig) -> Objective:
 def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.device, precision: str) -> LossModule:
     """Adds a run's LoRA adapters and objective to the result of `load_weights`.
 
-    If the strategy shards weights or parks blocks, the model stays on the CPU, and most weights are memory-mapped
-    files. `build_strategy` then moves one part at a time to the device, and quantizes, shards or parks it.
+    With sharding or offloaded master weights, the model stays on the CPU, and most weights are memory-mapped
+    files. `build_strategy` then moves one part at a time to the device, and quantizes, shards or rounds it.
 
     Args:
         precision: The compute precision.
@@ -81,7 +81,7 @@ def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.dev
         neftune_alpha=config.loss.neftune_alpha,
         router_aux_loss_coef=config.loss.router_aux_loss_coef,
     )
-    if not (config.shards_weights or config.parks_blocks(precision)):
+    if not (config.shards_weights or config.offloads_master_weights(precision)):
         if config.method.quantized:
             for block in track(get_decoder_blocks(model), "quantizing"):
                 quantize_weights(block, device)

@@ -69,7 +69,7 @@ class ModelUse:
     shares_prefixes: bool = False
     """Whether shared prefixes are computed once, if the model supports it."""
     kept_rows: Callable[[torch.Size], slice] | None = None
-    """For weights that are sharded, quantized or parked after loading: see `rows` of `load_for_sharding`."""
+    """For weights that are sharded, quantized or rounded by LISA after loading: see `rows` of `load_for_sharding`."""
     experts_folder: Path | None = None
     """With `kept_rows`: see `load_for_sharding`."""
 
@@ -77,7 +77,7 @@ class ModelUse:
 def make_policy_use(config: TrainConfig) -> ModelUse:
     """Returns the ModelUse for the model being trained."""
     is_placed_in_parts = (
-        config.shards_weights or config.method.quantized or config.parks_blocks(config.training.precision)
+        config.shards_weights or config.method.quantized or config.offloads_master_weights(config.training.precision)
     )
     return ModelUse(
         POLICY,

@@ -107,7 +107,7 @@ def test_a_kernel_with_wrong_gradients_stops_the_run(process: Ranks, model: Path
 
 
 def measure_save(rank: int, world_size: int, folder: Path, copy: bool) -> float:
-    """Returns the extra MiB of host memory for saving four tensors of 64 MiB, two of them like LISA's parked ones."""
+    """Returns the extra MiB of host memory for saving four tensors of 64 MiB, two like LISA's master weights."""
     import torch
 
     from benchmarks.large_models import Peak
@@ -193,14 +193,14 @@ def locate_lisa_weights(rank: int, world_size: int, model: Path, precision: str)
         assert not any(weight.is_cuda for weight in module.parameters()), "the files have fp32"
         build = partial(build_optimizer, config=config.optimizer)
         strategy = build_strategy(config, module, build, GPU, precision=precision)
-        assert strategy.parking is not None
+        assert strategy.master_weights is not None
         names = frozenset(name for name, weight in module.named_trainable_parameters() if ".0.mlp" in name)
         located = []
         for selected in (None, names, frozenset[str]()):
             if selected is not None:
                 strategy.train_only(selected)
             matrices = [module.model.get_parameter(name) for name in names]
-            exact = [values for name, values in strategy.parking.host_values.items() if name in names]
+            exact = [values for name, values in strategy.master_weights.host_values.items() if name in names]
             located.append((_describe(matrices), _describe(exact)))
     return located
 
@@ -212,8 +212,8 @@ def _describe(tensors: list[Any]) -> set[Any]:
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 def test_lisa_keeps_exact_values_of_frozen_blocks_on_the_host(precision: str, process: Ranks, model: Path) -> None:
     [located] = process.run(1, locate_lisa_weights, model, precision)
-    parked = ({("cuda", DTYPES[precision])}, {("cpu", DTYPES["fp32"])})
-    assert located == [parked, ({("cuda", DTYPES["fp32"])}, set()), parked]
+    offloaded = ({("cuda", DTYPES[precision])}, {("cpu", DTYPES["fp32"])})
+    assert located == [offloaded, ({("cuda", DTYPES["fp32"])}, set()), offloaded]
 
 
 def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -> str:

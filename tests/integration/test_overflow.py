@@ -82,7 +82,7 @@ def run_on_a_t4(rank: int, world_size: int, folder: Path) -> None:
                 command(llama, "auto")
             assert raised.value.where.startswith(llama)
             command(llama, "fp32")
-        train(gemma, "auto", "method=lisa", "lisa.num_active_layers=1")  # loaded for parking, which fp32 rules out
+        train(gemma, "auto", "method=lisa", "lisa.num_active_layers=1")  # fp32 can't offload master weights
 
 
 @NEEDS_CPU_BUILD

@@ -21,7 +21,7 @@ from raylm.models.prepare import prepare_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
 from raylm.training.data.workload import PassShape
-from raylm.training.planning.lisa import convert_parked_matrices, freeze_inactive_blocks
+from raylm.training.planning.lisa import convert_frozen_matrices, freeze_inactive_blocks
 from raylm.training.planning.memory import Memory, estimate_memory
 from raylm.training.planning.trace import TracedMemory, trace_micro_batch
 
@@ -61,7 +61,7 @@ class Footprint:
             traced: The pass to trace, unless that's been done. None leaves out the activations.
             tokens: The size of the largest pass, to which the trace is scaled up.
         """
-        convert_parked_matrices(self.module, config, self.precision)
+        convert_frozen_matrices(self.module, config, self.precision)
         if traced and traced.tokens == tokens and config.strategy == "single" and not accumulated:
             pass_memory = self._trace(traced, tokens, is_whole_step=True)
         else:
@@ -156,5 +156,5 @@ def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, 
     trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     if config.training.method == "lisa":
         freeze_inactive_blocks(module, config.lisa.num_active_layers)
-        convert_parked_matrices(module, config, precision)
+        convert_frozen_matrices(module, config, precision)
     return module, trainable

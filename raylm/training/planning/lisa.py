@@ -1,4 +1,4 @@
-"""Plans memory for LISA's active and parked blocks (training/strategies/parking.py)."""
+"""Plans memory for LISA's active blocks and offloaded master weights (training/strategies/master_weights.py)."""
 
 import itertools
 
@@ -8,7 +8,7 @@ from torch import nn
 from raylm.config.train import TrainConfig
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
-from raylm.training.strategies.parking import list_parkable_matrices
+from raylm.training.strategies.master_weights import list_block_matrices
 from raylm.utils.dtypes import DTYPES
 
 
@@ -23,22 +23,22 @@ def freeze_inactive_blocks(module: LossModule, num_active: int) -> None:
         block.requires_grad_(False)
 
 
-def convert_parked_matrices(module: LossModule, config: TrainConfig, precision: str) -> None:
+def convert_frozen_matrices(module: LossModule, config: TrainConfig, precision: str) -> None:
     """Casts LISA's frozen matrices to the dtype they have under the configured strategy."""
     if config.training.method != "lisa":
         return
-    dtype = DTYPES[precision] if config.parks_blocks(precision) else torch.float32
+    dtype = DTYPES[precision] if config.offloads_master_weights(precision) else torch.float32
     for matrix in _list_matrices(module):
         if not matrix.requires_grad:
             matrix.data = matrix.data.to(dtype)
 
 
-def count_parked_bytes(module: LossModule, config: TrainConfig, precision: str) -> int:
-    """Returns the host memory for parked blocks on all ranks together, once each block has been trained.
+def count_master_weight_bytes(module: LossModule, config: TrainConfig, precision: str) -> int:
+    """Returns the host memory for master weights on all ranks together, once each block has been trained.
 
-    The active blocks count too, because they are parked before the next ones are selected.
+    The active blocks count too, because theirs are offloaded before the next blocks are selected.
     """
-    if not config.parks_blocks(precision):
+    if not config.offloads_master_weights(precision):
         return 0
     return sum(matrix.numel() for matrix in _list_matrices(module)) * torch.float32.itemsize
 
@@ -48,4 +48,4 @@ def _count_trained_elements(block: nn.Module) -> int:
 
 
 def _list_matrices(module: LossModule) -> list[nn.Parameter]:
-    return [module.model.get_parameter(name) for name in itertools.chain(*list_parkable_matrices(module))]
+    return [module.model.get_parameter(name) for name in itertools.chain(*list_block_matrices(module))]

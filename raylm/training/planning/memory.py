@@ -25,7 +25,7 @@ from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
-from raylm.training.planning.lisa import count_parked_bytes
+from raylm.training.planning.lisa import count_master_weight_bytes
 from raylm.training.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
 from raylm.training.planning.trace import TracedMemory
 from raylm.utils.dtypes import DTYPES
@@ -66,7 +66,7 @@ class Memory:
         required: The weights, gradients and optimizer state that must be on the device.
         loading: Maximum while the model loads.
         peak: Maximum on the device at any time.
-        host: Offloaded tensors, the exact values of parked blocks, and online training's reference weights.
+        host: Offloaded tensors, LISA's master weights, and online training's reference weights.
         exporting: Host memory of the export, which runs after the workers have ended.
     """
 
@@ -202,7 +202,7 @@ def estimate_memory(
     device_gradients = 0 if offloads_state else gradients
     device_state = 0 if offloads_state else optimizer
     host = (weights - device_weights) + (gradients - device_gradients) + (optimizer - device_state)
-    host += count_parked_bytes(module, config, precision) // shards
+    host += count_master_weight_bytes(module, config, precision) // shards
     if config.objective.compares_online:  # the reference weights, and the current ones while those are swapped in
         swapped = _count_bytes(parameter for _, parameter in module.named_trainable_parameters())
         host += 2 * swapped // (shards if shards_weights else 1)
@@ -211,7 +211,7 @@ def estimate_memory(
     buffers = _estimate_buffers(config, module, blocks, precision, FP32 // 2 if converted else None)
     pass_peak = device_weights + device_state + buffers.gathered + traced.peak
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
-    keeps_copies &= not config.parks_blocks(precision)  # as in Strategy.keeps_copies
+    keeps_copies &= not config.offloads_master_weights(precision)  # as in Strategy.keeps_copies
     if keeps_copies and config.training.checkpointing_interval:  # otherwise, `traced` contains the converted weights
         pass_peak += _count_bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
     if stage == 3 or (shards_state and accumulated):

@@ -14,7 +14,7 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.objectives.load import FrozenModel, freeze_model
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import TensorRange, collect_state, read_full, restore_state, select_rank_ranges
-from raylm.training.strategies.parking import Parking
+from raylm.training.strategies.master_weights import MasterWeights
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -40,13 +40,17 @@ class Strategy:
     """True if a backward pass averages gradients over ranks instead of summing them."""
     sequence_group: dist.ProcessGroup | None = None
     """Process group of the ranks that split each micro-batch (sequence_parallel.py), or None."""
-    parking: Parking | None = None
-    """Has the exact values of LISA's frozen blocks, which are rounded in `module`. None if no blocks are parked."""
+    master_weights: MasterWeights | None = None
+    """The exact values of LISA's frozen blocks, which are rounded in `module`. None unless they're offloaded."""
 
     def __init__(
-        self, module: LossModule, build_optimizer: BuildOptimizer, device: torch.device, parking: Parking | None = None
+        self,
+        module: LossModule,
+        build_optimizer: BuildOptimizer,
+        device: torch.device,
+        master_weights: MasterWeights | None = None,
     ) -> None:
-        self.parking = parking
+        self.master_weights = master_weights
         self.module = module
         self.device = device
         self.optimizer: torch.optim.Optimizer = build_optimizer(module.named_trainable_parameters())
@@ -60,9 +64,9 @@ class Strategy:
     def keeps_copies(self, num_micro_batches: int) -> bool:
         """Returns whether autocast converts the weights only once for this rank's micro-batches of a step.
 
-        With parking, few blocks are converted, so their copies would need memory and save almost no time.
+        With offloaded master weights, few blocks are converted, so copies would need memory and save almost no time.
         """
-        return self.has_full_weights and not self.parking and num_micro_batches > 1
+        return self.has_full_weights and not self.master_weights and num_micro_batches > 1
 
     def compute_loss(self, batch: PackedBatch) -> Tensor:
         """Returns the summed loss of a micro-batch."""
@@ -160,8 +164,8 @@ class Strategy:
 
         Freezes the other parameters, and deletes their optimizer state.
         """
-        if self.parking:
-            self.parking.train_only(names)
+        if self.master_weights:
+            self.master_weights.train_only(names)
         select_trained(self.optimizer, self.module.named_trainable_parameters(), names)
 
     def collect_ranges(self) -> dict[str, TensorRange]:
@@ -172,12 +176,12 @@ class Strategy:
         """
         state = collect_state(self.module.named_trainable_parameters(), self.optimizer)
         ranges = select_rank_ranges(state, rank=self.rank, world_size=self.world_size)
-        return self.parking.restore_ranges(ranges) if self.parking else ranges
+        return self.master_weights.restore_ranges(ranges) if self.master_weights else ranges
 
     def get_local_weights(self) -> list[Tensor]:
         """Returns this rank's shard of each trainable weight. After a write, call `refresh_gathered_weights`.
 
-        Parked matrices are rounded as in a forward pass. A write does not change their exact values.
+        Matrices with offloaded master weights are rounded as in a forward pass. A write changes only the rounded ones.
         """
         weights = [parameter.detach() for _, parameter in self.module.named_trainable_parameters()]
         return [weight.to_local() if isinstance(weight, DTensor) else weight for weight in weights]
@@ -187,7 +191,7 @@ class Strategy:
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Restores the weights and optimizer state from unsharded tensors, which `state` may load lazily."""
-        read = self.parking.keep_loaded_values(read_full) if self.parking else read_full
+        read = self.master_weights.keep_loaded_values(read_full) if self.master_weights else read_full
         restore_state(self.module.named_trainable_parameters(), self.optimizer, state, read=read)
 
 

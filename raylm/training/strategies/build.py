@@ -8,7 +8,7 @@ from raylm.data.batching.prefetch import BatchReader
 from raylm.objectives.module import LossModule
 from raylm.training.strategies.base import BuildOptimizer, SingleStrategy, Strategy
 from raylm.training.strategies.ddp import DdpStrategy
-from raylm.training.strategies.parking import Parking
+from raylm.training.strategies.master_weights import MasterWeights
 
 
 def build_strategy(
@@ -27,15 +27,15 @@ def build_strategy(
         engine_config = build_deepspeed_config(config, hidden_size=hidden_size)
         blank_image = BatchReader(config.model).make_blank_image_batch
         return DeepspeedStrategy(module, build_optimizer, device, engine_config, precision, blank_image)
-    parking = None
-    if config.parks_blocks(precision):
-        parking = Parking(module, precision, is_sharded=config.shards_weights)
+    master_weights = None
+    if config.offloads_master_weights(precision):
+        master_weights = MasterWeights(module, precision, is_sharded=config.shards_weights)
     if config.strategy == "fsdp":
         from raylm.training.strategies.fsdp import FsdpStrategy
 
-        return FsdpStrategy(module, build_optimizer, device, config.fsdp, precision, parking)
-    if parking:
-        parking.place_model(device)
+        return FsdpStrategy(module, build_optimizer, device, config.fsdp, precision, master_weights)
+    if master_weights:
+        master_weights.place_model(device)
     if config.strategy == "ddp":
-        return DdpStrategy(module, build_optimizer, device, parking)
-    return SingleStrategy(module, build_optimizer, device, parking)
+        return DdpStrategy(module, build_optimizer, device, master_weights)
+    return SingleStrategy(module, build_optimizer, device, master_weights)

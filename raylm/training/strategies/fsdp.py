@@ -38,7 +38,7 @@ from raylm.objectives.load import FrozenModel
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import EMA, State, TensorRange, collect_state, get_shape, read_range, restore_state
 from raylm.training.strategies.base import BuildOptimizer, GradientVisitor, Strategy
-from raylm.training.strategies.parking import Parking
+from raylm.training.strategies.master_weights import MasterWeights
 from raylm.training.strategies.sharded_optimizer import ParameterShard, ShardedOptimizer
 from raylm.utils.activity import track
 from raylm.utils.dtypes import DTYPES
@@ -59,7 +59,7 @@ class FsdpStrategy(Strategy):
         device: torch.device,
         config: FsdpConfig,
         precision: str = "fp32",
-        parking: Parking | None = None,
+        master_weights: MasterWeights | None = None,
     ) -> None:
         """Shards the module in place. Raises ConfigError for CPU offloading without a GPU."""
         if config.cpu_offload and device.type == "cpu":
@@ -73,8 +73,8 @@ class FsdpStrategy(Strategy):
             self._mesh = init_device_mesh(device.type, mesh_shape, mesh_dim_names=("copy", "shard"))
         self._offload = CPUOffloadPolicy() if config.cpu_offload else OffloadPolicy()
         self._config = config
-        self._kept_gathered = self._shard(module, device, precision, parking)
-        super().__init__(module, build_optimizer, device, parking)
+        self._kept_gathered = self._shard(module, device, precision, master_weights)
+        super().__init__(module, build_optimizer, device, master_weights)
         self._sharded_optimizer: ShardedOptimizer | None = None
         if self.optimizer.needs_full_weights:  # `optimizer` then has only learning rates and averages
             trainable = module.named_trainable_parameters()
@@ -87,14 +87,14 @@ class FsdpStrategy(Strategy):
             self._sharded_optimizer.set_ranges(ranges)
 
     def _shard(
-        self, module: LossModule, device: torch.device, precision: str, parking: Parking | None = None
+        self, module: LossModule, device: torch.device, precision: str, master_weights: MasterWeights | None = None
     ) -> list[FSDPModule]:
         """Shards a module in place. Returns the submodules that stay gathered after a forward pass."""
         blocks = get_decoder_blocks(module.model)
         embedding, head = get_untied_embeddings(module.model)
 
         def select_matrices(block: nn.Module) -> set[nn.Parameter]:
-            if parking and not _is_fully_trained(block):  # the other matrices of such a block are not rounded
+            if master_weights and not _is_fully_trained(block):  # the other matrices of such a block are not rounded
                 return select_autocast_matrices(block)
             return _list_matrices(block)
 
@@ -124,8 +124,8 @@ class FsdpStrategy(Strategy):
             module.compute_output = head.compute
         for block in track(blocks, "sharding"):
             # Adapters are gathered in fp32, because PEFT uses them without autocast, for example for the norms of DoRA.
-            # Parking changes the shards' data type, but gathered weights must keep theirs.
-            gather_dtype = DTYPES[precision] if parking or _is_fully_trained(block) else None
+            # Offloading master weights changes the shards' data type, but gathered weights must keep theirs.
+            gather_dtype = DTYPES[precision] if master_weights or _is_fully_trained(block) else None
             quantize_weights(block, device)
             store_scales_as_parameters(block)
             fully_shard(
@@ -136,8 +136,8 @@ class FsdpStrategy(Strategy):
                 reshard_after_forward=self._config.reshard_after_forward,
                 ignored_params=set(block.parameters()) - select_matrices(block),
             )
-            if parking:
-                parking.park_block(block)
+            if master_weights:
+                master_weights.offload_block(block)
         convert_weights(module.model, precision)  # each rank converts its own shard
         register_fsdp_forward_method(module, "call")
         for submodule in module.modules():
@@ -227,7 +227,7 @@ class FsdpStrategy(Strategy):
                     continue
             if tensor.numel():
                 ranges[name] = TensorRange(tensor, start, shape)
-        return self.parking.restore_ranges(ranges) if self.parking else ranges
+        return self.master_weights.restore_ranges(ranges) if self.master_weights else ranges
 
     def _find_shard_start(self, tensor: DTensor) -> int:
         """Returns the index of the first element that this rank has of a tensor that is sharded by rows."""
@@ -237,7 +237,7 @@ class FsdpStrategy(Strategy):
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Restores this rank's shards of the weights and the optimizer state."""
         only = EMA if self._sharded_optimizer else None
-        read = self.parking.keep_loaded_values(self._read_shard) if self.parking else self._read_shard
+        read = self.master_weights.keep_loaded_values(self._read_shard) if self.master_weights else self._read_shard
         restore_state(self.module.named_trainable_parameters(), self.optimizer, state, read=read, only=only)
         if self._sharded_optimizer:
             self._sharded_optimizer.load(state)

@@ -180,7 +180,7 @@ def test_a_damaged_object_is_found(position: int, sharded: SavedState, root: Rem
         sharded.fetch(["model"], tmp_path)
 
 
-def test_a_background_save_keeps_parked_weights_in_reading_order(root: RemotePath) -> None:
+def test_a_background_save_keeps_master_weights_in_reading_order(root: RemotePath) -> None:
     ranges = {name: TensorRange(TENSORS[name], 0, (512,), is_constant=name in NAMES[::2]) for name in NAMES[:30]}
     writer = CheckpointWriter(root)
     writer.save(ranges, CheckpointMeta(1))

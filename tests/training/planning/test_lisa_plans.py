@@ -1,4 +1,4 @@
-"""Plans of LISA with parked blocks, for Llama 2 on GPUs. The model's folder has no weights."""
+"""Plans of LISA with offloaded master weights, for Llama 2 on GPUs. The model's folder has no weights."""
 
 from pathlib import Path
 
@@ -39,8 +39,8 @@ def _count_disk_bytes(plan: Plan) -> int:
     return 2 * plan.parameters + num_checkpoints * checkpoint + 4 * plan.parameters
 
 
-def test_parked_blocks_need_two_bytes_on_the_device_and_four_on_the_host(tmp_path: Path) -> None:
-    """DeepSpeed does not park them."""
+def test_frozen_blocks_need_two_bytes_on_the_device_and_four_on_the_host(tmp_path: Path) -> None:
+    """DeepSpeed runs don't offload LISA's master weights."""
     plan = _plan(tmp_path, {**SMALL, "num_hidden_layers": 3}, "checkpoint.asynchronous=false")
     rows = {row.name: row for row in plan.memory}
     block = 4 * 4096 * 4096 + 3 * 4096 * 11008

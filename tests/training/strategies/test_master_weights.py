@@ -1,4 +1,4 @@
-"""Parking LISA's frozen blocks saves memory, and changes no bit of the losses, the checkpoints and the exports."""
+"""Offloading LISA's master weights saves memory, and changes no bit of the losses, checkpoints and exports."""
 
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -48,7 +48,7 @@ BLOCK = 2 * 32 * 32 + 2 * 16 * 32 + 3 * MLP_SIZE * 32
 @pytest.fixture(scope="module")
 def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Models with three blocks, by the data type of their files. Only that in fp32 has tied embeddings."""
-    root = tmp_path_factory.mktemp("parking")
+    root = tmp_path_factory.mktemp("master_weights")
     folders = {}
     for name, dtype in {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}.items():
         sizes = {"num_hidden_layers": 3, "intermediate_size": MLP_SIZE, "tie_word_embeddings": name == "fp32"}
@@ -73,8 +73,8 @@ class FinishedRun:
         return sum(not torch.equal(ours[name].double(), theirs[name].double()) for name in ours)
 
 
-def _train_rank(rank: int, world_size: int, config: TrainConfig, parks: bool, *start: Any) -> list[float]:
-    with nullcontext() if parks else mock.patch.object(TrainConfig, "parks_blocks", return_value=False):
+def _train_rank(rank: int, world_size: int, config: TrainConfig, offloads: bool, *start: Any) -> list[float]:
+    with nullcontext() if offloads else mock.patch.object(TrainConfig, "offloads_master_weights", return_value=False):
         lines = train_rank(rank, world_size, config, Rows(), *start)
     return [line["train/loss"] for line in lines if "train/loss" in line]
 
@@ -86,11 +86,11 @@ def _run_on_ranks(pool: Ranks, config: TrainConfig, function: Any, *arguments: A
 
 
 def _train(
-    pool: Ranks, model: Path, folder: Path, settings: Sequence[str], *, parks: bool, start: tuple[Any, ...] = ()
+    pool: Ranks, model: Path, folder: Path, settings: Sequence[str], *, offloads: bool, start: tuple[Any, ...] = ()
 ) -> FinishedRun:
     """start: the step and the folder of a checkpoint."""
     config = make_config(model, folder, *LISA, *settings)
-    return FinishedRun(folder, _run_on_ranks(pool, config, _train_rank, parks, *start)[0])
+    return FinishedRun(folder, _run_on_ranks(pool, config, _train_rank, offloads, *start)[0])
 
 
 def _make_lisa(config: TrainConfig, module: LossModule) -> Lisa:
@@ -123,40 +123,42 @@ def test_these_runs_select_a_block_again_and_never_select_another(models: dict[s
     ],
     ids=lambda value: value if isinstance(value, str) else " ".join(value),
 )
-def test_a_run_equals_one_without_parking(
+def test_a_run_equals_one_without_offloading(
     pool: Ranks, models: dict[str, Path], tmp_path: Path, files: str, settings: Sequence[str]
 ) -> None:
-    expected = _train(pool, models[files], tmp_path / "plain", settings, parks=False)
-    parked = _train(pool, models[files], tmp_path / "parked", settings, parks=True)
-    assert parked.losses == expected.losses
-    assert parked.count_differences(expected) == 0
+    expected = _train(pool, models[files], tmp_path / "plain", settings, offloads=False)
+    offloaded = _train(pool, models[files], tmp_path / "offloaded", settings, offloads=True)
+    assert offloaded.losses == expected.losses
+    assert offloaded.count_differences(expected) == 0
 
 
 @SLOW
 @pytest.mark.parametrize("settings", [(), (*FSDP, "training.freeze=[mlp.gate]")], ids=["single", "fsdp"])
-def test_experts_are_parked_with_the_same_results(pool: Ranks, tmp_path: Path, settings: Sequence[str]) -> None:
+def test_master_weights_of_experts_are_offloaded_with_the_same_results(
+    pool: Ranks, tmp_path: Path, settings: Sequence[str]
+) -> None:
     save_model_with_experts(tmp_path / "model")
     settings = (*settings, "lisa.interval_steps=1")
-    expected = _train(pool, tmp_path / "model", tmp_path / "plain", settings, parks=False)
-    parked = _train(pool, tmp_path / "model", tmp_path / "parked", settings, parks=True)
-    assert parked.count_differences(expected) == 0
+    expected = _train(pool, tmp_path / "model", tmp_path / "plain", settings, offloads=False)
+    offloaded = _train(pool, tmp_path / "model", tmp_path / "offloaded", settings, offloads=True)
+    assert offloaded.count_differences(expected) == 0
 
 
-def test_one_process_trains_resumes_and_exports_as_without_parking(
+def test_one_process_trains_resumes_and_exports_as_without_offloading(
     pool: Ranks, models: dict[str, Path], tmp_path: Path
 ) -> None:
     model = models["fp16"]
     exports = ("export.enabled=true", "export.dtype=fp32")
-    expected = _train(pool, model, tmp_path / "plain", exports, parks=False)
-    parked = _train(pool, model, tmp_path / "parked", exports, parks=True)
+    expected = _train(pool, model, tmp_path / "plain", exports, offloads=False)
+    offloaded = _train(pool, model, tmp_path / "offloaded", exports, offloads=True)
     checks = ("training.check_gradients=true",)  # selects a block before the checkpoint is read
-    resumed = _train(pool, model, tmp_path / "resumed", checks, parks=True, start=(3, parked.find_checkpoint(3)))
-    assert parked.losses == expected.losses
-    assert parked.count_differences(expected) == resumed.count_differences(expected) == 0
-    folders = [run.folder / "export" for run in (parked, expected)]
+    resumed = _train(pool, model, tmp_path / "resumed", checks, offloads=True, start=(3, offloaded.find_checkpoint(3)))
+    assert offloaded.losses == expected.losses
+    assert offloaded.count_differences(expected) == resumed.count_differences(expected) == 0
+    folders = [run.folder / "export" for run in (offloaded, expected)]
     torch.testing.assert_close(*(load_file(folder / "model.safetensors") for folder in folders), rtol=0, atol=0)
-    with mock.patch("raylm.training.strategies.parking.Parking._keep"):
-        rounded = _train(pool, model, tmp_path / "rounded", (), parks=True)
+    with mock.patch("raylm.training.strategies.master_weights.MasterWeights._keep"):
+        rounded = _train(pool, model, tmp_path / "rounded", (), offloads=True)
     assert rounded.count_differences(expected) > 0, "the comparison notices if exact values are lost"
 
 
@@ -166,23 +168,25 @@ def test_one_process_trains_resumes_and_exports_as_without_parking(
     [(DDP, FSDP), (FSDP, (*FSDP, "cluster.num_workers=3"))],
     ids=["ddp to fsdp", "fsdp to three ranks"],
 )
-def test_checkpoints_with_and_without_parking_resume_alike_on_other_ranks(
+def test_checkpoints_with_and_without_offloading_resume_alike_on_other_ranks(
     pool: Ranks, models: dict[str, Path], tmp_path: Path, first: Sequence[str], then: Sequence[str]
 ) -> None:
     model = models["bf16"]
-    sources = {parks: _train(pool, model, tmp_path / f"{parks}", first, parks=parks) for parks in (False, True)}
+    sources = {
+        offloads: _train(pool, model, tmp_path / f"{offloads}", first, offloads=offloads) for offloads in (False, True)
+    }
     for step in (3, 4):  # within an interval, and at its end
         runs = [
             _train(
                 pool,
                 model,
-                tmp_path / f"{step}-{wrote}-{parks}",
+                tmp_path / f"{step}-{wrote}-{offloads}",
                 then,
-                parks=parks,
+                offloads=offloads,
                 start=(step, source.find_checkpoint(step)),
             )
             for wrote, source in sources.items()
-            for parks in (False, True)
+            for offloads in (False, True)
         ]
         assert [run.count_differences(runs[0]) for run in runs[1:]] == [0, 0, 0]
 
@@ -198,7 +202,7 @@ def _build(config: TrainConfig, world_size: int) -> Strategy:
     )
 
 
-def _measure_parking(rank: int, world_size: int, config: TrainConfig) -> list[tuple[int, int]]:
+def _measure_offloading(rank: int, world_size: int, config: TrainConfig) -> list[tuple[int, int]]:
     """Returns the number of fp32 matrices of blocks and the bytes of the exact values, after loading and in three
     intervals."""
     sizes: set[int] = set()
@@ -214,12 +218,12 @@ def _measure_parking(rank: int, world_size: int, config: TrainConfig) -> list[tu
         strategy = _build(config, world_size)
     assert 32 in sizes
     assert MLP_SIZE not in sizes, "no matrix of a block is converted to fp32 while the model loads"
-    parking = strategy.parking
-    assert parking is not None
+    master_weights = strategy.master_weights
+    assert master_weights is not None
 
     def measure() -> tuple[int, int]:
         matrices = [weight for weight in strategy.module.model.model.layers.parameters() if weight.ndim == 2]
-        host_bytes = sum(values.nbytes for values in parking.host_values.values() if values is not None)
+        host_bytes = sum(values.nbytes for values in master_weights.host_values.values() if values is not None)
         return sum(matrix.dtype == torch.float32 for matrix in matrices), host_bytes
 
     measured = [measure()]
@@ -235,20 +239,20 @@ def test_only_the_active_block_is_fp32_and_the_ranks_keep_one_exact_copy_of_trai
     pool: Ranks, models: dict[str, Path], settings: Sequence[str]
 ) -> None:
     config = make_config(models["bf16"], Path("unused"), *LISA, *settings)
-    first, second = pool.run(2, _measure_parking, config)
+    first, second = pool.run(2, _measure_offloading, config)
     assert [count for count, _ in first] == [count for count, _ in second] == [0, 7, 7, 7]
     assert [one + other for (_, one), (_, other) in zip(first, second, strict=True)] == [0, 0, 4 * BLOCK, 4 * BLOCK]
     assert min(first[-1][1], second[-1][1]) > BLOCK
 
 
 @pytest.mark.parametrize("settings", [("training.precision=fp32",), ("training.strategy=deepspeed",)])
-def test_fp32_steps_and_deepspeed_park_nothing(settings: Sequence[str]) -> None:
+def test_fp32_steps_and_deepspeed_offload_no_master_weights(settings: Sequence[str]) -> None:
     config = make_config(Path("model"), Path("unused"), *LISA, *settings)
-    assert not config.parks_blocks(config.training.precision)
+    assert not config.offloads_master_weights(config.training.precision)
 
 
 def test_the_reference_model_can_be_swapped_in_and_out(models: dict[str, Path]) -> None:
-    """As callbacks/online_reference.py does. Its copy is made while all blocks are parked."""
+    """As callbacks/online_reference.py does. Its copy is made while all master weights are offloaded."""
     config = make_config(models["fp32"], Path("unused"), *LISA)
     strategy = _build(config, 1)
     batch = Rows().batch([0, 1])

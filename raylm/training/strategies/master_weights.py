@@ -1,7 +1,8 @@
-"""Saves device memory in LISA by parking frozen decoder blocks: their matrices are kept in the compute dtype.
+"""Saves device memory in LISA by offloading the master weights (the exact values) of frozen decoder blocks.
 
-A parked weight takes two bytes instead of four, and results are identical because autocast would round it the same way.
-The exact values wait in host memory until the block is selected again. Discarding them would save that memory, but
+Unlike with DeepSpeed's or FSDP's offloading, the matrices stay on the device, rounded to the compute dtype. A weight
+then takes two bytes instead of four, and results are identical because autocast would round it the same way.
+The master weights wait in host memory until the block is selected again. Discarding them would save that memory, but
 would lose updates too small for the compute dtype to represent.
 """
 
@@ -20,8 +21,8 @@ from raylm.runs.checkpoints.state import ReadTensor, State, TensorRange, assign_
 from raylm.utils.dtypes import DTYPES
 
 
-def list_parkable_matrices(module: LossModule) -> list[list[str]]:
-    """Returns for each decoder block the names of the trainable matrices that are parked while it is frozen."""
+def list_block_matrices(module: LossModule) -> list[list[str]]:
+    """Returns for each decoder block the names of the trainable matrices that are rounded while it is frozen."""
     names = {parameter: name for name, parameter in module.named_trainable_parameters()}
     names_by_block = []
     for block in get_decoder_blocks(module.model):
@@ -30,7 +31,7 @@ def list_parkable_matrices(module: LossModule) -> list[list[str]]:
     return names_by_block
 
 
-class Parking:
+class MasterWeights:
     """Converts the matrices of the decoder blocks when they are frozen or selected, and keeps their exact values.
 
     With FSDP, each rank keeps the values of its shards. With DDP, one rank keeps a matrix for all, and broadcasts it.
@@ -38,11 +39,11 @@ class Parking:
     """
 
     def __init__(self, module: LossModule, precision: str, *, is_sharded: bool) -> None:
-        """Sets up parking for the compute precision (bf16 or fp16) without changing the model yet."""
+        """Sets up offloading for the compute precision (bf16 or fp16) without changing the model yet."""
         self._model = module.model
         self._precision = precision
         self._is_sharded = is_sharded
-        self._names = dict(zip(get_decoder_blocks(module.model), list_parkable_matrices(module), strict=True))
+        self._names = dict(zip(get_decoder_blocks(module.model), list_block_matrices(module), strict=True))
         self._rank = dist.get_rank() if dist.is_initialized() else 0
         self._world_size = dist.get_world_size() if dist.is_initialized() else 1
         sizes = {name: self._model.get_parameter(name).numel() for names in self._names.values() for name in names}
@@ -52,27 +53,27 @@ class Parking:
         are fp32, or as in the model's files if the matrix has not been trained. They are never changed in place."""
 
     def place_model(self, device: torch.device) -> None:
-        """Moves an unsharded model to the device, with all blocks parked. Converts the other weights for training."""
+        """Moves an unsharded model to the device, with all blocks rounded. Converts the other weights for training."""
         for block in self._names:
-            self.park_block(block)
+            self.offload_block(block)
             block.to(device)
         convert_weights(self._model.to(device), self._precision)
 
-    def park_block(self, block: nn.Module) -> None:
-        """Freezes and parks the matrices of a decoder block that has just been loaded."""
-        self._park(block, self._names[block])
+    def offload_block(self, block: nn.Module) -> None:
+        """Freezes the matrices of a decoder block that has just been loaded, and offloads their master weights."""
+        self._offload(block, self._names[block])
 
     def train_only(self, names: frozenset[str]) -> None:
-        """Gives the matrices in `names` their exact values in fp32, and parks all others."""
+        """Gives the matrices in `names` their master weights in fp32, and offloads those of all others."""
         for block, matrices in self._names.items():  # first, to make room
-            self._park(block, [name for name in matrices if name not in names and self._is_trained(name)])
+            self._offload(block, [name for name in matrices if name not in names and self._is_trained(name)])
         for block, matrices in self._names.items():
-            self._unpark(block, [name for name in matrices if name in names and not self._is_trained(name)])
+            self._reload(block, [name for name in matrices if name in names and not self._is_trained(name)])
 
     def restore_ranges(self, ranges: Mapping[str, TensorRange]) -> dict[str, TensorRange]:
         """Returns this rank's ranges of the state with the exact values in place of the rounded ones."""
         exact = dict(ranges)
-        for name in self._list_parked():
+        for name in self._list_frozen():
             key = f"model/{name}"
             tensor_range = exact.pop(key, None)
             if name in self.host_values:
@@ -83,14 +84,14 @@ class Parking:
         return {key: exact[key] for key in keys if key in exact} | exact  # in the order in which they're loaded
 
     def keep_loaded_values(self, read: ReadTensor) -> ReadTensor:
-        """Wraps the function that reads a checkpoint, to keep the exact values of the parked matrices as they load."""
+        """Wraps the function that reads a checkpoint, to keep the exact values of the frozen matrices as they load."""
         self.host_values.clear()
-        parked = {f"model/{name}": name for name in self._list_parked()}
+        frozen = {f"model/{name}": name for name in self._list_frozen()}
 
         def read_and_keep(state: State, key: str, parameter: nn.Parameter) -> Tensor:
             values = read(state, key, parameter)
-            if key in parked:
-                self._keep(parked[key], values, copy=True)  # it may be mapped from a checkpoint, which is deleted later
+            if key in frozen:
+                self._keep(frozen[key], values, copy=True)  # it may be mapped from a checkpoint, which is deleted later
             return values
 
         return read_and_keep
@@ -98,7 +99,7 @@ class Parking:
     def _is_trained(self, name: str) -> bool:
         return bool(self._model.get_parameter(name).requires_grad)
 
-    def _list_parked(self) -> list[str]:
+    def _list_frozen(self) -> list[str]:
         return [name for name in self._owners if not self._is_trained(name)]
 
     def _make_range(self, values: Tensor | None, rounded: TensorRange | None) -> TensorRange | None:
@@ -114,14 +115,14 @@ class Parking:
         is_owner = self._is_sharded or self._owners[name] == self._rank
         self.host_values[name] = _get_local(values).to("cpu", copy=copy) if is_owner else None
 
-    def _park(self, block: nn.Module, names: Sequence[str]) -> None:
+    def _offload(self, block: nn.Module, names: Sequence[str]) -> None:
         for name in names:
             parameter = self._model.get_parameter(name)
             parameter.grad = None
             self._keep(name, parameter.requires_grad_(False), copy=self._is_sharded)  # shards are padded or pinned
         self._convert(block, names, DTYPES[self._precision])
 
-    def _unpark(self, block: nn.Module, names: Sequence[str]) -> None:
+    def _reload(self, block: nn.Module, names: Sequence[str]) -> None:
         self._convert(block, names, torch.float32)
         for name in names:
             parameter = self._model.get_parameter(name).requires_grad_()
