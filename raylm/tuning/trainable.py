@@ -26,7 +26,7 @@ from raylm.runs.worker_log import set_up_worker_logging
 from raylm.training.attempt import OpenRun, begin_attempt, open_run
 from raylm.training.checks.cluster import check_device
 from raylm.training.job import Resources, WorkerResult
-from raylm.training.launch.failures import describe_failure, find_lasting_error, record_failure
+from raylm.training.launch.failures import describe_failure, find_non_retryable_error, record_failure
 from raylm.training.launch.startup import import_model_code
 from raylm.training.planning.hardware import Machines
 from raylm.training.result import write_end_event
@@ -101,7 +101,7 @@ class SweepTrial(Trainable):
                 )
                 self._running.advance()
         except Exception as error:  # either way, Tune replaces the actor, whose GPU may be in a bad state
-            if find_lasting_error([error]):
+            if find_non_retryable_error([error]):
                 raise TrialFailedError(describe_trial_failure(error)) from error
             raise
 

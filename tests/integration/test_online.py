@@ -20,7 +20,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, RolloutRequest, start_engines
 from raylm.runs.metrics import read_metrics
-from raylm.training.launch.failures import find_lasting_error
+from raylm.training.launch.failures import find_non_retryable_error
 from tests.support import in_process
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
@@ -175,7 +175,7 @@ def test_an_engine_that_does_not_fit_fails_with_an_error_that_restarts_nothing(
         engines.start()
     assert raised.value.where == "rollout.engine"
     assert "KV cache" in raised.value.problem
-    assert find_lasting_error([raised.value]) is raised.value
+    assert find_non_retryable_error([raised.value]) is raised.value
 
 
 @pytest.mark.slow

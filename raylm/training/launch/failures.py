@@ -18,7 +18,7 @@ from raylm.training.job import WorkerJob
 from raylm.training.launch.out_of_memory import explain_memory
 
 _FULL_DISK = ("No space left on device", "Disk quota exceeded")
-_LASTING = {errno.ENOENT, errno.EACCES, errno.EPERM, errno.EROFS}
+_NON_RETRYABLE = {errno.ENOENT, errno.EACCES, errno.EPERM, errno.EROFS}
 """Codes of OSErrors that would occur again after a restart."""
 _PEER_OR_DEVICE = re.compile(
     r"gloo|connection|socket|network|timeout|timed out|broken pipe|peer|remote (?:process|error)|system error"
@@ -107,10 +107,10 @@ def describe_loss(error: Exception) -> str:
     return reason[0].strip() if reason else first_line(error)
 
 
-def find_lasting_error(errors: Iterable[Exception]) -> Exception | None:
+def find_non_retryable_error(errors: Iterable[Exception]) -> Exception | None:
     """Returns the fatal error among concurrent worker errors, or None if a restart can help."""
-    lasting = [error for error in errors if not _is_temporary(error)]
-    return min(lasting, key=lambda error: not isinstance(error, RaylmError), default=None)
+    non_retryable = [error for error in errors if not _is_temporary(error)]
+    return min(non_retryable, key=lambda error: not isinstance(error, RaylmError), default=None)
 
 
 def _is_temporary(error: Exception) -> bool:
@@ -118,7 +118,7 @@ def _is_temporary(error: Exception) -> bool:
     if isinstance(error, RaylmError):
         return False
     if isinstance(error, OSError):
-        return error.errno not in _LASTING
+        return error.errno not in _NON_RETRYABLE
     if isinstance(error, RuntimeError) and _PEER_OR_DEVICE.search(str(error)):
         return True
     return type(error).__module__.partition(".")[0] == "ray"

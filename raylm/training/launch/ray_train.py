@@ -36,7 +36,7 @@ from raylm.training.launch.failures import (
     explain_error,
     explain_nccl_error,
     explain_worker_errors,
-    find_lasting_error,
+    find_non_retryable_error,
     record_failure,
 )
 from raylm.training.launch.file_sync import send_small_files, start_receiver
@@ -132,7 +132,7 @@ def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
             storage_path=str(job.run.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
             failure_config=train.FailureConfig(max_failures=cluster.max_failures),
-            callbacks=[_stop_on_lasting_errors(job), make_controller_callback(_StartTimeout(job).update)],
+            callbacks=[_stop_on_non_retryable_errors(job), make_controller_callback(_StartTimeout(job).update)],
         ),
     }
 
@@ -189,21 +189,21 @@ def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
     return None
 
 
-def _stop_on_lasting_errors(job: WorkerJob) -> "UserCallback":
+def _stop_on_non_retryable_errors(job: WorkerJob) -> "UserCallback":
     """Returns a callback for Ray Train's controller that ends the run if an error would occur again after a restart."""
     from ray.train import UserCallback
 
-    class StopOnLastingErrors(UserCallback):
+    class StopOnNonRetryableErrors(UserCallback):
         def after_exception(self, run_context: object, worker_exceptions: dict[int, Exception]) -> None:
             """Ray Train does not restart workers after an error that a callback raises (ControllerError)."""
             errors = [explain_error(error, job, where=f"rank {rank}") for rank, error in worker_exceptions.items()]
-            error = find_lasting_error(errors)
+            error = find_non_retryable_error(errors)
             if error is not None:
                 raise error
             warning = f"The workers were lost and are restarting: {describe_loss(errors[0])}"
             EventsWriter(job.run.path).write(Phase.RESTARTING_WORKERS, warning=warning)
 
-    return StopOnLastingErrors()
+    return StopOnNonRetryableErrors()
 
 
 class _StartTimeout:

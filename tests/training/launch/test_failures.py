@@ -11,7 +11,7 @@ from raylm.errors import CheckpointError, ClusterError, RunDirError, TrainingErr
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
-from raylm.training.launch.failures import describe_loss, explain_error, explain_nccl_error, find_lasting_error
+from raylm.training.launch.failures import describe_loss, explain_error, explain_nccl_error, find_non_retryable_error
 from tests.training.support import make_config
 
 
@@ -22,11 +22,11 @@ def job(tmp_path: Path) -> WorkerJob:
 
 def test_a_restart_helps_after_lost_processes_and_connections() -> None:
     nccl = torch.distributed.DistBackendError("NCCL error in: ProcessGroupNCCL.cpp:3690, remote process exited")
-    assert find_lasting_error([nccl]) is None
+    assert find_non_retryable_error([nccl]) is None
     gloo = RuntimeError("[gloo/transport/tcp/pair.cc:544] Connection closed by peer [127.0.0.1]:43210")
-    assert find_lasting_error([ActorDiedError(), gloo, ConnectionResetError(errno.ECONNRESET, "reset")]) is None
+    assert find_non_retryable_error([ActorDiedError(), gloo, ConnectionResetError(errno.ECONNRESET, "reset")]) is None
     damaged = CheckpointError("step-1", "is damaged.")
-    assert find_lasting_error([gloo, KeyError("x"), damaged]) is damaged
+    assert find_non_retryable_error([gloo, KeyError("x"), damaged]) is damaged
     for text in (
         "CUDA error: unspecified launch failure",
         "CUDA error: uncorrectable ECC error encountered",
@@ -34,7 +34,7 @@ def test_a_restart_helps_after_lost_processes_and_connections() -> None:
         "NCCL error: ncclRemoteError: A call failed possibly due to a network error or a remote process exiting",
         "NCCL error: unhandled system error",
     ):
-        assert find_lasting_error([RuntimeError(text)]) is None, text
+        assert find_non_retryable_error([RuntimeError(text)]) is None, text
     shapes = RuntimeError("mat1 and mat2 shapes cannot be multiplied (2x3 and 2x3)")
     for error in (
         shapes,
@@ -47,7 +47,7 @@ def test_a_restart_helps_after_lost_processes_and_connections() -> None:
         PermissionError(errno.EACCES, "no"),
         TrainingError("a", "b"),
     ):
-        assert find_lasting_error([gloo, error]) is error
+        assert find_non_retryable_error([gloo, error]) is error
 
 
 def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
