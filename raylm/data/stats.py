@@ -76,17 +76,17 @@ def compute_data_stats(
         check_unused_content(files, config.role_map)
     warn_about_unknown_variables(config.template, source.load(), source.name, config.chat_template_kwargs)
     show_progress = partial(show_phase, "tokenizing")
-    all_heads = _read_heads(config.train, files, config, source, show_progress, prompts)
-    table, report = make_table([all_heads], files, config.train)
+    metadata = _read_metadata(config.train, files, config, source, show_progress, prompts)
+    table, report = make_table([metadata], files, config.train)
     if not is_online and config.eval:
         with suppress(DataError):  # the search for near duplicates reports it
-            _read_heads(config.eval, list_files(config.eval, "data.eval"), config, source, show_progress)
+            _read_metadata(config.eval, list_files(config.eval, "data.eval"), config, source, show_progress)
     report.warn_about_internal_error()
-    counts = {**report.summarize(), "rejected_examples": _group_by_problem(all_heads, files)}
+    counts = {**report.summarize(), "rejected_examples": _group_by_problem(metadata, files)}
     del counts["for_evaluation"]  # these statistics are computed before the split
-    all_heads = all_heads.filter(pc.greater(all_heads["length"], 0))
-    lengths = np.asarray(all_heads["length"])
-    longest = all_heads.take(np.argsort(-lengths, kind="stable")[:_NUM_EXAMPLES]).to_pylist()
+    metadata = metadata.filter(pc.greater(metadata["length"], 0))
+    lengths = np.asarray(metadata["length"])
+    longest = metadata.take(np.argsort(-lengths, kind="stable")[:_NUM_EXAMPLES]).to_pylist()
     counts["percentiles"] = {}
     if longest:
         counts["percentiles"] = {f"{q}%": int(np.percentile(lengths, q)) for q in (0, 10, 50, 90, 99, 100)}
@@ -118,7 +118,7 @@ def compute_data_stats(
     }
 
 
-def _read_heads(
+def _read_metadata(
     sources: Sequence[SourceConfig],
     files: Sequence[SourceFile],
     config: DataConfig,
@@ -126,11 +126,11 @@ def _read_heads(
     show_progress: ShowProgress,
     prompts: PromptOptions | None = None,
 ) -> pa.Table:
-    """Tokenizes datasets the way training does, and returns HEAD_SCHEMA for all rows, in file order."""
+    """Tokenizes datasets the way training does, and returns METADATA_SCHEMA for all rows, in file order."""
     in_order = config.model_copy(update={"shuffle": False})
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch:
         dataset = open_dataset(sources, files, in_order, source, scratch=Path(scratch), prompts=prompts)
-        return WindowReader(dataset, "raylm-stats", show_progress=show_progress).read_heads()
+        return WindowReader(dataset, "raylm-stats", show_progress=show_progress).read_metadata()
 
 
 def _summarize(duplicates: NearDuplicates) -> dict[str, Any]:
@@ -142,9 +142,9 @@ def _summarize(duplicates: NearDuplicates) -> dict[str, Any]:
     }
 
 
-def _group_by_problem(heads: pa.Table, files: Sequence[SourceFile]) -> list[tuple[int, str, str]]:
+def _group_by_problem(metadata: pa.Table, files: Sequence[SourceFile]) -> list[tuple[int, str, str]]:
     """Returns the number of rows with the same problem, apart from numbers and the remedy, and the first of them."""
-    rejected = heads.select(["file", "index", "line", "problem", "cause"]).filter(pc.is_valid(heads["cause"]))
+    rejected = metadata.select(["file", "index", "line", "problem", "cause"]).filter(pc.is_valid(metadata["cause"]))
     counts = Counter[str]()
     examples: dict[str, tuple[str, str]] = {}
     for row in rejected.to_pylist():

@@ -22,7 +22,7 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.data.drop_reason import ERROR_REASONS, DropReason
 from raylm.data.sources.readers import format_position, name_row
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, TOKENS_SCHEMA
+from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError, join_names
 from raylm.storage.filesystem import format_path
@@ -36,8 +36,8 @@ _FIX_LENGTH = "To use longer rows, raise data.max_seq_len or change data.truncat
 _MAX_DROPPED_RATIO = 0.05
 _MIN_JUDGED_ROWS = 100
 """A partly read dataset counts as at least this large, so that one bad row among its first few can't stop a run."""
-_STORED_HEAD = ("file", "index", "line", "prefixes", "first", "value", "loss_tokens")
-"""The columns of HEAD_SCHEMA that `TokenTable.stored` keeps."""
+_STORED_METADATA = ("file", "index", "line", "prefixes", "first", "value", "loss_tokens")
+"""The columns of METADATA_SCHEMA that `TokenTable.stored` keeps."""
 _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
 
 
@@ -307,13 +307,13 @@ def make_table(
     """Returns the datasets' usable sequences and row counts.
 
     Args:
-        blocks: Tokenized rows in file order. Counts and estimates need only the columns of HEAD_SCHEMA.
+        blocks: Tokenized rows in file order. Counts and estimates need only the columns of METADATA_SCHEMA.
 
     Raises:
         DataError: A file couldn't be read.
     """
     rows = pa.concat_tables(blocks or [TOKENS_SCHEMA.empty_table()])
-    stored_names = [name for name in rows.column_names if name in _STORED_HEAD or name not in HEAD_SCHEMA.names]
+    stored_names = [name for name in rows.column_names if name in _STORED_METADATA or name not in METADATA_SCHEMA.names]
     used = pc.equal(rows["reason"], "")
     is_used = np.asarray(used)
     file_indices, indices, lengths, loss_tokens, digests, prompt_digests = (
@@ -367,8 +367,10 @@ def _count_values(column: pa.ChunkedArray) -> dict[str, int]:
     return {entry["values"]: entry["counts"] for entry in pc.value_counts(column).to_pylist()}
 
 
-def _build_rejected_row(file: SourceFile, head: Mapping[str, Any]) -> RejectedRow:
+def _build_rejected_row(file: SourceFile, metadata: Mapping[str, Any]) -> RejectedRow:
     """Raises DataError for the problem of a whole file."""
-    if head["index"] < 0:
-        raise DataError(format_path(file.path), head["problem"])
-    return RejectedRow(file.path, head["index"], DropReason(head["reason"]), head["problem"], head["line"], file.source)
+    if metadata["index"] < 0:
+        raise DataError(format_path(file.path), metadata["problem"])
+    return RejectedRow(
+        file.path, metadata["index"], DropReason(metadata["reason"]), metadata["problem"], metadata["line"], file.source
+    )

@@ -30,7 +30,7 @@ from raylm.data.tokenization.row_renderer import RenderedRow, RowRenderer
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase, ProcessorMixin
 
-HEAD_SCHEMA = pa.schema(
+METADATA_SCHEMA = pa.schema(
     [
         ("file", pa.int32()),
         ("index", pa.int64()),
@@ -73,7 +73,7 @@ OMITTED_TURNS = "assistant turns beyond data.max_seq_len"
 
 TOKENS_SCHEMA = pa.schema(
     [
-        *HEAD_SCHEMA,
+        *METADATA_SCHEMA,
         ("images", pa.list_(pa.large_string())),
         ("input_ids", pa.large_list(pa.int32())),
         ("loss_mask", pa.large_list(pa.bool_())),
@@ -140,7 +140,7 @@ class RowTokenizer:
         rendered_rows = [self._render(pair, row["file"]) for pair, row in zip(conversations, raw_rows, strict=True)]
         renderings = [segments for row in rendered_rows if isinstance(row, RenderedRow) for segments in row.sequences]
         encoded = iter(self._encoder.encode(renderings))
-        heads: list[dict[str, Any]] = []
+        metadata: list[dict[str, Any]] = []
         sequences: list[TokenSequence] = []
         for row, parsed, rendered in zip(raw_rows, parsed_rows, rendered_rows, strict=True):
             tokenized = _TokenizedRow([_NO_TOKENS], [])
@@ -160,16 +160,16 @@ class RowTokenizer:
                 tokenized.hashes = hash_row(parsed, _list_image_digests(rendered))
             except Exception as error:
                 problem = as_row_problem(error)
-            row_heads = _build_heads(row, tokenized, kind, value, problem)
+            row_metadata = _build_metadata(row, tokenized, kind, value, problem)
             num_kept = sum(len(tokens.input_ids) for tokens in tokenized.sequences)
-            row_heads[0]["dropped_tokens"] = max(0, num_tokens - num_kept)  # the chunks of a split text overlap
+            row_metadata[0]["dropped_tokens"] = max(0, num_tokens - num_kept)  # the chunks of a split text overlap
             if isinstance(rendered, RenderedRow):
-                row_heads[0]["uses_fallback_template"] = self.renderer.uses_fallback(rendered)
+                row_metadata[0]["uses_fallback_template"] = self.renderer.uses_fallback(rendered)
             if isinstance(parsed, ParsedRow) and problem and problem.reason == DropReason.BLANK:
-                row_heads[0]["omitted"] = parsed.omitted or None  # its text may be elsewhere
-            heads += row_heads
+                row_metadata[0]["omitted"] = parsed.omitted or None  # its text may be elsewhere
+            metadata += row_metadata
             sequences += tokenized.sequences
-        return _build_table(heads, sequences)
+        return _build_table(metadata, sequences)
 
     def _parse(self, row: Mapping[str, Any]) -> ParsedRow | RowProblem:
         if row["text"] is None:
@@ -340,7 +340,7 @@ def compute_row_digest(content: bytes, images: Sequence[str] = ()) -> int:
     return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
 
 
-def _build_heads(
+def _build_metadata(
     row: Mapping[str, Any], tokenized: _TokenizedRow, kind: str | None, value: float | None, problem: RowProblem | None
 ) -> list[dict[str, Any]]:
     """Returns every column except the tokens for each sequence of a RAW_SCHEMA row."""
@@ -359,7 +359,7 @@ def _build_heads(
         "cause": problem.problem if problem else None,
     }
     rejected_length = problem.num_tokens if problem else 0
-    heads = [
+    metadata = [
         {
             **row_columns,
             "length": len(tokens.input_ids) or rejected_length,
@@ -370,17 +370,17 @@ def _build_heads(
         }
         for tokens in tokenized.sequences
     ]
-    heads[0]["omitted"] = list(map(as_utf8, tokenized.omitted)) or None
+    metadata[0]["omitted"] = list(map(as_utf8, tokenized.omitted)) or None
     if tokenized.has_split_turns:
-        heads[0]["unit_length"] = count_tree_tokens([tokens.input_ids for tokens in tokenized.sequences])
-    return heads
+        metadata[0]["unit_length"] = count_tree_tokens([tokens.input_ids for tokens in tokenized.sequences])
+    return metadata
 
 
-def _build_table(heads: list[dict[str, Any]], sequences: Sequence[TokenSequence]) -> pa.Table:
+def _build_table(metadata: list[dict[str, Any]], sequences: Sequence[TokenSequence]) -> pa.Table:
     """Returns a table of TOKENS_SCHEMA."""
     sequences = [_NO_TOKENS, *sequences]  # gives the offset 0, and the data types of an empty table
     offsets = pa.array(np.cumsum([len(tokens.input_ids) for tokens in sequences]), pa.int64())
-    columns = pa.Table.from_pylist(heads, pa.schema(list(TOKENS_SCHEMA)[:-2])).columns
+    columns = pa.Table.from_pylist(metadata, pa.schema(list(TOKENS_SCHEMA)[:-2])).columns
     for name in ("input_ids", "loss_mask"):  # from_pylist would take longer than the tokenizer
         values = np.concatenate([getattr(tokens, name) for tokens in sequences])
         columns.append(pa.LargeListArray.from_arrays(offsets, pa.array(values)))

@@ -40,7 +40,7 @@ class TokenTable:
             one example: the first has the size of their prefix tree, and the others have 0.
         rows: Index of the dataset row, ascending from 0. A row that was split has several sequences.
         digests: uint64, equal for equal tokens.
-        prompts: uint64, equal for equal prompts (HEAD_SCHEMA).
+        prompts: uint64, equal for equal prompts (METADATA_SCHEMA).
         weights: Dataset of each sequence, and how often an epoch uses it.
         stored: The other columns that training needs, such as the tokens (TOKENS_SCHEMA), each in one chunk.
     """

@@ -47,7 +47,7 @@ from raylm.data.tokenization.piece_tokenizer import (
 )
 from raylm.data.tokenization.progress import ShowProgress, TokenizingProgress
 from raylm.data.tokenization.report import DataReport, make_table
-from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
+from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
 
@@ -224,14 +224,14 @@ class WindowReader:
         for number in range(first, len(windows)):
             yield self._read(number, progress)
 
-    def read_heads(self) -> pa.Table:
-        """Returns the HEAD_SCHEMA columns of all windows, including their rejected rows."""
+    def read_metadata(self) -> pa.Table:
+        """Returns the METADATA_SCHEMA columns of all windows, including their rejected rows."""
         windows = self._dataset.windows
         progress = TokenizingProgress(chain.from_iterable(windows), self._show_progress)
-        heads = [HEAD_SCHEMA.empty_table()]
+        metadata = [METADATA_SCHEMA.empty_table()]
         for number in range(len(windows)):
-            heads += [tokens.rows.select(HEAD_SCHEMA.names) for tokens in self._read_slices(number, progress)]
-        return pa.concat_tables(heads)
+            metadata += [tokens.rows.select(METADATA_SCHEMA.names) for tokens in self._read_slices(number, progress)]
+        return pa.concat_tables(metadata)
 
     def read_sample(self) -> TokenTable:
         """Returns the usable sequences of `sample_datasets`."""

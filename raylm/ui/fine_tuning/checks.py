@@ -66,14 +66,14 @@ def _check_files(
     """Tokenizes the only file of a dataset, and keeps no tokens."""
     from raylm.data.sources.raw_tables import read_files
     from raylm.data.tokenization.report import make_table
-    from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
+    from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA
     from raylm.data.tokenization.source import build_row_tokenizer
 
     (file,) = files
     data = resolved.config.data
     tokenizer = build_row_tokenizer(files, data, resolved.tokenizer)
-    heads = [tokenizer.tokenize(raw).select(HEAD_SCHEMA.names) for raw in read_files([0], files, data)]
-    _, report = make_table(heads, files, sources)
+    metadata = [tokenizer.tokenize(raw).select(METADATA_SCHEMA.names) for raw in read_files([0], files, data)]
+    _, report = make_table(metadata, files, sources)
     report.check(file.path, on_bad_row=data.on_bad_row, max_bad_ratio=data.max_bad_ratio)
     report.check_kind(file.path, resolved.config.objective)
     return report

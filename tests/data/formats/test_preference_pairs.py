@@ -186,8 +186,8 @@ def test_an_unusable_completion_costs_no_other_row(tokenizer: Any) -> None:
 
 
 def test_rows_of_another_kind_than_the_objective_needs_are_an_error(tokenizer: Any) -> None:
-    heads = [rows_of(tokenizer).tokenize(table_of([json.dumps(row) for row in (PAIR, PAIR, chat("a", "b"))]))]
-    _, report = make_table(heads, [SourceFile("a.json")], [SourceConfig(path="a.json")])
+    metadata = [rows_of(tokenizer).tokenize(table_of([json.dumps(row) for row in (PAIR, PAIR, chat("a", "b"))]))]
+    _, report = make_table(metadata, [SourceFile("a.json")], [SourceConfig(path="a.json")])
     with pytest.raises(DataError, match=r"data.train: 2 of 3 sequences: preference pairs .* cannot be used with"):
         report.check_kind("data.train", ObjectiveConfig())
     with pytest.raises(
