@@ -73,12 +73,12 @@ def draw_conversation(workload: Workload, rng: np.random.Generator) -> list[np.n
 def build_window(workload: Workload, max_seq_len: int) -> TokenTable:
     rng = np.random.default_rng(0)
     sequences = []
-    unit_lengths = []
+    example_lengths = []
     labels = []
     for _ in range(workload.window_rows):
         if turns := [ids for ids in draw_conversation(workload, rng) if len(ids) <= max_seq_len]:
             sequences += turns
-            unit_lengths += [count_tree_tokens(turns)] + [0] * (len(turns) - 1)
+            example_lengths += [count_tree_tokens(turns)] + [0] * (len(turns) - 1)
             labels += list(np.diff([0, *map(len, turns)]) * 3 // 4)
     lengths = np.array([len(ids) for ids in sequences], np.int32)
     offsets = np.append(0, lengths.cumsum())
@@ -90,7 +90,7 @@ def build_window(workload: Workload, max_seq_len: int) -> TokenTable:
         "loss_mask": pa.LargeListArray.from_arrays(offsets, np.ones(offsets[-1], bool)),
     }
     weights = SourceWeights(zeros, np.ones(1))
-    return TokenTable(lengths, np.array(unit_lengths), zeros, zeros, zeros, weights, pa.table(columns))
+    return TokenTable(lengths, np.array(example_lengths), zeros, zeros, zeros, weights, pa.table(columns))
 
 
 def count_cost(examples: list[Example], planned: Pass) -> float:

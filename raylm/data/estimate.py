@@ -66,7 +66,7 @@ class DatasetEstimate:
     @property
     def num_examples(self) -> int:
         """Estimated number of sequences, counting a conversation's turns as one."""
-        return round(int(np.count_nonzero(self.table.unit_lengths)) * self.scale)
+        return round(int(np.count_nonzero(self.table.example_lengths)) * self.scale)
 
     @property
     def exact(self) -> bool:

@@ -163,7 +163,7 @@ def warn_about_split_turns(config: TrainConfig, table: TokenTable, obstacle: str
     """
     if not obstacle and table.views.has_images.any():
         obstacle = "images in a step"
-    cost = table.sum_weighted(table.lengths) / max(1, table.sum_weighted(table.unit_lengths))
+    cost = table.sum_weighted(table.lengths) / max(1, table.sum_weighted(table.example_lengths))
     if not obstacle or cost <= MAX_QUIET_COST:
         return
     remedy = (

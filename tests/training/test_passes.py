@@ -108,7 +108,7 @@ def test_sharing_changes_only_the_work(shared: Path, unshared: Path) -> None:
 
 
 def test_a_conversation_is_in_one_step_even_if_it_needs_several_passes(configure: Configure, shared: Path) -> None:
-    assert prepare(configure()).table.unit_lengths.max() > MAX_SEQ_LEN
+    assert prepare(configure()).table.example_lengths.max() > MAX_SEQ_LEN
     records = read_rows(shared)
     assert len(set(records["step"])) > 1
     for row, num_turns in enumerate(NUM_TURNS):
@@ -159,7 +159,7 @@ def test_the_pieces_of_a_long_text_are_not_a_unit(configure: Configure, tmp_path
     (tmp_path / "book.jsonl").write_text(json.dumps({"text": " ".join(map(str, range(300)))}))
     table = prepare(configure(f"data.train={tmp_path}/book.jsonl")).table
     assert len(table.lengths) > 2
-    assert table.unit_lengths.tolist() == table.lengths.tolist()
+    assert table.example_lengths.tolist() == table.lengths.tolist()
 
 
 class CountPasses(Callback):

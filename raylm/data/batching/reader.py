@@ -35,7 +35,7 @@ class StepRows(NamedTuple):
 
 def split_by_tokens(table: TokenTable, rows: np.ndarray, num_tokens: int, *, eval_set: int = 0) -> Iterator[StepRows]:
     """Yields stored rows in groups of about `num_tokens`, for passes outside of training steps."""
-    groups = table.unit_lengths[rows].cumsum() // num_tokens
+    groups = table.example_lengths[rows].cumsum() // num_tokens
     parts = np.split(rows, np.flatnonzero(np.diff(groups)) + 1)
     return (StepRows(table, part, epoch=eval_set) for part in parts if len(part))
 

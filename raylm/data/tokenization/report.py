@@ -323,7 +323,7 @@ def make_table(
     source_of_file = np.array([file.source for file in files], np.int32)
     table = TokenTable(
         lengths=lengths,
-        unit_lengths=np.asarray(pc.coalesce(rows["unit_length"], rows["length"]))[is_used],
+        example_lengths=np.asarray(pc.coalesce(rows["unit_length"], rows["length"]))[is_used],
         rows=np.cumsum(is_new_row) - 1,
         digests=digests,
         prompts=prompt_digests,

@@ -56,7 +56,7 @@ METADATA_SCHEMA = pa.schema(
 """Columns of a tokenized sequence without its tokens.
 
 length: number of tokens, even for an overlong row whose tokens aren't stored.
-unit_length: see `TokenTable.unit_lengths`. Null for a sequence that's a whole example.
+unit_length: see `TokenTable.example_lengths`. Null for a sequence that's a whole example.
 digest: equal for equal tokens.
 prompt, prefixes: see SplitHashes.
 kind, value: see RowConversations.

@@ -36,7 +36,7 @@ class TokenTable:
 
     Attributes:
         lengths: int32, number of tokens.
-        unit_lengths: int32, the tokens of each example. Usually that's the length, but a conversation's turns are
+        example_lengths: int32, the tokens of each example. Usually that's the length, but a conversation's turns are
             one example: the first has the size of their prefix tree, and the others have 0.
         rows: Index of the dataset row, ascending from 0. A row that was split has several sequences.
         digests: uint64, equal for equal tokens.
@@ -46,7 +46,7 @@ class TokenTable:
     """
 
     lengths: np.ndarray
-    unit_lengths: np.ndarray
+    example_lengths: np.ndarray
     rows: np.ndarray
     digests: np.ndarray
     prompts: np.ndarray
@@ -74,7 +74,9 @@ class TokenTable:
 
     def count_examples(self) -> list[int]:
         """Returns each dataset's number of examples."""
-        return np.bincount(self.weights.sources[self.unit_lengths > 0], minlength=len(self.weights.by_source)).tolist()
+        return np.bincount(
+            self.weights.sources[self.example_lengths > 0], minlength=len(self.weights.by_source)
+        ).tolist()
 
     def list_sequences(self, examples: np.ndarray) -> np.ndarray:
         """Returns the indices of the sequences that make up some examples, in order."""
@@ -85,7 +87,7 @@ class TokenTable:
     @cached_property
     def example_starts(self) -> np.ndarray:
         """(examples + 1,): each example's first sequence, followed by the number of sequences."""
-        return np.append(np.flatnonzero(self.unit_lengths), len(self.unit_lengths))
+        return np.append(np.flatnonzero(self.example_lengths), len(self.example_lengths))
 
     @cached_property
     def views(self) -> "_StoredViews":
@@ -108,7 +110,7 @@ class TokenTable:
         )
 
 
-_ARRAYS = ("lengths", "unit_lengths", "rows", "digests", "prompts")
+_ARRAYS = ("lengths", "example_lengths", "rows", "digests", "prompts")
 
 
 def join_tables(tables: Sequence[TokenTable]) -> TokenTable:

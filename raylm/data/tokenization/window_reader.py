@@ -96,7 +96,7 @@ class WindowedDataset:
 
     def estimate_scale(self, table: TokenTable) -> float:
         """Returns about how many times more examples an epoch has than `table`, the first window's training rows."""
-        is_example = table.unit_lengths > 0
+        is_example = table.example_lengths > 0
         if len(self.windows) == 1 or not is_example.any():
             return len(self.windows)
         keys = make_row_keys(table.stored["file"], table.stored["index"])[is_example]

@@ -254,7 +254,7 @@ def fingerprint_data(dataset: WindowedDataset, table: TokenTable) -> dict[str, s
     Args:
         table: The training rows of the first window.
     """
-    lengths = hashlib.sha256(table.unit_lengths.tobytes()).hexdigest()
+    lengths = hashlib.sha256(table.example_lengths.tobytes()).hexdigest()
     texts = []
     if len(dataset.windows) > 1:
         texts = [dataset.digest_source(index) for index in range(len(dataset.settings.config.train))]
@@ -265,7 +265,7 @@ def fingerprint_unordered_rows(dataset: WindowedDataset, table: TokenTable) -> s
     """Returns a digest of each dataset's training rows in any order. Empty if `table` is one of several windows."""
     if len(dataset.windows) > 1:
         return ""
-    columns = (table.digests, table.unit_lengths, table.stored["loss_tokens"], table.weights.sources)
+    columns = (table.digests, table.example_lengths, table.stored["loss_tokens"], table.weights.sources)
     values = np.stack([np.asarray(column).astype(np.uint64) for column in columns])
     return hashlib.sha256(values[:, np.lexsort(values)].tobytes()).hexdigest()
 

@@ -69,10 +69,10 @@ class Steps:
 def choose_steps(config: TrainConfig, table: TokenTable, *, scale: float = 1) -> Steps:
     """Returns the steps of a run on `scale` times as much data as `table`, the first window."""
     training = config.training
-    num_examples = max(1, scale * table.sum_weighted(table.unit_lengths > 0))
+    num_examples = max(1, scale * table.sum_weighted(table.example_lengths > 0))
     batch_size = training.global_batch_size
     if batch_size == "auto":
-        mean_tokens = max(1, scale * table.sum_weighted(table.unit_lengths) / num_examples)
+        mean_tokens = max(1, scale * table.sum_weighted(table.example_lengths) / num_examples)
         batch_size = _ONLINE_PROMPTS if config.objective.is_online else _choose_batch_size(num_examples, mean_tokens)
     num_epochs = training.num_epochs
     if num_epochs == "auto":
@@ -116,7 +116,7 @@ def estimate_order(steps: Steps, table: TokenTable, *, scale: float, num_windows
     Args:
         scale: How many times more examples an epoch has than `table`.
     """
-    num_examples = scale * table.sum_weighted(table.unit_lengths > 0)
+    num_examples = scale * table.sum_weighted(table.example_lengths > 0)
     if not num_examples:
         return None
     order = build_order(steps, lambda epoch: num_examples)

@@ -46,7 +46,7 @@ class Workload:
 
     def count_step_tokens(self, config: TrainConfig) -> float:
         """Returns the tokens in an average step. Rollouts are assumed to use half of their limit."""
-        lengths = self.table.unit_lengths
+        lengths = self.table.example_lengths
         mean_length = self.table.sum_weighted(lengths) / (self.table.sum_weighted(lengths > 0) or 1)
         if config.rollout and config.objective.is_online:
             mean_length = config.rollout.num_generations * (mean_length + config.rollout.completion_tokens / 2)
