@@ -4,6 +4,9 @@
 
 ZeRO-3 shards the weights, gradients and optimizer state across the Ray Train workers, so add workers for a larger
 model. With a single GPU, pass --num-workers 1. If the job is interrupted, submit it again to resume.
+
+The Dataset isn't streamed to the workers. raylm first saves a snapshot of its rows in the output folder, so that a
+resumed run trains on the same rows.
 """
 
 import argparse
