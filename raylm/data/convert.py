@@ -15,7 +15,7 @@ from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
-from raylm.data.schema import Message, load_json
+from raylm.data.schema import load_json
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
 from raylm.data.sources.rows import check_unused_content, iterate_file, parse_text
 from raylm.errors import DataError
@@ -88,9 +88,9 @@ def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile]) -> str:
     return "".join(lines)
 
 
-def to_openai_format(messages: Sequence[Message]) -> list[Message]:
+def to_openai_format(messages: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Returns the messages with JSON-encoded tool arguments, and ids that link each tool call to its result."""
-    converted = list[Message]()
+    converted: list[dict[str, Any]] = []
     ids = deque[str]()
     for message in map(dict, messages):
         if calls := message.get("tool_calls"):
