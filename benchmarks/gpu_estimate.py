@@ -33,7 +33,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.models.precision import select_autocast_matrices
 from raylm.models.structure import get_decoder_blocks, unwrap_model
-from raylm.training.planning.footprint import build_meta_module
+from raylm.training.planning.estimator import build_meta_module
 from raylm.utils.device import autocast
 
 LLAMA_8B = {"hidden_size": 4096, "intermediate_size": 14336, "num_attention_heads": 32, "num_key_value_heads": 8}

@@ -45,7 +45,7 @@ from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.data.workload import PassShape
-from raylm.training.planning.footprint import Footprint
+from raylm.training.planning.estimator import MemoryEstimator
 from raylm.training.planning.memory import Memory
 from raylm.training.step import train_step
 from raylm.training.strategies.build import build_strategy
@@ -122,7 +122,9 @@ def plan(config: TrainConfig) -> Memory:
     tokens = config.max_seq_len
     shape = PassShape(tokens, tokens, tokens)
     accumulated = count_passes(config) > 1
-    return Footprint(config, PRECISION).estimate(config, shape, tokens=tokens, accumulated=accumulated, on_gpu=True)
+    return MemoryEstimator(config, PRECISION).estimate(
+        config, shape, tokens=tokens, accumulated=accumulated, on_gpu=True
+    )
 
 
 def find_longest_row(case: Case, folder: Path, gpu_bytes: float, host_bytes: float) -> int:

@@ -20,7 +20,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.data.workload import PassShape
 from raylm.training.host_memory import RankMemory, choose_experts_folder
 from raylm.training.job import WorkerJob
-from raylm.training.planning.footprint import Footprint
+from raylm.training.planning.estimator import MemoryEstimator
 from raylm.training.planning.memory import Memory
 from tests.support.gradient_faults import AGREE, record_messages, scale_gradient
 from tests.support.published_models import build_published, read_tensors
@@ -158,7 +158,7 @@ def test_with_fsdp_a_rank_needs_memory_for_its_share_of_the_experts(model: Path,
 
 def plan(config: TrainConfig, precision: str, tokens: int) -> Memory:
     shape = PassShape(tokens, tokens, tokens)
-    return Footprint(config, precision).estimate(config, shape, tokens=tokens, accumulated=False, on_gpu=True)
+    return MemoryEstimator(config, precision).estimate(config, shape, tokens=tokens, accumulated=False, on_gpu=True)
 
 
 @pytest.mark.parametrize("experts_per_part", [16, 2])

@@ -24,7 +24,7 @@ from raylm.objectives.module import LossModule
 from raylm.runs.run_dir import RunDir
 from raylm.training.data.datasets import make_reference_caches
 from raylm.training.data.workload import PassShape
-from raylm.training.planning.footprint import build_meta_module
+from raylm.training.planning.estimator import build_meta_module
 from raylm.training.planning.trace import trace_micro_batch
 from raylm.utils.device import autocast
 from tests.support.families import BATCH, FAMILIES, build_random_model

@@ -3,7 +3,7 @@
 from raylm.config.train import TrainConfig
 from raylm.models.structure import get_decoder_blocks
 from raylm.training.data.workload import PassShape
-from raylm.training.planning.footprint import load_footprint
+from raylm.training.planning.estimator import load_estimator
 from raylm.training.planning.lisa import convert_parked_matrices
 from raylm.training.planning.memory import Memory, estimate_memory
 from raylm.training.planning.trace import trace_micro_batch
@@ -11,7 +11,7 @@ from raylm.training.planning.trace import trace_micro_batch
 
 def trace_memory(config: TrainConfig, shape: PassShape, *, precision: str, accumulated: bool) -> Memory:
     """Returns a rank's memory on a GPU."""
-    module = load_footprint(config, precision).module
+    module = load_estimator(config, precision).module
     convert_parked_matrices(module, config, precision)
     is_fsdp = config.strategy == "fsdp"
     scatters = is_fsdp or (config.strategy == "deepspeed" and config.deepspeed.stage > 1)

@@ -92,7 +92,7 @@ def trace_exactly(fit: Fit, workload: Workload) -> Memory:
     """Returns a choice's memory without the planner's scaling."""
     config = resolve_checkpointing(fit.config, torch.device("cuda"))
     shape = workload.describe_pass(config)
-    return trace_memory(config, shape, precision=fit.footprint.precision, accumulated=workload.accumulates(config))
+    return trace_memory(config, shape, precision=fit.estimator.precision, accumulated=workload.accumulates(config))
 
 
 @cache

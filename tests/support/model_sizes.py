@@ -10,7 +10,7 @@ import torch
 from raylm.config.train import TrainConfig
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.training.data.workload import PassShape
-from raylm.training.planning.footprint import Footprint
+from raylm.training.planning.estimator import MemoryEstimator
 from raylm.training.planning.memory import Memory
 
 Settings = dict[str, Any]
@@ -112,7 +112,7 @@ def plan_memory(config: TrainConfig) -> Memory:
     num_groups = config.cluster.max_workers // group_size
     accumulated = training.global_batch_size == "auto" or training.global_batch_size > num_groups
     shape = PassShape(tokens, tokens, tokens)
-    return Footprint(config, "bf16").estimate(config, shape, tokens=tokens, accumulated=accumulated, on_gpu=True)
+    return MemoryEstimator(config, "bf16").estimate(config, shape, tokens=tokens, accumulated=accumulated, on_gpu=True)
 
 
 class Needs(NamedTuple):

@@ -10,7 +10,7 @@ from raylm.config.train import TrainConfig
 from raylm.exporting.merge import run_merge
 from raylm.models.files.folder import read_json
 from raylm.models.files.weight_files import resolve_weights_folder
-from raylm.training.planning.footprint import build_meta_module
+from raylm.training.planning.estimator import build_meta_module
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from raylm.training.worker.model_files import fetch_models
 from tests.support.conversations import PAIRS, WriteDataset

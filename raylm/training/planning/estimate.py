@@ -72,8 +72,8 @@ def plan_training(
     fit = choose_fit(requested, workload, machines)
     config = resolve_checkpointing(chosen_steps.apply(fit.config), device)
     workers = config.cluster.max_workers
-    precision = fit.footprint.precision
-    module = fit.footprint.module
+    precision = fit.estimator.precision
+    module = fit.estimator.module
     obstacle = find_obstacle(config, unwrap_model(module.model))
     if prompts:  # the rollouts aren't known yet
         passes = PassEstimate(computed_ratio=1.0, idle_ratio=0.0)
@@ -111,7 +111,7 @@ def plan_training(
         device=device.type,
         precision=precision,
         parameters=sum(count_original_elements(module).values()),
-        trainable_parameters=fit.footprint.num_trainable,
+        trainable_parameters=fit.estimator.num_trainable,
         data_source=data.source,
         rejected=dict(data.report.rejected_by_reason),
         sequences=data.num_sequences,
@@ -151,7 +151,7 @@ def _compare_strategies(config: TrainConfig, fit: Fit, workload: Workload, trace
     tokens = workload.describe_pass(config).tokens
     for variant in list_strategy_variants(config, on_gpu=on_gpu):
         accumulated = workload.accumulates(variant)
-        memory = fit.footprint.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)
+        memory = fit.estimator.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)
         fits = replace(fit, memory=memory).peak_bytes <= fit.limit_bytes
         yield replace(memory, chosen=variant is config, fits=fits)
 

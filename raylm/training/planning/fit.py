@@ -26,7 +26,7 @@ from raylm.training.data.workload import Workload, choose_pass_tokens
 from raylm.training.job import Layout
 from raylm.training.passes import MAX_QUIET_IDLING, estimate_passes, make_pass_options
 from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
-from raylm.training.planning.footprint import Footprint, load_footprint
+from raylm.training.planning.estimator import MemoryEstimator, load_estimator
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.memory import Memory
 from raylm.utils.dtypes import has_native_bf16
@@ -55,7 +55,7 @@ class Fit:
 
     config: TrainConfig
     machines: Machines
-    footprint: Footprint
+    estimator: MemoryEstimator
     memory: Memory
     required_bytes: int
     engine: EngineMemory
@@ -178,8 +178,8 @@ class _Search:
         has_bf16 = machines.gpu.capability >= _BF16_CAPABILITY if machines.gpu else has_native_bf16(_CPU)
         precision = choose_training_precision(config, on_gpu=machines.use_gpu, has_bf16=has_bf16)
         self._planned = resolve_checkpointing(self._config, torch.device("cuda") if machines.use_gpu else _CPU)
-        self._footprint = load_footprint(self._planned, precision)
-        self._engine = estimate_engine_memory(config, self._footprint.module, machines)
+        self._estimator = load_estimator(self._planned, precision)
+        self._engine = estimate_engine_memory(config, self._estimator.module, machines)
 
     def list_worker_counts(self, gpus_by_node: Sequence[int], *, fewest: bool) -> list[Sequence[int]]:
         """Returns tiers of ascending counts, in order of preference: one node's GPUs, then whole further nodes."""
@@ -222,7 +222,7 @@ class _Search:
         use_gpu = self._machines.use_gpu
         pass_tokens = pass_tokens or self._config.training.pass_tokens
         planned = self._planned.replace_layout(num_workers, strategy, pass_tokens)
-        memory = self._footprint.estimate(
+        memory = self._estimator.estimate(
             planned,
             self._workload.describe_pass(self._planned) if traces else None,
             tokens=self._workload.describe_pass(planned).tokens,
@@ -233,12 +233,12 @@ class _Search:
         if self._engine.is_shared:  # it takes its whole share on waking, when only the gradients may be freed
             required_bytes += max(0, self._engine.limit - memory.gradients)
         if not use_gpu:
-            required_bytes += memory.host - self._footprint.count_mapped_bytes(planned)
+            required_bytes += memory.host - self._estimator.count_mapped_bytes(planned)
         requested = self._config.cluster.num_workers
         chosen = self._config.replace_layout(
             num_workers if use_gpu and requested == "auto" else requested, strategy, pass_tokens
         )
-        return Fit(chosen, self._machines, self._footprint, memory, required_bytes, self._engine)
+        return Fit(chosen, self._machines, self._estimator, memory, required_bytes, self._engine)
 
     def _count_busy_workers(self, num_gpus: int) -> int:
         """Returns how many of a node's GPUs the steps have enough work for."""
@@ -255,7 +255,7 @@ class _Search:
         return 1
 
     def _supports_zero(self) -> bool:
-        changes = {"training.strategy": "deepspeed", "training.precision": self._footprint.precision}
+        changes = {"training.strategy": "deepspeed", "training.precision": self._estimator.precision}
         try:
             check_optimizer_use(load_config(TrainConfig, self._config, changes))
         except ConfigError:

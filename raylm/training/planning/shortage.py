@@ -137,9 +137,9 @@ def advise_when_out_of_memory(
 
 def _check_disks(fit: Fit, data: PreparedData, run: RunDir) -> None:
     config = data.steps.apply(fit.config)
-    checkpoint_bytes, export_bytes = estimate_file_bytes(config, fit.footprint.module)
+    checkpoint_bytes, export_bytes = estimate_file_bytes(config, fit.estimator.module)
     if run.uri:  # the export downloads the checkpoint's weights
-        export_bytes += FP32 * fit.footprint.num_trainable
+        export_bytes += FP32 * fit.estimator.num_trainable
     shortage = find_disk_shortage(
         config, run, checkpoint_bytes=checkpoint_bytes, export_bytes=export_bytes, num_steps=data.order.num_steps
     )

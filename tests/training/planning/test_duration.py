@@ -11,7 +11,7 @@ import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.training.planning.duration import count_attention_flops, count_extra_flops, estimate_duration
-from raylm.training.planning.footprint import build_meta_module
+from raylm.training.planning.estimator import build_meta_module
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
 

@@ -14,7 +14,7 @@ from raylm.cluster.hardware import Gpu
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError
-from raylm.training.planning import footprint
+from raylm.training.planning import estimator
 from raylm.training.planning.advice import advise_after_failure, list_overrides
 from raylm.training.planning.fit import Fit, choose_fit
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
@@ -136,8 +136,8 @@ def test_a_choice_traces_once_on_gpus_and_never_on_cpus(
     describe: Describe, machines: Machines, num_traces: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = []
-    trace = footprint.trace_micro_batch
-    monkeypatch.setattr(footprint, "trace_micro_batch", lambda *args, **sizes: calls.append(1) or trace(*args, **sizes))
+    trace = estimator.trace_micro_batch
+    monkeypatch.setattr(estimator, "trace_micro_batch", lambda *args, **sizes: calls.append(1) or trace(*args, **sizes))
     config = describe(FULL, "max_seq_len=777")
     fit = fit_run(config, describe_workload(config), machines)
     assert (len(calls), fit.memory.workers) == (num_traces, 8 if machines.use_gpu else 1)
@@ -281,7 +281,7 @@ def test_an_online_run_counts_its_engine_and_reference_weights(describe: Describ
     assert asleep.peak_bytes - asleep.memory.required == pytest.approx((0.45 * 24 + 1) * GIB)
     awake = fit_online(describe(*GRPO, "max_staleness=1", "kl_weight=0.1"), 24, 1)
     assert awake.peak_bytes - awake.memory.peak == pytest.approx((0.45 * 24 + 1) * GIB)
-    assert (asleep.memory.host, awake.memory.host) == (0, 8 * awake.footprint.num_trainable)
+    assert (asleep.memory.host, awake.memory.host) == (0, 8 * awake.estimator.num_trainable)
 
 
 @pytest.mark.parametrize(

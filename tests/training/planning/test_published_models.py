@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import save_file
 from transformers.models.qwen3_5 import modeling_qwen3_5
 
-from raylm.training.planning.footprint import build_meta_module
+from raylm.training.planning.estimator import build_meta_module
 from raylm.training.planning.memory import Memory
 from tests.support.model_sizes import GIB, plan_memory, write_config
 from tests.training.support import make_config

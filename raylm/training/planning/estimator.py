@@ -36,7 +36,7 @@ _SHAPING_SETTINGS: dict[str, bool | set[str]] = {
 }
 
 
-class Footprint:
+class MemoryEstimator:
     """A model without weights, prepared for a training method."""
 
     def __init__(self, config: TrainConfig, precision: str) -> None:
@@ -121,8 +121,8 @@ class _Request:
     config: TrainConfig = field(compare=False)
 
 
-def load_footprint(config: TrainConfig, precision: str) -> Footprint:
-    """Returns a run's footprint, which a sweep's trials share if they have the same tensors.
+def load_estimator(config: TrainConfig, precision: str) -> MemoryEstimator:
+    """Returns a run's estimator, which a sweep's trials share if they have the same tensors.
 
     Raises:
         ModelError: The model's config can't be loaded, or its architecture isn't supported.
@@ -132,8 +132,8 @@ def load_footprint(config: TrainConfig, precision: str) -> Footprint:
 
 
 @lru_cache(maxsize=4)
-def _load_cached(request: _Request) -> Footprint:
-    return Footprint(request.config, request.precision)
+def _load_cached(request: _Request) -> MemoryEstimator:
+    return MemoryEstimator(request.config, request.precision)
 
 
 def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
