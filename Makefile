@@ -69,7 +69,7 @@ test-slow: setup-dev
 
 # Two processes, because the first keeps GPU memory that vLLM needs in the second.
 test-gpu: setup-dev
-	$(PYTEST) -m gpu tests/gpu $(ARGS); status=$$?; $(PYTEST) -m gpu tests/e2e/test_chain.py tests/integration/test_sweeps.py tests/integration/test_fit.py $(ARGS) && exit $$status
+	$(PYTEST) -m gpu tests/gpu $(ARGS); status=$$?; $(PYTEST) -m gpu tests/e2e/test_chain.py tests/integration/test_sweeps.py tests/integration/test_layout.py $(ARGS) && exit $$status
 
 # Needs no GPU, but 10 GB of disk for the GPU packages. To run the other tests that start nothing with them:
 # make test VENV=.venv-cuda DEVICE=gpu SUITE='fast or lengthy'

@@ -30,7 +30,7 @@ from raylm.data.batching.passes import PassOptions, count_computed_tokens, plan_
 from raylm.data.tokenization.table import gather_examples
 from raylm.training.data.workload import Workload
 from raylm.training.planning.advice import advise_settings, list_overrides
-from raylm.training.planning.fit import Fit, choose_fit
+from raylm.training.planning.search import LayoutEstimate, search_layouts
 from tests.support.machines import (
     H100,
     MODELS,
@@ -70,12 +70,12 @@ def count_token_cost(model: str, method: str) -> tuple[Cost, int]:
     return Cost(flops, num_blocks * (two.moved_bytes - one.moved_bytes) / NUM_TOKENS + 30 * logits), num_blocks
 
 
-def estimate_busy_share(model: str, fit: Fit, workload: Workload) -> float:
+def estimate_busy_share(model: str, estimate: LayoutEstimate, workload: Workload) -> float:
     """Plans some steps as the workers would, and returns the share of their time in which the GPUs compute."""
-    cost, num_blocks = count_token_cost(model, "full" if fit.config.training.method == "full" else "lora")
-    flops_per_second, bytes_per_second = SPEEDS[fit.machines.gpu.name]
+    cost, num_blocks = count_token_cost(model, "full" if estimate.config.training.method == "full" else "lora")
+    flops_per_second, bytes_per_second = SPEEDS[estimate.machines.gpu.name]
     token_s = cost.flops / flops_per_second + cost.moved_bytes / bytes_per_second
-    options = PassOptions(fit.config.training.pass_tokens, world_size=fit.memory.workers)
+    options = PassOptions(estimate.config.training.pass_tokens, world_size=estimate.memory.workers)
     tokens = []
     for rows in np.arange(NUM_STEPS * workload.order.global_batch_size).reshape(NUM_STEPS, -1):
         step = gather_examples(workload.table, rows)
@@ -84,18 +84,19 @@ def estimate_busy_share(model: str, fit: Fit, workload: Workload) -> float:
     return rounds.mean(1).sum() / np.maximum(rounds.max(1), num_blocks * BLOCK_LAUNCH_S).sum()
 
 
-def judge(model: str, config: TrainConfig, workload: Workload, fit: Fit) -> tuple[str, str]:
+def judge(model: str, config: TrainConfig, workload: Workload, estimate: LayoutEstimate) -> tuple[str, str]:
     """Returns how a run starts, and its cell in the table."""
-    if fit.is_impossible:
-        advice = " ".join(list_overrides(advise_settings(config, workload, fit.machines))).replace("training.", "")
+    if estimate.is_impossible:
+        advice = " ".join(list_overrides(advise_settings(config, workload, estimate.machines))).replace("training.", "")
         return "refused", f"refused: `{advice}`" if advice else "refused"
-    peak = trace_exactly(fit, workload).peak
-    strategy = {"single": "GPU", "ddp": "DDP", "fsdp": "FSDP", "deepspeed": "ZeRO-3"}[fit.config.strategy]
-    busy = estimate_busy_share(model, fit, workload)
-    cell = f"{fit.memory.workers} {strategy}, {fit.config.training.pass_tokens}, {peak / 2**30:.0f} GiB, {busy:.0%}"
-    if not fit.has_room():
+    peak = trace_exactly(estimate, workload).peak
+    strategy = {"single": "GPU", "ddp": "DDP", "fsdp": "FSDP", "deepspeed": "ZeRO-3"}[estimate.config.strategy]
+    busy = estimate_busy_share(model, estimate, workload)
+    tokens = estimate.config.training.pass_tokens
+    cell = f"{estimate.memory.workers} {strategy}, {tokens}, {peak / 2**30:.0f} GiB, {busy:.0%}"
+    if not estimate.has_room():
         return "warned", f"{cell}, warning"
-    return "fits" if peak <= fit.limit_bytes else "doesn't fit, no warning", cell
+    return "fits" if peak <= estimate.limit_bytes else "doesn't fit, no warning", cell
 
 
 def main() -> None:
@@ -109,9 +110,9 @@ def main() -> None:
             row = dict.fromkeys(MACHINES, "")
             for name, machines in reversed(MACHINES.items()):  # the first choice pays for the model and its trace
                 started = time.process_time()
-                fit = choose_fit(config, workload, machines)
+                estimate = search_layouts(config, workload, machines)
                 waits.append(time.process_time() - started)
-                verdict, row[name] = judge(model, config, workload, fit)
+                verdict, row[name] = judge(model, config, workload, estimate)
                 verdicts[name, verdict] += 1
             print(model, method, row, f"{max(waits[-len(MACHINES) :]):.1f} s", flush=True)
             table[f"{model}, {method}"] = row

@@ -124,7 +124,7 @@ class ClusterConfig(WorkerPlacementConfig):
 
     @property
     def max_workers(self) -> int:
-        """Maximum number of workers. `auto` counts as 1 until it's been chosen (training/planning/fit.py)."""
+        """Maximum number of workers. `auto` counts as 1 until it's been chosen (training/planning/search.py)."""
         if self.num_workers == "auto":
             return 1
         return self.num_workers if isinstance(self.num_workers, int) else self.num_workers[1]

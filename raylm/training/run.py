@@ -51,7 +51,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
             open_run(resolve_with_tokenizer(resolved), start_time=start_time) as run,
             watch_run(run.dir.path),
         ):
-            from raylm.training.planning.shortage import plan_layout  # imports PyTorch
+            from raylm.training.planning.layout import plan_layout  # imports PyTorch
 
             resources = find_resources(run.config)
             check_cluster(run.config, run.dir, resources)
@@ -77,7 +77,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
 
 def launch(run: OpenRun, job: WorkerJob, data: PreparedData, machines: Machines, *, in_process: bool) -> WorkerResult:
     """Runs `train_worker` (worker/main.py) on Ray Train or in this process, and waits until it ends."""
-    from raylm.training.planning.shortage import advise_when_out_of_memory  # imports PyTorch
+    from raylm.training.planning.layout import advise_when_out_of_memory  # imports PyTorch
 
     # A feeder streams the windows in a fixed order, which `datasets=` wouldn't keep.
     with advise_when_out_of_memory(run.config, job, data.workload, machines), feed_workers(job, data) as worker_data:

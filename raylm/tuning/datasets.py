@@ -25,14 +25,14 @@ _MAX_DATASETS = 16
 """Datasets that stay in memory. Trials read any others from the cache."""
 _SPEED_METRICS = ("train/tokens_per_second", "train/mfu", "train/step_s", "train/data_wait_s")
 
-FitTrial = Callable[[Settings, TrainConfig, PreparedData], None]
+PlanTrial = Callable[[Settings, TrainConfig, PreparedData], None]
 
 
 class SweepData:
     """The prepared datasets of a sweep."""
 
-    def __init__(self, samples: Samples, scratch: Path, fit_trial: FitTrial = lambda *sample: None) -> None:
-        """Prepares the data of sample trials, and passes each to `fit_trial`.
+    def __init__(self, samples: Samples, scratch: Path, plan_trial: PlanTrial = lambda *sample: None) -> None:
+        """Prepares the data of sample trials, and passes each to `plan_trial`.
 
         Raises:
             DataError: The data can't be read or used.
@@ -66,7 +66,7 @@ class SweepData:
                 default = choose_steps(config.model_copy(update={"training": training}), data.table, scale=data.scale)
                 self._num_epochs = max(self._num_epochs, default.num_epochs or 0)
             self._check_rows(settings, config.replace_auto(global_batch_size=self._batch_size), data)
-            fit_trial(settings, config, data)
+            plan_trial(settings, config, data)
             self._fingerprints.append((config, fingerprint_data(data.dataset, data.table)))
             if len(self._datasets) < _MAX_DATASETS:
                 self._datasets[key] = data

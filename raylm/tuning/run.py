@@ -245,7 +245,7 @@ def _name_file_in_errors(source: str) -> Iterator[None]:
 
 def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: bool) -> SweepResult:
     from raylm.tuning.datasets import SweepData
-    from raylm.tuning.fit import find_trial_machines, fit_sample
+    from raylm.tuning.layout import find_trial_machines, plan_trial_layout
     from raylm.tuning.ray_tune import run_on_tune
     from raylm.tuning.recorder import TrialRecorder
 
@@ -259,7 +259,7 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
             resources, concurrency = plan_resources(runs, config.resources, config.max_concurrent_trials, list_nodes())
             check_trial_nodes(runs, resources, scratch)
             machines = find_trial_machines(runs[0], resources)
-            data = SweepData(samples, scratch, partial(fit_sample, configs, machines))
+            data = SweepData(samples, scratch, partial(plan_trial_layout, configs, machines))
             fitted = [configs.build(0, settings) for settings, _ in samples]
             if max(run.cluster.max_workers for run in fitted) != resources.num_workers:
                 resources, concurrency = plan_resources(

@@ -143,7 +143,7 @@ class RunningTrial:
         import_model_code(config, owns_process=True)
         resolved = configs.check_trial(config, trial.settings)
         check_device(config, on_gpu=resources.use_gpu)
-        from raylm.training.planning.shortage import plan_layout  # imports PyTorch
+        from raylm.training.planning.layout import plan_layout  # imports PyTorch
 
         with ExitStack() as stack:
             run = stack.enter_context(open_run(resolved, wait_s=_LOCK_TIMEOUT_S))

@@ -16,7 +16,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.models.load import build_meta_model
 from raylm.runs.run_dir import RunDir
-from raylm.training.planning.fit import choose_fit
+from raylm.training.planning.search import search_layouts
 from tests.support.machines import H100, describe_machines, describe_online_machines, describe_workload
 from tests.support.model_sizes import CONFIGS, GIB, plan_memory, write_config
 
@@ -126,9 +126,9 @@ def test_the_comment_of_a_recipe_has_the_numbers_of_the_planner(name: str, tmp_p
     peak_bytes = memory.peak
     if config.rollout:
         machines = describe_online_machines(config, Gpu("GPU", round(GPU_GIB[int(gpu)] * GIB)), 1)
-        fit = choose_fit(config, describe_workload(config), machines)
-        assert fit.has_room()
-        peak_bytes = fit.peak_bytes
+        estimate = search_layouts(config, describe_workload(config), machines)
+        assert estimate.has_room()
+        peak_bytes = estimate.peak_bytes
     assert (memory.weights / GIB, peak_bytes / GIB) == pytest.approx((weights, peak), abs=0.06)
 
 
@@ -144,7 +144,7 @@ def test_the_two_node_recipe_and_its_guide_have_the_planned_peak(tmp_path: Path)
     config = load_config(TrainConfig, TWO_NODES)
     folder = write_config(config.model.path, tmp_path)
     config = load_config(TrainConfig, config, {"model.path": str(folder)})
-    memory = plan_memory(choose_fit(config, describe_workload(config), describe_machines(H100, 8, 8)).config)
+    memory = plan_memory(search_layouts(config, describe_workload(config), describe_machines(H100, 8, 8)).config)
     assert (memory.name, memory.workers) == ("deepspeed stage=3", 16)
     assert load_config(TrainConfig, TWO_NODES, ["strategy=fsdp", "fsdp.shard_size=8"]).strategy == "fsdp"
     for path in (TWO_NODES, ROOT / "docs/multi-gpu.md"):

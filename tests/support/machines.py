@@ -23,9 +23,9 @@ from raylm.storage.safetensors_header import encode_header
 from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.data.workload import Workload
 from raylm.training.launch.nodes import plan_resources
-from raylm.training.planning.fit import Fit
 from raylm.training.planning.hardware import Machines, select_machines
 from raylm.training.planning.memory import Memory
+from raylm.training.planning.search import LayoutEstimate
 from tests.support.exact_memory import trace_memory
 from tests.support.model_sizes import CONFIGS, GIB, Settings, describe_text
 
@@ -88,11 +88,11 @@ def describe_workload(config: TrainConfig, num_rows: int = 50_000, *, longest: i
     return Workload(table, plan_order(choose_steps(config, table, scale=scale), table, scale=scale), is_complete=True)
 
 
-def trace_exactly(fit: Fit, workload: Workload) -> Memory:
+def trace_exactly(estimate: LayoutEstimate, workload: Workload) -> Memory:
     """Returns a choice's memory without the planner's scaling."""
-    config = resolve_checkpointing(fit.config, torch.device("cuda"))
+    config = resolve_checkpointing(estimate.config, torch.device("cuda"))
     shape = workload.describe_pass(config)
-    return trace_memory(config, shape, precision=fit.estimator.precision, accumulated=workload.accumulates(config))
+    return trace_memory(config, shape, precision=estimate.estimator.precision, accumulated=workload.accumulates(config))
 
 
 @cache

@@ -88,7 +88,7 @@ def divide_gpus(
 
     Args:
         prefers_sharing: Whether `num_engines=auto` shares even if there are spare GPUs. If memory then turns out to
-            be short, planning/fit.py moves the engine to one of them.
+            be short, planning/search.py moves the engine to one of them.
     """
     rollout = config.rollout
     if not (rollout and resources.use_gpu):

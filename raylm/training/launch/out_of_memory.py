@@ -1,6 +1,6 @@
 """Explains GPU and host out-of-memory (OOM) errors: what was needed and what was free.
 
-The driver adds the settings that help (training/planning/shortage.py).
+The driver adds the settings that help (training/planning/layout.py).
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Finds the smallest change of settings with which a run fits. `choose_fit` checks each candidate."""
+"""Finds the smallest change of settings with which a run fits. `search_layouts` checks each candidate."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -12,8 +12,8 @@ from raylm.models.load import load_model_config
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import get_optimizer_spec
 from raylm.training.data.workload import Workload
-from raylm.training.planning.fit import MARGIN, Fit, choose_fit
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
+from raylm.training.planning.search import MARGIN, LayoutEstimate, search_layouts
 
 Settings = dict[str, str]
 """Command-line overrides."""
@@ -27,8 +27,8 @@ _MAX_NODES = 8
 def advise_settings(config: TrainConfig, workload: Workload, machines: Machines) -> Settings:
     """Returns the first overrides that leave some memory free, else the first that fit at all, or else nothing."""
     tight: list[Settings] = []
-    for settings, fit in _list_fitting(config, workload, machines):
-        if fit.has_room():
+    for settings, candidate in _list_fitting(config, workload, machines):
+        if candidate.has_room():
             return settings
         tight.append(settings)
     return tight[0] if tight else {}
@@ -41,7 +41,7 @@ def advise_after_failure(
     fewest_tokens = max(MIN_AUTO_PASS_TOKENS, workload.find_longest(config))
     if workload.count_pass_tokens(tried) > fewest_tokens and on_host != machines.use_gpu:
         return {"training.micro_batch_tokens": str(fewest_tokens)}
-    failed = choose_fit(tried, workload, machines, traces_cpu=True)
+    failed = search_layouts(tried, workload, machines, traces_cpu=True)
     if machines.gpu and not on_host:
         num_bytes = min(failed.limit_bytes, round((1 - MARGIN) * failed.peak_bytes))
         machines = replace(machines, gpu=replace(machines.gpu, memory_bytes=num_bytes))
@@ -54,14 +54,14 @@ def advise_after_failure(
     found = next(_list_fitting(config, workload, machines), None)
     if not found:
         return {}
-    settings, fit = found
-    if config.rollout and failed.engine.is_shared and not fit.engine.is_shared:
+    settings, candidate = found
+    if config.rollout and failed.engine.is_shared and not candidate.engine.is_shared:
         settings["rollout.num_engines"] = str(config.rollout.min_engines)
     # Left at `auto`, these would be chosen for the memory that the machines claim to have.
     return settings | {
-        "cluster.num_workers": str(fit.memory.workers),
-        "training.strategy": fit.config.strategy,
-        "training.micro_batch_tokens": str(fit.config.training.pass_tokens),
+        "cluster.num_workers": str(candidate.memory.workers),
+        "training.strategy": candidate.config.strategy,
+        "training.micro_batch_tokens": str(candidate.config.training.pass_tokens),
     }
 
 
@@ -70,17 +70,19 @@ def list_overrides(settings: Settings) -> list[str]:
     return [f"{key}={value}" for key, value in settings.items()]
 
 
-def _list_fitting(config: TrainConfig, workload: Workload, machines: Machines) -> Iterator[tuple[Settings, Fit]]:
+def _list_fitting(
+    config: TrainConfig, workload: Workload, machines: Machines
+) -> Iterator[tuple[Settings, LayoutEstimate]]:
     for change, split in product(_list_alternatives(config, workload, machines), _list_engine_splits(config, machines)):
         settings = change | split
         try:
             changed = load_config(TrainConfig, config, list_overrides(settings))
             check_optimizer_use(changed)
-            fit = choose_fit(changed, workload, machines, traces_cpu=True)
+            candidate = search_layouts(changed, workload, machines, traces_cpu=True)
         except RaylmError:  # it conflicts with another setting, or with the model
             continue
-        if fit.has_room(share=1):
-            yield settings, fit
+        if candidate.has_room(share=1):
+            yield settings, candidate
 
 
 def _list_engine_splits(config: TrainConfig, machines: Machines) -> Iterator[Settings]:

@@ -29,10 +29,10 @@ from raylm.training.passes import (
 )
 from raylm.training.planning.advice import advise_settings, list_overrides
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
-from raylm.training.planning.fit import Fit, choose_fit
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines
 from raylm.training.planning.memory import Memory, format_strategy, list_strategy_variants
 from raylm.training.planning.plan import Plan
+from raylm.training.planning.search import LayoutEstimate, search_layouts
 from raylm.training.resolve import ResolvedRun
 
 
@@ -69,11 +69,11 @@ def plan_training(
     chosen_steps = choose_steps(config, data.table, scale=data.scale)
     order = plan_order(chosen_steps, data.table, scale=data.scale)
     workload = Workload(data.tokenized, order, is_complete=data.exact)
-    fit = choose_fit(requested, workload, machines)
-    config = resolve_checkpointing(chosen_steps.apply(fit.config), device)
+    best = search_layouts(requested, workload, machines)
+    config = resolve_checkpointing(chosen_steps.apply(best.config), device)
     workers = config.cluster.max_workers
-    precision = fit.estimator.precision
-    module = fit.estimator.module
+    precision = best.estimator.precision
+    module = best.estimator.module
     obstacle = find_obstacle(config, unwrap_model(module.model))
     if prompts:  # the rollouts aren't known yet
         passes = PassEstimate(computed_ratio=1.0, idle_ratio=0.0)
@@ -99,10 +99,10 @@ def plan_training(
     traced = workload.describe_pass(
         requested.replace_auto(micro_batch_tokens=choose_pass_tokens(requested, workload.table))
     )
-    memory = tuple(_compare_strategies(config, fit, workload, traced))
-    chosen = next(estimate for estimate in memory if estimate.chosen)
-    fit = replace(fit, memory=chosen)
-    fitting_settings = {} if fit.has_room() else advise_settings(requested, workload, machines)
+    memory = tuple(_compare_strategies(config, best, workload, traced))
+    chosen = next(row for row in memory if row.chosen)
+    best = replace(best, memory=chosen)
+    fitting_settings = {} if best.has_room() else advise_settings(requested, workload, machines)
     return Plan(
         model=config.model.path,
         method=config.training.method,
@@ -111,7 +111,7 @@ def plan_training(
         device=device.type,
         precision=precision,
         parameters=sum(count_original_elements(module).values()),
-        trainable_parameters=fit.estimator.num_trainable,
+        trainable_parameters=best.estimator.num_trainable,
         data_source=data.source,
         rejected=dict(data.report.rejected_by_reason),
         sequences=data.num_sequences,
@@ -131,28 +131,30 @@ def plan_training(
         flops=flops * tokens,
         duration=duration,
         gradient_checkpointing=config.training.gradient_checkpointing,
-        limit_bytes=fit.limit_bytes,
+        limit_bytes=best.limit_bytes,
         limit_source=_describe_limit(machines, chosen.workers, is_given=memory_gib is not None),
         memory=memory,
-        engine=fit.engine,
+        engine=best.engine,
         is_online=config.objective.is_online,
         node_workers=machines.count_node_workers(chosen.workers),
-        node_bytes=max(fit.node_bytes, chosen.exporting),
+        node_bytes=max(best.node_bytes, chosen.exporting),
         node_limit_bytes=0 if memory_gib else machines.host_bytes,
         fitting_settings=" ".join(list_overrides(fitting_settings)),
     )
 
 
-def _compare_strategies(config: TrainConfig, fit: Fit, workload: Workload, traced: PassShape) -> Iterator[Memory]:
-    """Yields each strategy's memory as `choose_fit` estimates it, with activations even where that needs none."""
-    on_gpu = fit.machines.use_gpu
+def _compare_strategies(
+    config: TrainConfig, best: LayoutEstimate, workload: Workload, traced: PassShape
+) -> Iterator[Memory]:
+    """Yields each strategy's memory as `search_layouts` estimates it, with activations even where that needs none."""
+    on_gpu = best.machines.use_gpu
     # An elastic run is planned for its fewest workers.
-    config = config.replace_layout(fit.memory.workers, config.training.strategy, config.training.pass_tokens)
+    config = config.replace_layout(best.memory.workers, config.training.strategy, config.training.pass_tokens)
     tokens = workload.describe_pass(config).tokens
     for variant in list_strategy_variants(config, on_gpu=on_gpu):
         accumulated = workload.accumulates(variant)
-        memory = fit.estimator.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)
-        fits = replace(fit, memory=memory).peak_bytes <= fit.limit_bytes
+        memory = best.estimator.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)
+        fits = replace(best, memory=memory).peak_bytes <= best.limit_bytes
         yield replace(memory, chosen=variant is config, fits=fits)
 
 

@@ -8,8 +8,8 @@ import torch
 
 import raylm
 from raylm.training.planning import estimate
+from raylm.training.planning.layout import check_memory
 from raylm.training.planning.plan import Plan
-from raylm.training.planning.shortage import fit_run
 from tests.data.support import write_rows
 from tests.support.tiny_model import build_tiny_model
 from tests.training.support import make_config
@@ -41,11 +41,13 @@ def make_plan(tmp_path: Path) -> MakePlan:
 def test_a_plan_has_the_estimate_that_a_run_acts_on(
     settings: list[str], make_plan: MakePlan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fits = []
-    monkeypatch.setattr(estimate, "choose_fit", lambda *inputs: fits.append(fit_run(*inputs)) or fits[-1])
+    candidates = []
+    monkeypatch.setattr(
+        estimate, "search_layouts", lambda *inputs: candidates.append(check_memory(*inputs)) or candidates[-1]
+    )
     plan = make_plan(*settings)
-    (fit,) = fits
-    assert (plan.chosen, plan.limit_bytes) == (fit.memory, fit.limit_bytes)
+    (candidate,) = candidates
+    assert (plan.chosen, plan.limit_bytes) == (candidate.memory, candidate.limit_bytes)
 
 
 def test_a_generous_length_limit_costs_short_data_no_memory(make_plan: MakePlan) -> None:

@@ -1,4 +1,4 @@
-"""Fits a run to its machines before the download, and refuses it if it can't fit.
+"""Plans a run's layout before the download, and refuses the run if it can't fit.
 
 The planner has never met a GPU. So it refuses a run only for what's certain: weights, gradients and optimizer state.
 """
@@ -17,9 +17,9 @@ from raylm.training.data.workload import Workload, choose_pass_tokens
 from raylm.training.job import Layout, WorkerJob
 from raylm.training.launch.failures import record_failure
 from raylm.training.planning.advice import Settings, advise_after_failure, advise_settings, list_overrides
-from raylm.training.planning.fit import Fit, choose_fit
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import FP32, estimate_file_bytes
+from raylm.training.planning.search import LayoutEstimate, search_layouts
 from raylm.utils.formatting import format_count, format_gib, format_labeled
 
 logger = logging.getLogger(__name__)
@@ -36,24 +36,24 @@ def plan_layout(
     fewest: bool = False,
     resumes: bool = False,
 ) -> Layout:
-    """Chooses a run's layout, and checks that its memory and disks suffice. See `fit_run` for the options.
+    """Chooses a run's layout, and checks that its memory and disks suffice. See `check_memory` for the options.
 
     Raises:
         DoesNotFitError: The weights, gradients and optimizer state alone are too large.
         RunDirError: The download, the checkpoints and the export don't fit on the workers' disks.
     """
-    fit = fit_run(config, data.workload, machines, fewest=fewest, resumes=resumes)
-    if fit is None:
+    estimate = check_memory(config, data.workload, machines, fewest=fewest, resumes=resumes)
+    if estimate is None:
         num_tokens = choose_pass_tokens(config, data.table)
         return Layout(config.cluster.num_workers, config.training.strategy, num_tokens, machines.engine_gpu_share)
-    _check_disks(fit, data, run)
-    return fit.layout
+    _check_disks(estimate, data, run)
+    return estimate.layout
 
 
-def fit_run(
+def check_memory(
     config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool = False, resumes: bool = False
-) -> Fit | None:
-    """Returns `choose_fit`'s choice, and warns if memory is tight. Returns None if the run can't be planned.
+) -> LayoutEstimate | None:
+    """Returns the best layout's estimate, and warns if memory is tight. Returns None if the run can't be planned.
 
     Args:
         resumes: Whether the run continues from a checkpoint, which limits the settings that can change.
@@ -72,26 +72,28 @@ def fit_run(
             format_gib(machines.gpu.memory_bytes),
         )
     try:
-        fit = choose_fit(config, workload, machines, fewest=fewest)
+        estimate = search_layouts(config, workload, machines, fewest=fewest)
     except Exception as error:  # a model's own code may train, but not run without weights
         logger.warning(
             "The run's memory can't be planned, so set cluster.num_workers and training.strategy yourself: %s",
             first_line(error),
         )
         return None
-    if fit.is_impossible:
-        refuse_or_warn(_make_refusal(config, workload, fit, resumes=resumes), config)
-    elif not fit.has_room():
-        logger.warning("The run may run out of memory: %s. `raylm plan` shows what would help.", describe_memory(fit))
+    if estimate.is_impossible:
+        refuse_or_warn(_make_refusal(config, workload, estimate, resumes=resumes), config)
+    elif not estimate.has_room():
+        logger.warning(
+            "The run may run out of memory: %s. `raylm plan` shows what would help.", describe_memory(estimate)
+        )
     elif machines.use_gpu:
-        logger.info("%s", format_labeled([("memory", describe_memory(fit))]))
-    if config.export.enabled and 0 < machines.host_bytes < fit.memory.exporting:
+        logger.info("%s", format_labeled([("memory", describe_memory(estimate))]))
+    if config.export.enabled and 0 < machines.host_bytes < estimate.memory.exporting:
         logger.warning(
             "The export needs %s GiB of host memory, but a node has %s GiB. If it fails, run `raylm export` elsewhere.",
-            format_gib(fit.memory.exporting),
+            format_gib(estimate.memory.exporting),
             format_gib(machines.host_bytes),
         )
-    return fit
+    return estimate
 
 
 def refuse_or_warn(shortage: RaylmError, config: TrainConfig) -> None:
@@ -102,15 +104,16 @@ def refuse_or_warn(shortage: RaylmError, config: TrainConfig) -> None:
     logger.warning("%s", shortage)
 
 
-def describe_memory(fit: Fit) -> str:
+def describe_memory(estimate: LayoutEstimate) -> str:
     """Describes the planned and the available memory."""
-    if fit.fills_host:
-        return f"{format_gib(fit.node_bytes)} of {format_gib(fit.machines.host_bytes)} GiB of host memory planned"
-    amounts = f"{format_gib(fit.peak_bytes)} of {format_gib(fit.limit_bytes)} GiB planned"
-    if not fit.machines.use_gpu:
+    if estimate.fills_host:
+        host_bytes = estimate.machines.host_bytes
+        return f"{format_gib(estimate.node_bytes)} of {format_gib(host_bytes)} GiB of host memory planned"
+    amounts = f"{format_gib(estimate.peak_bytes)} of {format_gib(estimate.limit_bytes)} GiB planned"
+    if not estimate.machines.use_gpu:
         return f"{amounts} per worker, without activations"
-    engine = f"; {fit.engine.describe()}" if fit.engine.limit else ""
-    return f"{amounts} per GPU, on {format_count(fit.memory.workers, 'GPU')}{engine}"
+    engine = f"; {estimate.engine.describe()}" if estimate.engine.limit else ""
+    return f"{amounts} per GPU, on {format_count(estimate.memory.workers, 'GPU')}{engine}"
 
 
 @contextmanager
@@ -123,7 +126,7 @@ def advise_when_out_of_memory(
     except OutOfMemoryError as error:
         on_host = isinstance(error, HostMemoryError)
         settings: Settings = {}
-        with suppress(Exception):  # as in `fit_run`
+        with suppress(Exception):  # as in `check_memory`
             if machines.has_known_size:
                 settings = advise_after_failure(config, workload, machines, job.config, on_host=on_host)
         overrides = " ".join(list_overrides(settings))
@@ -135,11 +138,11 @@ def advise_when_out_of_memory(
             raise
 
 
-def _check_disks(fit: Fit, data: PreparedData, run: RunDir) -> None:
-    config = data.steps.apply(fit.config)
-    checkpoint_bytes, export_bytes = estimate_file_bytes(config, fit.estimator.module)
+def _check_disks(estimate: LayoutEstimate, data: PreparedData, run: RunDir) -> None:
+    config = data.steps.apply(estimate.config)
+    checkpoint_bytes, export_bytes = estimate_file_bytes(config, estimate.estimator.module)
     if run.uri:  # the export downloads the checkpoint's weights
-        export_bytes += FP32 * fit.estimator.num_trainable
+        export_bytes += FP32 * estimate.estimator.num_trainable
     shortage = find_disk_shortage(
         config, run, checkpoint_bytes=checkpoint_bytes, export_bytes=export_bytes, num_steps=data.order.num_steps
     )
@@ -147,30 +150,33 @@ def _check_disks(fit: Fit, data: PreparedData, run: RunDir) -> None:
         refuse_or_warn(shortage, config)
 
 
-def _make_refusal(config: TrainConfig, workload: Workload, fit: Fit, *, resumes: bool) -> DoesNotFitError:
-    machines = fit.machines
+def _make_refusal(
+    config: TrainConfig, workload: Workload, estimate: LayoutEstimate, *, resumes: bool
+) -> DoesNotFitError:
+    machines = estimate.machines
     device = machines.gpu.name if machines.gpu else "CPU worker"
     place = f"on each {device}"
-    needed = fit.required_bytes
-    available = fit.limit_bytes
+    needed = estimate.required_bytes
+    available = estimate.limit_bytes
     parts = "its weights, gradients and optimizer state" + (
-        ", plus vLLM's share," if fit.engine.is_shared else " alone"
+        ", plus vLLM's share," if estimate.engine.is_shared else " alone"
     )
-    if fit.engine.required > fit.engine.limit:
+    if estimate.engine.required > estimate.engine.limit:
         parts = f"vLLM's weights and its KV cache for data.max_seq_len={config.max_seq_len}"
         place = f"in its share of each {device}"
-        needed = fit.engine.required
-        available = fit.engine.limit
+        needed = estimate.engine.required
+        available = estimate.engine.limit
     elif needed <= available:
         place = "in a node's host memory"
-        needed = fit.node_bytes
+        needed = estimate.node_bytes
         available = machines.host_bytes
+    workers = format_count(estimate.memory.workers, "worker")
     problem = (
-        f"doesn't fit with training.method={config.training.method} on {format_count(fit.memory.workers, 'worker')}: "
+        f"doesn't fit with training.method={config.training.method} on {workers}: "
         f"{parts} need {format_gib(needed)} GiB {place}, where {format_gib(available)} GiB are available."
     )
     settings: Settings = {}
-    with suppress(Exception):  # as in `fit_run`
+    with suppress(Exception):  # as in `check_memory`
         settings = advise_settings(config, workload, machines)
     overrides = list_overrides(settings)
     if not overrides:

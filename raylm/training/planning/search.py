@@ -1,7 +1,7 @@
-"""Fits a run to its machines: chooses the workers, the strategy and the pass size where they're `auto`.
+"""Searches for a run's layout: chooses the workers, the strategy and the pass size where they're `auto`.
 
 These settings change results only by rounding, so each attempt of a run chooses again. The choice needs the model's
-shapes, but not its weights. `raylm train`, `raylm plan`, sweeps and the web UI all get it from `choose_fit`.
+shapes, but not its weights. `raylm train`, `raylm plan`, sweeps and the web UI all get it from `search_layouts`.
 """
 
 from bisect import bisect_left
@@ -43,7 +43,7 @@ _CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True, slots=True)
-class Fit:
+class LayoutEstimate:
     """A choice of workers, strategy and pass size, and the memory that it needs.
 
     Attributes:
@@ -102,10 +102,10 @@ class Fit:
         return self.peak_bytes <= share * self.limit_bytes and engine_fits and not self.fills_host
 
 
-def choose_fit(
+def search_layouts(
     config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool = False, traces_cpu: bool = False
-) -> Fit:
-    """Returns the fastest choice that leaves some memory free, or else the one that needs the least.
+) -> LayoutEstimate:
+    """Returns the fastest layout that leaves some memory free, or else the one that needs the least.
 
     GPUs that Ray has given to others count only if the run doesn't fit without them. It then waits for the fewest.
     Engines that would share the workers' GPUs get their own if memory is short and there are enough.
@@ -121,49 +121,54 @@ def choose_fit(
     """
     dedicated = machines.dedicate_gpus(config)
     can_share = config.rollout and machines.engine_gpu_share < 1 and count_engine_gpus(config.rollout.engine) == 1
-    fit_workers = partial(_fit_workers, config, workload, fewest=fewest, traces=machines.use_gpu or traces_cpu)
-    fit = fit_workers(machines if can_share else dedicated)
-    if can_share and not fit.has_room(share=1) and sum(dedicated.total_gpus) >= config.cluster.max_workers:
-        fit = min(fit_workers(dedicated), fit, key=lambda fit: fit.is_impossible)
-    return replace(fit, machines=machines)
+    choose_workers = partial(_choose_workers, config, workload, fewest=fewest, traces=machines.use_gpu or traces_cpu)
+    candidate = choose_workers(machines if can_share else dedicated)
+    if can_share and not candidate.has_room(share=1) and sum(dedicated.total_gpus) >= config.cluster.max_workers:
+        candidate = min(choose_workers(dedicated), candidate, key=lambda candidate: candidate.is_impossible)
+    return replace(candidate, machines=machines)
 
 
-def _fit_workers(config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool, traces: bool) -> Fit:
+def _choose_workers(
+    config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool, traces: bool
+) -> LayoutEstimate:
     search = _Search(config, workload, machines)
-    fit = _choose_among(search, search.list_worker_counts(machines.free_gpus, fewest=fewest), traces=traces)
-    if fit.has_room(share=1):
-        return fit
+    candidate = _choose_among(search, search.list_worker_counts(machines.free_gpus, fewest=fewest), traces=traces)
+    if candidate.has_room(share=1):
+        return candidate
     if config.cluster.is_elastic:  # it may never be as small as its minimum, so that's no reason to refuse it
         largest = _choose_among(search, [[config.cluster.max_workers]], traces=traces)
         smallest = search.estimate(largest.config.training.strategy, config.cluster.min_workers, traces=traces)
         return replace(smallest, required_bytes=largest.required_bytes)
     if machines.total_gpus == machines.free_gpus:
-        return fit
+        return candidate
     return _choose_among(search, search.list_worker_counts(machines.total_gpus, fewest=True), traces=traces)
 
 
-def _choose_among(search: "_Search", tiers: Sequence[Sequence[int]], *, traces: bool) -> Fit:
+def _choose_among(search: "_Search", tiers: Sequence[Sequence[int]], *, traces: bool) -> LayoutEstimate:
     unsharded, sharded = search.list_strategies()
-    candidates = [(strategy, tiers[0][:1]) for strategy in unsharded]
-    candidates += [(strategy, counts) for counts in tiers for strategy in sharded if counts[-1] > 1 or not unsharded]
+    options = [(strategy, tiers[0][:1]) for strategy in unsharded]
+    options += [(strategy, counts) for counts in tiers for strategy in sharded if counts[-1] > 1 or not unsharded]
 
     @cache
-    def estimate(strategy: str, count: int) -> Fit:
-        fit = search.estimate(strategy, count, traces=False)
-        return search.estimate(strategy, count, traces=True) if traces and not fit.is_impossible else fit
+    def estimate(strategy: str, count: int) -> LayoutEstimate:
+        candidate = search.estimate(strategy, count, traces=False)
+        return search.estimate(strategy, count, traces=True) if traces and not candidate.is_impossible else candidate
 
-    def find_fewest(strategy: str, counts: Sequence[int]) -> Fit:
+    def find_fewest(strategy: str, counts: Sequence[int]) -> LayoutEstimate:
         position = bisect_left(counts, True, key=lambda count: estimate(strategy, count).has_room())
         return estimate(strategy, counts[min(position, len(counts) - 1)])
 
     tight = []
-    for strategy, counts in candidates:
-        fit = find_fewest(strategy, counts)
-        if fit.has_room():
-            larger = (search.estimate(strategy, fit.memory.workers, size) for size in search.list_larger_passes(fit))
-            return next((grown for grown in larger if grown.has_room(_AMPLE_SHARE)), fit)
-        tight.append(fit)
-    return min(tight, key=lambda fit: (fit.is_impossible, fit.peak_bytes))
+    for strategy, counts in options:
+        candidate = find_fewest(strategy, counts)
+        if candidate.has_room():
+            larger = (
+                search.estimate(strategy, candidate.memory.workers, size)
+                for size in search.list_larger_passes(candidate)
+            )
+            return next((grown for grown in larger if grown.has_room(_AMPLE_SHARE)), candidate)
+        tight.append(candidate)
+    return min(tight, key=lambda candidate: (candidate.is_impossible, candidate.peak_bytes))
 
 
 class _Search:
@@ -200,7 +205,7 @@ class _Search:
             return [training.strategy], []
         return ["auto"], ["deepspeed", "fsdp"] if training.method == "full" and self._supports_zero() else ["fsdp"]
 
-    def list_larger_passes(self, fit: Fit) -> Iterator[int]:
+    def list_larger_passes(self, candidate: LayoutEstimate) -> Iterator[int]:
         """Yields the pass sizes to try, the largest first. There are none if the plan wouldn't cover their memory."""
         config = self._config
         has_images = not config.objective.is_online and self._workload.table.views.has_images.any()
@@ -213,7 +218,7 @@ class _Search:
             largest = getattr(self._model_config.get_text_config(), "attention_chunk_size", None) or _LARGER_PASSES[0]
             yield from (size for size in _LARGER_PASSES if config.training.pass_tokens < size <= largest)
 
-    def estimate(self, strategy: str, num_workers: int, pass_tokens: int = 0, *, traces: bool = True) -> Fit:
+    def estimate(self, strategy: str, num_workers: int, pass_tokens: int = 0, *, traces: bool = True) -> LayoutEstimate:
         """Estimates the memory needed with this strategy and worker count.
 
         Args:
@@ -238,7 +243,7 @@ class _Search:
         chosen = self._config.replace_layout(
             num_workers if use_gpu and requested == "auto" else requested, strategy, pass_tokens
         )
-        return Fit(chosen, self._machines, self._estimator, memory, required_bytes, self._engine)
+        return LayoutEstimate(chosen, self._machines, self._estimator, memory, required_bytes, self._engine)
 
     def _count_busy_workers(self, num_gpus: int) -> int:
         """Returns how many of a node's GPUs the steps have enough work for."""

@@ -16,9 +16,9 @@ from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError
 from raylm.training.planning import estimator
 from raylm.training.planning.advice import advise_after_failure, list_overrides
-from raylm.training.planning.fit import Fit, choose_fit
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
-from raylm.training.planning.shortage import fit_run
+from raylm.training.planning.layout import check_memory
+from raylm.training.planning.search import LayoutEstimate, search_layouts
 from tests.support.machines import (
     H100,
     MODELS,
@@ -42,8 +42,8 @@ def cards(gib: float, *gpus_by_node: int, host_gib: float = 1024) -> Machines:
     return describe_machines(Gpu("card", round(gib * GIB)), *gpus_by_node, host_gib=host_gib)
 
 
-def get_choice(fit: Fit) -> tuple[int, str, int]:
-    return fit.config.cluster.max_workers, fit.config.strategy, fit.config.training.pass_tokens
+def get_choice(estimate: LayoutEstimate) -> tuple[int, str, int]:
+    return estimate.config.cluster.max_workers, estimate.config.strategy, estimate.config.training.pass_tokens
 
 
 @pytest.fixture(scope="module")
@@ -76,9 +76,9 @@ def test_a_run_that_fits_takes_the_gpus_it_has_work_for(
     describe: Describe, settings: list[str], machines: Machines, num_rows: int, expected: tuple[int, str, int]
 ) -> None:
     config = describe(*settings)
-    fit = choose_fit(config, describe_workload(config, num_rows), machines)
-    assert get_choice(fit) == expected
-    assert fit.layout.apply(config) == fit.config, "nothing else depends on the hardware"
+    estimate = search_layouts(config, describe_workload(config, num_rows), machines)
+    assert get_choice(estimate) == expected
+    assert estimate.layout.apply(config) == estimate.config, "nothing else depends on the hardware"
 
 
 @pytest.mark.parametrize(
@@ -98,14 +98,14 @@ def test_a_run_that_is_too_large_for_one_gpu_is_sharded(
     describe: Describe, settings: list[str], machines: Machines, expected: tuple[int, str]
 ) -> None:
     config = describe(*settings)
-    fit = choose_fit(config, describe_workload(config), machines)
-    assert (get_choice(fit)[:2], fit.has_room()) == (expected, True)
+    estimate = search_layouts(config, describe_workload(config), machines)
+    assert (get_choice(estimate)[:2], estimate.has_room()) == (expected, True)
 
 
 @pytest.mark.parametrize(("gib", "num_workers"), [(79, 1), (12, 2), (8, 3)])
 def test_a_trial_takes_the_fewest_gpus(describe: Describe, gib: float, num_workers: int) -> None:
     config = describe(FULL)
-    assert get_choice(choose_fit(config, describe_workload(config), cards(gib, 8), fewest=True))[0] == num_workers
+    assert get_choice(search_layouts(config, describe_workload(config), cards(gib, 8), fewest=True))[0] == num_workers
 
 
 @pytest.mark.parametrize(
@@ -125,8 +125,8 @@ def test_a_trial_takes_the_fewest_gpus(describe: Describe, gib: float, num_worke
 def test_the_arithmetic_is_at_least_an_exact_trace(describe: Describe, settings: list[str]) -> None:
     config = describe(*settings)
     workload = describe_workload(config)
-    fit = choose_fit(config, workload, cards(79, 2))
-    assert 0.98 <= fit.memory.peak / trace_exactly(fit, workload).peak <= 1.5
+    estimate = search_layouts(config, workload, cards(79, 2))
+    assert 0.98 <= estimate.memory.peak / trace_exactly(estimate, workload).peak <= 1.5
 
 
 @pytest.mark.parametrize(
@@ -139,8 +139,8 @@ def test_a_choice_traces_once_on_gpus_and_never_on_cpus(
     trace = estimator.trace_micro_batch
     monkeypatch.setattr(estimator, "trace_micro_batch", lambda *args, **sizes: calls.append(1) or trace(*args, **sizes))
     config = describe(FULL, "max_seq_len=777")
-    fit = fit_run(config, describe_workload(config), machines)
-    assert (len(calls), fit.memory.workers) == (num_traces, 8 if machines.use_gpu else 1)
+    estimate = check_memory(config, describe_workload(config), machines)
+    assert (len(calls), estimate.memory.workers) == (num_traces, 8 if machines.use_gpu else 1)
 
 
 @pytest.mark.parametrize(
@@ -164,11 +164,11 @@ def test_a_refusal_has_advice_that_fits(
     config = describe(*settings)
     workload = describe_workload(config)
     with pytest.raises(DoesNotFitError) as caught:
-        fit_run(config, workload, machines)
+        check_memory(config, workload, machines)
     assert (caught.value.where, list(caught.value.overrides)) == (config.model.path, advice.split())
-    assert not advice or fit_run(describe(*settings, *advice.split()), workload, machines).has_room()
+    assert not advice or check_memory(describe(*settings, *advice.split()), workload, machines).has_room()
     caplog.clear()
-    assert fit_run(describe(*settings, "on_shortage=warn"), workload, machines).is_impossible
+    assert check_memory(describe(*settings, "on_shortage=warn"), workload, machines).is_impossible
     assert caught.value.problem in caplog.text
 
 
@@ -188,7 +188,7 @@ def test_what_is_uncertain_only_gets_a_warning(
     describe: Describe, settings: list[str], machines: Machines, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = describe(*settings, "export.enabled=false")
-    fit_run(config, describe_workload(config), machines)
+    check_memory(config, describe_workload(config), machines)
     assert [record.levelname for record in caplog.records].count("WARNING") == 1
 
 
@@ -200,14 +200,14 @@ def test_the_advice_after_running_out_of_memory_needs_less_on_the_same_machines(
 ) -> None:
     config = describe(*settings)
     workload = describe_workload(config, 1000 if len(settings) == 2 else 50_000)
-    failed = choose_fit(config, workload, cards(79, gpus))
+    failed = search_layouts(config, workload, cards(79, gpus))
     advised = load_config(
         TrainConfig,
         config,
         list_overrides(advise_after_failure(config, workload, failed.machines, failed.config, on_host=False)),
     )
     assert advised.training.method == method
-    assert choose_fit(advised, workload, failed.machines).peak_bytes < 0.95 * trace_exactly(failed, workload).peak
+    assert search_layouts(advised, workload, failed.machines).peak_bytes < 0.95 * trace_exactly(failed, workload).peak
 
 
 def test_the_plan_covers_the_longest_row_and_unread_windows(tmp_path: Path) -> None:
@@ -215,14 +215,14 @@ def test_the_plan_covers_the_longest_row_and_unread_windows(tmp_path: Path) -> N
     config = describe_run(MODELS["gpt-oss-20b"] | {"num_hidden_layers": 2}, tmp_path, "micro_batch_tokens=4096")
     short = describe_workload(config, longest=300)
     workloads = (short, describe_workload(config, longest=3939), replace(short, is_complete=False))
-    peaks = [choose_fit(config, workload, cards(79, 1)).peak_bytes / GIB for workload in workloads]
+    peaks = [search_layouts(config, workload, cards(79, 1)).peak_bytes / GIB for workload in workloads]
     assert peaks[0] + 2 * 1.85 < peaks[1] < peaks[2]
 
 
 def test_a_resumed_run_is_not_told_to_continue_with_another_method(describe: Describe) -> None:
     config = describe(FULL)
     with pytest.raises(DoesNotFitError) as caught:
-        fit_run(config, describe_workload(config), cards(12, 1), resumes=True)
+        check_memory(config, describe_workload(config), cards(12, 1), resumes=True)
     assert not caught.value.overrides
 
 
@@ -242,15 +242,15 @@ def test_no_pass_is_larger_than_a_step(describe: Describe) -> None:
 )
 def test_real_sizes_on_eight_h100s(tmp_path: Path, model: str, method: str, strategy: str, has_room: bool) -> None:
     config = describe_run(MODELS[model], tmp_path, f"method={method}")
-    fit = fit_run(config, describe_workload(config), describe_machines(H100, 8))
-    assert (*get_choice(fit)[:2], fit.has_room()) == (8, strategy, has_room)
+    estimate = check_memory(config, describe_workload(config), describe_machines(H100, 8))
+    assert (*get_choice(estimate)[:2], estimate.has_room()) == (8, strategy, has_room)
 
 
-def fit_online(config: TrainConfig, gib: float, *gpus_by_node: int) -> Fit:
+def plan_online(config: TrainConfig, gib: float, *gpus_by_node: int) -> LayoutEstimate:
     machines = describe_online_machines(config, Gpu("card", round(gib * GIB)), *gpus_by_node)
-    fit = fit_run(config, describe_workload(config), machines)
-    assert fit
-    return fit
+    estimate = check_memory(config, describe_workload(config), machines)
+    assert estimate
+    return estimate
 
 
 @pytest.mark.parametrize(
@@ -270,16 +270,16 @@ def fit_online(config: TrainConfig, gib: float, *gpus_by_node: int) -> Fit:
 def test_every_gpu_generates_unless_the_engines_need_their_own(
     describe: Describe, settings: list[str], gib: float, gpus: list[int], num_workers: int, is_shared: bool
 ) -> None:
-    fit = fit_online(describe(*GRPO, *settings), gib, *gpus)
-    assert (fit.memory.workers, fit.engine.is_shared, fit.has_room()) == (num_workers, is_shared, True)
+    estimate = plan_online(describe(*GRPO, *settings), gib, *gpus)
+    assert (estimate.memory.workers, estimate.engine.is_shared, estimate.has_room()) == (num_workers, is_shared, True)
 
 
 def test_an_online_run_counts_its_engine_and_reference_weights(describe: Describe) -> None:
-    asleep = fit_online(describe(*GRPO), 24, 1)
+    asleep = plan_online(describe(*GRPO), 24, 1)
     assert asleep.engine.host == pytest.approx(1.7 * GIB, rel=0.01)
     assert asleep.engine.required - asleep.engine.host == 4 * 8 * 128 * 2 * 2 * 1024
     assert asleep.peak_bytes - asleep.memory.required == pytest.approx((0.45 * 24 + 1) * GIB)
-    awake = fit_online(describe(*GRPO, "max_staleness=1", "kl_weight=0.1"), 24, 1)
+    awake = plan_online(describe(*GRPO, "max_staleness=1", "kl_weight=0.1"), 24, 1)
     assert awake.peak_bytes - awake.memory.peak == pytest.approx((0.45 * 24 + 1) * GIB)
     assert (asleep.memory.host, awake.memory.host) == (0, 8 * awake.estimator.num_trainable)
 
@@ -297,13 +297,13 @@ def test_an_online_refusal_has_advice_that_fits(
     describe: Describe, settings: list[str], gib: float, num_gpus: int, advice: str
 ) -> None:
     with pytest.raises(DoesNotFitError) as caught:
-        fit_online(describe(*GRPO, *settings), gib, num_gpus)
+        plan_online(describe(*GRPO, *settings), gib, num_gpus)
     assert list(caught.value.overrides) == advice.split()
-    assert not advice or fit_online(describe(*GRPO, *settings, advice), gib, num_gpus).has_room()
+    assert not advice or plan_online(describe(*GRPO, *settings, advice), gib, num_gpus).has_room()
 
 
 def test_after_running_out_of_memory_the_engine_gets_its_own_gpu(describe: Describe) -> None:
     config = describe(*GRPO, "micro_batch_tokens=1024")
-    failed = fit_online(config, 24, 2)
+    failed = plan_online(config, 24, 2)
     advice = advise_after_failure(config, describe_workload(config), failed.machines, failed.config, on_host=False)
-    assert not fit_online(describe(*GRPO, *list_overrides(advice)), 24, 2).engine.is_shared
+    assert not plan_online(describe(*GRPO, *list_overrides(advice)), 24, 2).engine.is_shared

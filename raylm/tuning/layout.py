@@ -8,7 +8,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.data.datasets import PreparedData
 from raylm.training.job import Resources
 from raylm.training.planning.hardware import Machines, find_machines
-from raylm.training.planning.shortage import plan_layout
+from raylm.training.planning.layout import plan_layout
 from raylm.tuning.space import Settings
 from raylm.tuning.trial_configs import TrialConfigs, name_trial_in_errors
 
@@ -19,7 +19,7 @@ def find_trial_machines(config: TrainConfig, resources: Resources) -> Machines:
     return replace(machines, free_gpus=machines.total_gpus)
 
 
-def fit_sample(
+def plan_trial_layout(
     configs: TrialConfigs, machines: Machines, settings: Settings, config: TrainConfig, data: PreparedData
 ) -> None:
     """Checks that a trial fits in memory and on disk, and chooses the worker count for similar trials if it's `auto`.

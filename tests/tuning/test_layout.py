@@ -10,7 +10,7 @@ from raylm.cluster.hardware import Gpu
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.training.data.steps import choose_steps
-from raylm.tuning.fit import fit_sample
+from raylm.tuning.layout import plan_trial_layout
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.support.machines import MODELS, describe_machines, describe_run, describe_workload
 
@@ -30,5 +30,7 @@ def test_each_method_gets_the_fewest_gpus_that_fit(
     for settings in configs.build_grid():
         workload = describe_workload(base)
         data = SimpleNamespace(workload=workload, order=workload.order, steps=choose_steps(base, workload.table))
-        fit_sample(configs, describe_machines(Gpu("card", 12 * 2**30), 8), settings, configs.build(0, settings), data)
+        plan_trial_layout(
+            configs, describe_machines(Gpu("card", 12 * 2**30), 8), settings, configs.build(0, settings), data
+        )
     assert [configs.build(0, settings).cluster.num_workers for settings in configs.build_grid()] == expected
