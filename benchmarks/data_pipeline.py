@@ -62,7 +62,7 @@ from raylm.cluster.connection import WORKER_ENVIRONMENT, connect_to_ray
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.batching.passes import PassOptions, plan_passes
+from raylm.data.batching.micro_batches import PackingOptions, plan_micro_batches
 from raylm.data.batching.reader import StepReader
 from raylm.data.cache import Cache, decode_table
 from raylm.data.tokenization.table import gather_examples
@@ -280,9 +280,10 @@ def read_batches(run: OpenRun) -> ReadingSpeed:
     reader = BatchReader(run.config.model)
     started = time.perf_counter()
     started_cpu = time.process_time()
-    options = PassOptions(run.config.training.pass_tokens, shares_prefixes=True)
+    options = PackingOptions(run.config.training.micro_batch_limit, shares_prefixes=True)
     steps = reader.read(
-        run.make_step_reader().iter_steps(), lambda step: plan_passes(gather_examples(step.table, step.rows), options)
+        run.make_step_reader().iter_steps(),
+        lambda step: plan_micro_batches(gather_examples(step.table, step.rows), options),
     )
     num_tokens = sum(batch.num_tokens for batches in steps for batch in batches)
     cpu_s = time.process_time() - started_cpu

@@ -1,4 +1,4 @@
-"""Estimates the GPU time of a Llama 3 8B training pass from counted FLOPs and bytes. Nothing is timed.
+"""Estimates the GPU time of a Llama 3 8B micro-batch from counted FLOPs and bytes. Nothing is timed.
 
     python benchmarks/gpu_estimate.py
 
@@ -97,7 +97,7 @@ class Kernel(torch.autograd.Function):
 def count_raylm(
     num_blocks: int, *, method: str, fsdp: bool = False, fast_layers: bool = True, sizes: Mapping[str, int] = LLAMA_8B
 ) -> Cost:
-    """Returns the cost of raylm's pass. fsdp: the blocks' matrices arrive in bf16, as FSDP gathers them."""
+    """Returns the cost of a micro-batch in raylm. fsdp: the blocks' matrices arrive in bf16, as FSDP gathers them."""
     with tempfile.TemporaryDirectory() as folder:
         describe_llama(num_blocks, sizes).save_pretrained(folder)
         training = {"method": method, "gradient_checkpointing": True, "fast_layers": fast_layers}
@@ -114,12 +114,12 @@ def count_raylm(
         return Kernel.apply(cost, (2, 5 if weight.requires_grad else 3), states, weight)
 
     with mock.patch.object(nn.functional, "rms_norm", normalize):
-        run_pass(unwrap_model(module.model), cost)
+        run_micro_batch(unwrap_model(module.model), cost)
     return cost
 
 
 def count_liger(num_blocks: int, *, method: str) -> Cost:
-    """Returns the cost of a pass through a bf16 model with Liger's kernels."""
+    """Returns the cost of a micro-batch in a bf16 model with Liger's kernels."""
     with torch.device("meta"):
         model = LlamaForCausalLM(describe_llama(num_blocks)).bfloat16()
         model.gradient_checkpointing_enable({"use_reentrant": False})
@@ -141,7 +141,7 @@ def count_liger(num_blocks: int, *, method: str) -> Cost:
         mock.patch.object(modeling_llama.LlamaMLP, "forward", run_mlp),
         mock.patch.object(modeling_llama, "apply_rotary_pos_emb", rotate),
     ):
-        run_pass(model, cost)
+        run_micro_batch(model, cost)
     return cost
 
 
@@ -150,7 +150,7 @@ def describe_llama(num_blocks: int, sizes: Mapping[str, int] = LLAMA_8B) -> Llam
     return LlamaConfig(num_hidden_layers=num_blocks, dtype="bfloat16", **sizes)
 
 
-def run_pass(model: LlamaForCausalLM, cost: Cost) -> None:
+def run_micro_batch(model: LlamaForCausalLM, cost: Cost) -> None:
     """Adds a meta model's forward and backward pass to `cost`. Uses fake CPU tensors, which support autocast."""
 
     def attend(_: nn.Module, query: Tensor, key: Tensor, value: Tensor, *args: object, **kwargs: object) -> object:

@@ -1,14 +1,14 @@
-"""Plans default runs without a GPU. Cells show workers, strategy, pass size, peak per GPU and estimated busy share.
+"""Plans default runs without a GPU. Shows workers, strategy, micro-batch size, peak per GPU and estimated busy share.
 
     python benchmarks/gpu_fit.py ["Qwen3 8B" ...]
 
-The data is 50,000 conversations like Alpaca's. Each cell has the workers, the strategy, the pass size, the planned peak
-per GPU, and the estimated share of a step in which the GPUs compute. The peak comes from an exact trace, so it checks
-the estimate behind the choice. `raylm plan` prints that estimate, which can be higher.
+The data is 50,000 conversations like Alpaca's. Each cell has the workers, the strategy, the micro-batch size, the
+planned peak per GPU, and the estimated share of a step in which the GPUs compute. The peak comes from an exact trace,
+so it checks the estimate behind the choice. `raylm plan` prints that estimate, which can be higher.
 
-A pass takes the longer of its GPU time (counted as in gpu_estimate.py, on Llama blocks of the model's size) and 12 µs
-for each kernel launch. Communication is free, so the shares of several GPUs are upper bounds. The last line of stdout
-is one JSON object.
+A micro-batch takes the longer of its GPU time (counted as in gpu_estimate.py, on Llama blocks of the model's size) and
+12 µs for each kernel launch. Communication is free, so the shares of several GPUs are upper bounds. The last line of
+stdout is one JSON object.
 """
 
 import json
@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from benchmarks.gpu_estimate import GPUS, NUM_TOKENS, Cost, count_raylm
 from raylm.config.train import TrainConfig
-from raylm.data.batching.passes import PassOptions, count_computed_tokens, plan_passes
+from raylm.data.batching.micro_batches import PackingOptions, count_computed_tokens, plan_micro_batches
 from raylm.data.tokenization.table import gather_examples
 from raylm.training.data.workload import Workload
 from raylm.training.planning.advice import advise_settings, list_overrides
@@ -75,11 +75,11 @@ def estimate_busy_share(model: str, estimate: LayoutEstimate, workload: Workload
     cost, num_blocks = count_token_cost(model, "full" if estimate.config.training.method == "full" else "lora")
     flops_per_second, bytes_per_second = SPEEDS[estimate.machines.gpu.name]
     token_s = cost.flops / flops_per_second + cost.moved_bytes / bytes_per_second
-    options = PassOptions(estimate.config.training.pass_tokens, world_size=estimate.memory.workers)
+    options = PackingOptions(estimate.config.training.micro_batch_limit, world_size=estimate.memory.workers)
     tokens = []
     for rows in np.arange(NUM_STEPS * workload.order.global_batch_size).reshape(NUM_STEPS, -1):
         step = gather_examples(workload.table, rows)
-        tokens += [count_computed_tokens(step, planned) for planned in plan_passes(step, options)]
+        tokens += [count_computed_tokens(step, planned) for planned in plan_micro_batches(step, options)]
     rounds = np.reshape(tokens, (-1, options.world_size)) * token_s
     return rounds.mean(1).sum() / np.maximum(rounds.max(1), num_blocks * BLOCK_LAUNCH_S).sum()
 
@@ -92,7 +92,7 @@ def judge(model: str, config: TrainConfig, workload: Workload, estimate: LayoutE
     peak = trace_exactly(estimate, workload).peak
     strategy = {"single": "GPU", "ddp": "DDP", "fsdp": "FSDP", "deepspeed": "ZeRO-3"}[estimate.config.strategy]
     busy = estimate_busy_share(model, estimate, workload)
-    tokens = estimate.config.training.pass_tokens
+    tokens = estimate.config.training.micro_batch_limit
     cell = f"{estimate.memory.workers} {strategy}, {tokens}, {peak / 2**30:.0f} GiB, {busy:.0%}"
     if not estimate.has_room():
         return "warned", f"{cell}, warning"

@@ -65,7 +65,7 @@ RUNS = {
     "export_time": "--rounds 3",
     "gpu_fit": "",
     "gpu_estimate": "",
-    "pass_planning": "",
+    "micro_batch_planning": "",
     "resume": "--steps 1",
     "cluster": "",
     "data_pipeline": "",

@@ -10,8 +10,8 @@ inference, with its empty thinking block.
 Computed tokens are counted for one epoch without running the model, so they hold on any device. Speed is measured on a
 smaller sample, with agent conversations at an eighth of their length. A round is one epoch over the same conversations,
 after a warm-up epoch. TRL's step is 8 packed sequences, and raylm gets as many conversations per step and the same
-token limit per pass. Both use no padding, fused AdamW, no gradient checkpointing and all cores. TRL uses SDPA. Each
-side has its own process, and they take turns (rounds.py).
+token limit per micro-batch. Both use no padding, fused AdamW, no gradient checkpointing and all cores. TRL uses SDPA.
+Each side has its own process, and they take turns (rounds.py).
 
 The model is a Llama with random weights and a small vocabulary. A real vocabulary would make the output layer most of
 so small a model, and on a CPU only raylm skips that layer for prompts. The last line of stdout is one JSON object.
@@ -43,7 +43,7 @@ from raylm.utils.cores import count_cores
 if TYPE_CHECKING:
     from trl import SFTTrainer
 
-TRL_PASSES_PER_STEP = 8
+TRL_MICRO_BATCHES = 8
 LEARNING_RATE = 2e-5
 MODELS = {"tiny": (64, 1), "12m": (512, 4), "1b": (2048, 22)}
 """Hidden size and number of decoder blocks."""
@@ -52,7 +52,7 @@ DATASETS = {
     "agents": Workload(generate_row=generate_agent_conversation, num_rows=50, max_seq_len=16384),
     "nothing-shared": Workload(generate_row=generate_question, num_rows=512, max_seq_len=1024),
 }
-"""Each takes fewer than 32 steps, so `raylm.plan` plans all of its passes instead of a sample."""
+"""Each takes fewer than 32 steps, so `raylm.plan` plans all of its micro-batches instead of a sample."""
 TIMED_SAMPLES = {
     "tool-calls": replace(DATASETS["tool-calls"], num_rows=16),
     "agents": Workload(generate_row=partial(generate_agent_conversation, scale=1 / 8), num_rows=15, max_seq_len=2048),
@@ -146,7 +146,7 @@ def build_trl_trainer(setup: Setup) -> "SFTTrainer":
         padding_free=True,
         assistant_only_loss=True,
         per_device_train_batch_size=1,
-        gradient_accumulation_steps=TRL_PASSES_PER_STEP,
+        gradient_accumulation_steps=TRL_MICRO_BATCHES,
         num_train_epochs=setup.num_epochs,
         gradient_checkpointing=False,
         bf16=setup.precision == "bf16",
@@ -169,7 +169,7 @@ def count_tokens(model: Path, workload: Workload) -> dict[str, float]:
         setup = Setup(model=model, workload=workload, scratch=Path(scratch))
         packed = build_trl_trainer(setup).train_dataset
         trl_tokens = sum(len(row["input_ids"]) for row in packed)
-        batch_size = round(workload.num_rows * min(1, TRL_PASSES_PER_STEP / len(packed)))
+        batch_size = round(workload.num_rows * min(1, TRL_MICRO_BATCHES / len(packed)))
         plan = raylm.plan(configure_raylm(setup, batch_size))
     assert not plan.rejected, plan.rejected
     return {
@@ -205,7 +205,7 @@ def run_trl(setup: Setup) -> None:
     torch.set_num_threads(count_cores())
     clock = EpochClock(setup)
     trainer = build_trl_trainer(setup)
-    assert len(trainer.train_dataset) <= TRL_PASSES_PER_STEP, "the sample must be one step, as it is for raylm"
+    assert len(trainer.train_dataset) <= TRL_MICRO_BATCHES, "the sample must be one step, as it is for raylm"
 
     class Timer(TrainerCallback):
         def on_step_begin(self, *arguments: object, **others: object) -> None:

@@ -44,7 +44,7 @@ from raylm.models.load import load_model_config, select_attention
 from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
 from raylm.training.callbacks.lisa import Lisa
-from raylm.training.data.workload import PassShape
+from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning.estimator import MemoryEstimator
 from raylm.training.planning.memory import Memory
 from raylm.training.step import train_step
@@ -112,16 +112,16 @@ def make_config(case: Case, folder: Path, tokens: int) -> TrainConfig:
     return load_config(TrainConfig, base, case.settings)
 
 
-def count_passes(config: TrainConfig) -> int:
-    """Returns a rank's forward passes per step. Each row fills one."""
+def count_micro_batches(config: TrainConfig) -> int:
+    """Returns a rank's micro-batches per step. Each row fills one."""
     return config.training.batch_size // config.cluster.max_workers
 
 
 def plan(config: TrainConfig) -> Memory:
     """Returns the planned memory of a rank on a GPU."""
     tokens = config.max_seq_len
-    shape = PassShape(tokens, tokens, tokens)
-    accumulated = count_passes(config) > 1
+    shape = MicroBatchShape(tokens, tokens, tokens)
+    accumulated = count_micro_batches(config) > 1
     return MemoryEstimator(config, PRECISION).estimate(
         config, shape, tokens=tokens, accumulated=accumulated, on_gpu=True
     )
@@ -174,7 +174,7 @@ def measure(config: TrainConfig, device: torch.device) -> dict[str, float]:
     if config.training.method == "lisa":
         lisa = Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=0)
     rng = np.random.default_rng(strategy.rank)
-    shape = (count_passes(config), config.max_seq_len)
+    shape = (count_micro_batches(config), config.max_seq_len)
     for step in range(4 if lisa else 2):  # the second step has optimizer state
         interval, position = divmod(step, config.lisa.interval_steps)
         if lisa and position == 0:

@@ -32,7 +32,7 @@ SIZES = {
 }
 VOCABULARY = 128_256
 EXAMPLE_TOKENS = 680
-"""The space that a conversation takes in a pass: 620 tokens on average, plus what packing leaves unused."""
+"""The space that a conversation takes in a micro-batch: 620 tokens on average, plus what packing leaves unused."""
 BYTES_FULL = 16
 """Of weights, gradients, and AdamW's two moments, in fp32."""
 
@@ -116,7 +116,7 @@ def measure(method: str, model: Path, data: Path, run_dir: Path, options: Any, p
             "run.output": str(run_dir),
             "training.max_steps": options.steps,
             "training.num_epochs": 100,
-            "training.global_batch_size": workers * max(1, options.passes * options.seq_len // EXAMPLE_TOKENS),
+            "training.global_batch_size": workers * max(1, options.micro_batches * options.seq_len // EXAMPLE_TOKENS),
             "training.micro_batch_tokens": options.seq_len,
             "training.gradient_checkpointing": True,
             "cluster.num_workers": workers,
@@ -144,7 +144,7 @@ def main() -> None:
     parser.add_argument("--gpus", type=int)
     parser.add_argument("--methods", default="full,lora,lisa", help="also ddp and fsdp")
     parser.add_argument("--seq-len", type=int, default=4096)
-    parser.add_argument("--passes", type=int, default=4, help="approximate forward passes per GPU and step")
+    parser.add_argument("--micro-batches", type=int, default=4, help="approximate micro-batches per GPU and step")
     parser.add_argument("--steps", type=int, default=12)
     options = parser.parse_args()
     if not torch.cuda.is_available() and options.size != "tiny":

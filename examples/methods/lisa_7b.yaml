@@ -17,7 +17,7 @@ training:
   method: lisa
   precision: bf16
   num_epochs: 1
-  global_batch_size: 1  # a batch that takes several passes needs more VRAM, for gradient accumulation
+  global_batch_size: 1  # a batch that takes several micro-batches needs more VRAM, for gradient accumulation
 lisa:
   num_active_layers: 1
   interval_steps: 20

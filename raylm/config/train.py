@@ -344,7 +344,7 @@ class TrainConfig(BaseConfig):
 
     @property
     def sequences_per_example(self) -> int:
-        """The number of sequences that must share a forward pass: 2 for pairs and KTO, otherwise 1."""
+        """The number of sequences that must share a micro-batch: 2 for pairs and KTO, otherwise 1."""
         return 2 if self.objective.spec.row_kind in (PAIRS, LABELED) or self.objective.name == "online_dpo" else 1
 
     @property

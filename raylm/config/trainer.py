@@ -15,8 +15,8 @@ ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
 AUTO_SCHEDULE = "cosine"
 _AUTO_WARMUP_RATIO = 0.05
 MAX_AUTO_EVALUATIONS = 10
-MIN_AUTO_PASS_TOKENS = 1024
-"""With fewer tokens in a pass, a fast GPU mostly waits for Python to launch its kernels."""
+MIN_AUTO_MICRO_BATCH_TOKENS = 1024
+"""With fewer tokens in a micro-batch, a fast GPU mostly waits for Python to launch its kernels."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,12 +79,12 @@ class TrainerConfig(BaseConfig):
     online training. `auto` grows with the dataset, from 4 for 300 examples to about 500 for a million
     (docs/training.md), and is 8 in online training."""
     micro_batch_tokens: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
-    """Maximum tokens in a forward pass, which trades memory for speed without changing the results.
-    Examples are packed up to this limit, and gradients accumulate over the passes. A longer example gets a pass to
+    """Maximum tokens in a micro-batch, which trades memory for speed without changing the results.
+    Examples are packed up to this limit, and gradients accumulate over the micro-batches. A longer example gets one to
     itself, so 1 turns packing off. `auto`: the longest sequence or pair in the first window, and at least 1,024.
     On GPUs, it grows up to 8,192 while the planned peak stays below 70% of the memory."""
     sequence_parallel_size: int = Field(default=1, ge=1)
-    """Split each forward pass across this many ranks, for long contexts (docs/long-context.md). Must divide
+    """Split each micro-batch across this many ranks, for long contexts (docs/long-context.md). Must divide
     `cluster.num_workers`. Requires `model.attention=segments`."""
     precision: Precision = "auto"
     """`bf16`: autocast over fp32 master weights. `fp16`: the same with dynamic loss scaling, on GPUs. `auto`: bf16 if
@@ -146,9 +146,9 @@ class TrainerConfig(BaseConfig):
         return self.global_batch_size
 
     @property
-    def pass_tokens(self) -> int:
+    def micro_batch_limit(self) -> int:
         """`micro_batch_tokens`, or its smallest `auto` value until the data has been measured."""
-        return MIN_AUTO_PASS_TOKENS if self.micro_batch_tokens == "auto" else self.micro_batch_tokens
+        return MIN_AUTO_MICRO_BATCH_TOKENS if self.micro_batch_tokens == "auto" else self.micro_batch_tokens
 
     @property
     def epoch_limit(self) -> float | None:

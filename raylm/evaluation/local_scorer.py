@@ -13,7 +13,7 @@ import numpy as np
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.passes import Pass
+from raylm.data.batching.micro_batches import MicroBatch
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.engines.precision import choose_inference_precision
@@ -112,8 +112,10 @@ class LocalScorer(LoglikelihoodScorer):
         self._precision = precision
         self._device = device
 
-    def _score_passes(self, sequences: Sequence[TokenSequence], passes: Sequence[Pass]) -> Iterable[list[Likelihood]]:
-        for planned in passes:
+    def _score_micro_batches(
+        self, sequences: Sequence[TokenSequence], micro_batches: Sequence[MicroBatch]
+    ) -> Iterable[list[Likelihood]]:
+        for planned in micro_batches:
             yield self._forward([sequences[index] for index in planned.members], as_tree=planned.is_tree)
 
     def _generate(self, prompts: Sequence[np.ndarray], ends: set[int]) -> list[np.ndarray]:

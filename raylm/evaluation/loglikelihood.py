@@ -13,7 +13,7 @@ import numpy as np
 
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.data.batching.passes import Pass, PassOptions, plan_passes
+from raylm.data.batching.micro_batches import MicroBatch, PackingOptions, plan_micro_batches
 from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 SHOWN_CHARS = 300
 """Number of leading characters from a row to include in its result."""
 _BRANCH_ROOM = 0.25
-"""A pass may be this much larger than the longest sequence, so that a long question fits with all its choices."""
+"""A micro-batch may be this much larger than the longest sequence, so a long question fits with all its choices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,8 +156,10 @@ class LoglikelihoodScorer(ABC):
         return lines
 
     @abstractmethod
-    def _score_passes(self, sequences: Sequence[TokenSequence], passes: Sequence[Pass]) -> Iterable[list[Likelihood]]:
-        """Returns the likelihoods of each pass's members."""
+    def _score_micro_batches(
+        self, sequences: Sequence[TokenSequence], micro_batches: Sequence[MicroBatch]
+    ) -> Iterable[list[Likelihood]]:
+        """Returns the likelihoods of each micro-batch's members."""
 
     @abstractmethod
     def _generate(self, prompts: Sequence[np.ndarray], ends: set[int]) -> list[np.ndarray]:
@@ -275,26 +277,28 @@ class LoglikelihoodScorer(ABC):
 
     def _compute_likelihoods(self, sequences: Sequence[TokenSequence]) -> list[Likelihood]:
         """Returns the likelihood of each sequence's scored tokens (`loss_mask`)."""
-        passes = self._plan_passes(sequences)
+        micro_batches = self._plan_micro_batches(sequences)
         results: dict[int, Likelihood] = {}
-        for planned, likelihoods in zip(passes, self._score_passes(sequences, passes), strict=True):
+        for planned, likelihoods in zip(
+            micro_batches, self._score_micro_batches(sequences, micro_batches), strict=True
+        ):
             results.update(zip(planned.members.tolist(), likelihoods, strict=True))
         return [results[index] for index in range(len(sequences))]
 
-    def _plan_passes(self, sequences: Sequence[TokenSequence]) -> list[Pass]:
-        """Long sequences get their own passes, because LongRoPE scales all of a pass's positions by the longest."""
+    def _plan_micro_batches(self, sequences: Sequence[TokenSequence]) -> list[MicroBatch]:
+        """Long sequences get their own micro-batches, because LongRoPE scales all positions by the longest sequence."""
         from raylm.objectives.roles import MAX_FORWARD_TOKENS
 
         examples = [Example([part.input_ids], int(part.loss_mask.sum()), bool(part.images)) for part in sequences]
         lengths = np.array([example.num_tokens for example in examples])
         is_long = lengths > MAX_FORWARD_TOKENS
         long_limit = min(self._max_seq_len, int(lengths.max(initial=0) * (1 + _BRANCH_ROOM)))
-        passes = []
+        micro_batches = []
         for indices, limit in ((np.flatnonzero(~is_long), MAX_FORWARD_TOKENS), (np.flatnonzero(is_long), long_limit)):
-            options = PassOptions(limit if self._packs_sequences else 1, self._shares_prefixes)
-            planned = plan_passes([examples[index] for index in indices], options)
-            passes += [each._replace(members=indices[each.members]) for each in planned if len(each.members)]
-        return passes
+            options = PackingOptions(limit if self._packs_sequences else 1, self._shares_prefixes)
+            planned = plan_micro_batches([examples[index] for index in indices], options)
+            micro_batches += [each._replace(members=indices[each.members]) for each in planned if len(each.members)]
+        return micro_batches
 
 
 def _choose_answer(task: TaskConfig, question: Question, likelihoods: Sequence[Likelihood]) -> RowResult:

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from raylm.config.evaluation import EvaluateConfig
-from raylm.data.batching.passes import Pass
+from raylm.data.batching.micro_batches import MicroBatch
 from raylm.data.schema import Message
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
@@ -113,8 +113,10 @@ class ServerScorer(LoglikelihoodScorer):
             self._check_chat_template()
         logger.info("%s: rows of up to %d tokens, with the tokenizer of %s", self._url, self._max_seq_len, source.name)
 
-    def _score_passes(self, sequences: Sequence[TokenSequence], passes: Sequence[Pass]) -> Iterable[list[Likelihood]]:
-        packs = [[sequences[index] for index in planned.members] for planned in passes]
+    def _score_micro_batches(
+        self, sequences: Sequence[TokenSequence], micro_batches: Sequence[MicroBatch]
+    ) -> Iterable[list[Likelihood]]:
+        packs = [[sequences[index] for index in planned.members] for planned in micro_batches]
         return [scores for _, scores in sorted(self._model.client.map_unordered(self._request_likelihoods, packs))]
 
     def _generate(self, prompts: Sequence[np.ndarray], ends: set[int]) -> list[np.ndarray]:

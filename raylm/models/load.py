@@ -162,8 +162,8 @@ def check_chunked_attention(hf_config: "PreTrainedConfig", packed_tokens: int) -
     if "chunked_attention" in (getattr(text_config, "layer_types", None) or ()) and packed_tokens > chunk:
         raise ModelError(
             "data.max_seq_len",
-            f"a forward pass can have {packed_tokens} tokens, but this model computes attention in chunks of "
-            f"{chunk} tokens, which is supported only for passes that fit into one chunk.",
+            f"a micro-batch can have {packed_tokens} tokens, but this model computes attention in chunks of "
+            f"{chunk} tokens, which is supported only for micro-batches that fit into one chunk.",
             f"Keep training.micro_batch_tokens and data.max_seq_len (doubled for pairs) at {chunk} or less.",
         )
 

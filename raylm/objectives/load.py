@@ -198,7 +198,7 @@ def _check_head(use: ModelUse, model_config: "PretrainedConfig") -> None:
 
 
 def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
-    """Finds out which kinds of passes give the right outputs. Raises ModelError if those that `use` needs don't."""
+    """Checks which kinds of micro-batches give the right outputs. Raises ModelError if those that `use` needs don't."""
     name = use.config.path
     verify = partial(
         verify_model_outputs,
@@ -210,7 +210,7 @@ def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
     )
     module.packs_sequences = use.packs_sequences
     if use.role in (POLICY, TEACHER) and depends_on_batch(module.model.config, use.max_seq_len or 0):
-        logger.info("%s scales RoPE by the longest sequence in a pass, so each example gets its own", name)
+        logger.info("%s scales RoPE by the longest sequence in a micro-batch, so each example gets its own", name)
         module.packs_sequences = False
     with disable_input_quantization(module.model):
         try:
@@ -219,7 +219,7 @@ def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
             if use.has_pairs or use.scores:
                 raise
             verify(packing=False)
-            logger.info("%s %s Each sequence gets its own forward pass, which is slower.", name, error.problem)
+            logger.info("%s %s Each sequence gets its own micro-batch, which is slower.", name, error.problem)
             module.packs_sequences = False
         if use.shares_prefixes and (module.packs_sequences or use.has_pairs):
             try_prefix_sharing(module, precision, max_seq_len=use.max_seq_len or 0)

@@ -60,7 +60,7 @@ difference is above 0.3. Both passes use the same experts: another expert can ch
 
 
 class PackingError(ModelError):
-    """A model can't keep the sequences in a forward pass apart."""
+    """A model can't keep the sequences in a micro-batch apart."""
 
 
 class LossModule(nn.Module):

@@ -14,7 +14,7 @@ from raylm.config.train import TrainConfig
 from raylm.models.attention.packed import MASKED
 
 MAX_FORWARD_TOKENS = 4096
-"""Maximum number of tokens in a forward pass outside of training, unless a single sequence is longer."""
+"""Maximum number of tokens in a micro-batch outside of training, unless a single sequence is longer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,15 +57,15 @@ class ModelUse:
     max_seq_len: int | None = None
     """Length of the longest sequence in tokens. None: the caller handles sequences beyond the model's context."""
     forward_tokens: int = MAX_FORWARD_TOKENS
-    """Number of tokens in a forward pass."""
+    """Number of tokens in a micro-batch."""
     scores: bool = False
     """Whether the model runs with a score head in place of the output layer."""
     label: str | None = None
     """The classifier's label that gives the score."""
     packs_sequences: bool = True
-    """Whether examples share a forward pass, if the model can keep them apart."""
+    """Whether examples share a micro-batch, if the model can keep them apart."""
     has_pairs: bool = False
-    """Whether two sequences must share a forward pass."""
+    """Whether two sequences must share a micro-batch."""
     shares_prefixes: bool = False
     """Whether shared prefixes are computed once, if the model supports it."""
     kept_rows: Callable[[torch.Size], slice] | None = None
@@ -83,9 +83,9 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
         POLICY,
         config.model,
         max_seq_len=config.max_seq_len,
-        forward_tokens=max(config.sequences_per_example * config.max_seq_len, config.training.pass_tokens),
+        forward_tokens=max(config.sequences_per_example * config.max_seq_len, config.training.micro_batch_limit),
         scores=config.objective.spec.scores,
-        packs_sequences=config.training.pass_tokens > 1,
+        packs_sequences=config.training.micro_batch_limit > 1,
         has_pairs=config.sequences_per_example > 1,
         shares_prefixes=not find_setting_obstacle(config),
         kept_rows=_make_row_selector(config) if is_placed_in_parts else None,

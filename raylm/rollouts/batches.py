@@ -9,13 +9,13 @@ import torch
 
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, RolloutInputs, collate, make_empty_batch
-from raylm.data.batching.passes import PassOptions, plan_passes
+from raylm.data.batching.micro_batches import PackingOptions, plan_micro_batches
 from raylm.data.tokenization.table import ROW_ORIGIN, Example
 from raylm.rollouts.advantages import compute_advantages, has_signal, select_best_and_worst
 
 
 def build_step_batches(
-    table: pa.Table, step: int, config: TrainConfig, options: PassOptions, *, rank: int
+    table: pa.Table, step: int, config: TrainConfig, options: PackingOptions, *, rank: int
 ) -> list[PackedBatch]:
     """Returns a rank's micro-batches for a step. All ranks get the same number.
 
@@ -52,9 +52,9 @@ def build_step_batches(
             is_used = is_used & is_trained[rollout_indices]
         example_rows = np.flatnonzero(is_used)[:, None]
     examples = [Example([token_ids[index] for index in sides], counts[sides].sum()) for sides in example_rows]
-    passes = plan_passes(examples, options)
+    micro_batches = plan_micro_batches(examples, options)
     batches = []
-    for planned in passes[rank :: options.world_size]:
+    for planned in micro_batches[rank :: options.world_size]:
         members = example_rows[planned.members].ravel()
         if not len(members):
             batches.append(make_empty_batch())

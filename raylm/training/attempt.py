@@ -272,7 +272,7 @@ def _make_job(
 
 
 def _log_choices(requested: TrainConfig, config: TrainConfig, data: PreparedData) -> None:
-    from raylm.training.passes import warn_about_idle_workers
+    from raylm.training.micro_batches import warn_about_idle_workers
 
     if choice := describe_choice(requested, config, short_names=True):
         logger.info("%s", format_labeled([("auto", choice)]))

@@ -70,7 +70,7 @@ class Layout:
     engine_gpu_share: float = 1.0
 
     def apply(self, config: TrainConfig) -> TrainConfig:
-        """Returns the configuration with these workers, strategy and pass size."""
+        """Returns the configuration with these workers, strategy and micro-batch size."""
         return config.replace_layout(self.num_workers, self.strategy, self.micro_batch_tokens)
 
 

@@ -58,10 +58,10 @@ def test_the_message_says_how_values_change(tmp_path: Path) -> None:
     ]
 
 
-def test_the_message_says_what_batches_and_passes_count(tmp_path: Path) -> None:
+def test_the_message_says_what_batches_and_micro_batches_count(tmp_path: Path) -> None:
     micro_batch, packing = refusal("{base_model: m, micro_batch_size: 2, sample_packing: true}", tmp_path)[2:4]
     assert "micro_batch_tokens, which counts tokens; training.global_batch_size sets the examples" in micro_batch
-    assert "Always on, up to training.micro_batch_tokens per pass" in packing
+    assert "Always on, up to training.micro_batch_tokens per micro-batch" in packing
 
 
 @pytest.mark.parametrize("text", ["{model: {path: m}, dataset: a}", "{model: m, data: {train: a}, dataset: a}"])

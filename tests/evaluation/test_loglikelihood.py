@@ -77,8 +77,8 @@ def test_a_long_question_is_computed_once_and_apart_from_short_ones(
     monkeypatch.setattr("raylm.objectives.roles.MAX_FORWARD_TOKENS", 50)
     texts = [[1] * 99 + [2], [4, 4], [1] * 99 + [3]]
     sequences = [TokenSequence(np.array(ids), np.array(ids) > 1) for ids in texts]
-    passes = _scorer(tiny_model_dir)._plan_passes(sequences)
-    assert [(planned.members.tolist(), planned.cost) for planned in passes] == [([1], 2), ([0, 2], 101)]
+    micro_batches = _scorer(tiny_model_dir)._plan_micro_batches(sequences)
+    assert [(planned.members.tolist(), planned.cost) for planned in micro_batches] == [([1], 2), ([0, 2], 101)]
 
 
 def test_closing_frees_the_model(tiny_model_dir: Path) -> None:

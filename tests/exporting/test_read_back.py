@@ -28,11 +28,11 @@ from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
 from tests.support.small_updates import GENTLE, LORA, build_bf16_model, load, train_and_export
 from tests.support.tiny_model import read_gguf_model
-from tests.training.support import ONE_PASS, read_checkpoint
+from tests.training.support import ONE_MICRO_BATCH, read_checkpoint
 
 pytestmark = pytest.mark.lengthy
 
-FULL = ("training.method=full", "optimizer.weight_decay=0", ONE_PASS)
+FULL = ("training.method=full", "optimizer.weight_decay=0", ONE_MICRO_BATCH)
 ONE_STEP = "training.max_steps=1"
 
 
@@ -43,7 +43,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def gentle(base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return train_and_export(base, tmp_path_factory.mktemp("runs") / "gentle", *LORA, ONE_PASS, GENTLE)
+    return train_and_export(base, tmp_path_factory.mktemp("runs") / "gentle", *LORA, ONE_MICRO_BATCH, GENTLE)
 
 
 def read(folder: Path, name: str = "raylm_export.json") -> Any:
@@ -94,21 +94,26 @@ def test_a_gentle_adapter_is_merged_into_a_type_that_keeps_it(base: Path, gentle
 
 
 @pytest.mark.parametrize(
-    ("settings", "dtype", "num_passes"),
+    ("settings", "dtype", "num_micro_batches"),
     [
-        ((*LORA, ONE_PASS), "bf16", 0),
+        ((*LORA, ONE_MICRO_BATCH), "bf16", 0),
         ((*FULL, "optimizer.learning_rate=6e-5"), "fp16", 1),
         ((*FULL, "optimizer.learning_rate=2e-7"), "fp32", 0),
     ],
 )
 def test_small_updates_are_protected_and_the_model_only_runs_for_fp16(
-    base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, settings: tuple[str, ...], dtype: str, num_passes: int
+    base: Path,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    settings: tuple[str, ...],
+    dtype: str,
+    num_micro_batches: int,
 ) -> None:
     run = train_and_export(base, tmp_path, *settings, "export.enabled=false")
     modules: list[torch.nn.Module] = []
     with register_module_forward_pre_hook(lambda module, _: modules.append(module)):
         result = raylm.export(run)
-    assert sum(isinstance(module, LlamaModel) for module in modules) == num_passes
+    assert sum(isinstance(module, LlamaModel) for module in modules) == num_micro_batches
     assert result.dtype == dtype
     assert list_warnings(caplog) == []
 
@@ -167,7 +172,7 @@ def test_auto_writes_the_smallest_type_that_keeps_the_change(
 def test_an_explicit_type_that_loses_the_update_gets_a_warning(
     base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run = train_and_export(base, tmp_path, *LORA, ONE_PASS, GENTLE, "export.dtype=bf16")
+    run = train_and_export(base, tmp_path, *LORA, ONE_MICRO_BATCH, GENTLE, "export.dtype=bf16")
     record = read(run / "export")
     assert record["kept_ratio"] < 0.5
     assert (
@@ -222,7 +227,7 @@ def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pyte
 
 
 def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    save = str(train_and_export(base, tmp_path, *LORA, ONE_PASS, "optimizer.learning_rate=3e-6") / "export")
+    save = str(train_and_export(base, tmp_path, *LORA, ONE_MICRO_BATCH, "optimizer.learning_rate=3e-6") / "export")
     words = build_vllm_argv(ServeArgs(model=save), save, on_cpu=True, native_bf16=True)
     assert words[words.index("--dtype") + 1] == "float32"
     gpu = [Node({"CPU": 4, "GPU": 1})]
@@ -369,7 +374,12 @@ def test_other_architectures_are_read_back(
     AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained(tmp_path / "base")
     AutoTokenizer.from_pretrained(base).save_pretrained(tmp_path / "base")
     run = train_and_export(
-        tmp_path / "base", tmp_path / "run", *settings, ONE_PASS, "optimizer.learning_rate=2e-5", "export.enabled=false"
+        tmp_path / "base",
+        tmp_path / "run",
+        *settings,
+        ONE_MICRO_BATCH,
+        "optimizer.learning_rate=2e-5",
+        "export.enabled=false",
     )
     assert kind != "gemma2" or raylm.export(run).dtype == "fp32"
     raylm.export(run, dtype="fp32")

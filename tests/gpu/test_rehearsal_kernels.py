@@ -19,7 +19,7 @@ from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
 from tests.support.gradient_faults import AGREE, record_messages
 from tests.support.published_models import Published
 from tests.support.ranks import Ranks
-from tests.training.support import CPU, ONE_PASS, Rows, load_module, make_config, run_in_process
+from tests.training.support import CPU, ONE_MICRO_BATCH, Rows, load_module, make_config, run_in_process
 
 pytestmark = [pytest.mark.integration, NEEDS_CPU_BUILD]
 
@@ -100,14 +100,14 @@ def train(rank: int, world_size: int, model: Path, folder: Path, fault: Any, *se
     def call(*args: Any, **options: Any) -> Any:
         return fault(gated_delta_rule, *args, **options) if fault else gated_delta_rule(*args, **options)
 
-    expected = run("cpu", CPU, ONE_PASS)
+    expected = run("cpu", CPU, ONE_MICRO_BATCH)
     with (
         pretended_gpu(),
         record_messages() as messages,
         mock.patch.object(FLA, "chunk_gated_delta_rule", side_effect=call) as kernel,
         mock.patch.object(logging.getLogger("raylm.objectives.module"), "warning") as warn,
     ):
-        found = run("gpu", GPU, ONE_PASS, "training.precision=bf16", *settings)
+        found = run("gpu", GPU, ONE_MICRO_BATCH, "training.precision=bf16", *settings)
     np.testing.assert_allclose(found, expected, rtol=3e-2)
     assert [message.startswith(AGREE) for message in messages] == [True], messages
     return {"kernel calls": kernel.call_count, "warnings": [one.args[0] % one.args[1:] for one in warn.call_args_list]}
@@ -185,7 +185,12 @@ def read_allocator_settings(rank: int, world_size: int, model: Path, folder: Pat
     from tests.gpu.pretended import GPU, pretended_gpu
 
     torch._C._accelerator_setAllocatorSettings("expandable_segments:False")
-    settings = ["training.max_steps=1", "training.check_gradients=false", "checkpoint.asynchronous=false", ONE_PASS]
+    settings = [
+        "training.max_steps=1",
+        "training.check_gradients=false",
+        "checkpoint.asynchronous=false",
+        ONE_MICRO_BATCH,
+    ]
     with pretended_gpu(), mock.patch.dict(os.environ, users):
         run_in_process(make_config(model, folder, *settings), Rows(), device=GPU)
         return [torch._C._accelerator_getAllocatorSettings(), os.environ.get("PYTORCH_ALLOC_CONF")]

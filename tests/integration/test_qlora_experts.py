@@ -17,7 +17,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
-from raylm.training.data.workload import PassShape
+from raylm.training.data.workload import MicroBatchShape
 from raylm.training.host_memory import RankMemory, choose_experts_folder
 from raylm.training.job import WorkerJob
 from raylm.training.planning.estimator import MemoryEstimator
@@ -157,12 +157,12 @@ def test_with_fsdp_a_rank_needs_memory_for_its_share_of_the_experts(model: Path,
 
 
 def plan(config: TrainConfig, precision: str, tokens: int) -> Memory:
-    shape = PassShape(tokens, tokens, tokens)
+    shape = MicroBatchShape(tokens, tokens, tokens)
     return MemoryEstimator(config, precision).estimate(config, shape, tokens=tokens, accumulated=False, on_gpu=True)
 
 
 @pytest.mark.parametrize("experts_per_part", [16, 2])
-def test_planned_bytes_are_those_of_a_pass(
+def test_planned_bytes_are_those_of_a_micro_batch(
     experts_per_part: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With all 16 experts in one part, their dequantized copy is most of the peak."""

@@ -10,7 +10,7 @@ from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
-from raylm.data.batching.passes import Pass, PassOptions, plan_passes
+from raylm.data.batching.micro_batches import MicroBatch, PackingOptions, plan_micro_batches
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.batching.reader import StepReader, StepRows
 from raylm.data.batching.sampler import BatchOrder
@@ -47,8 +47,8 @@ def test_micro_batches_have_the_images_of_their_rows(vision_model_dir: Path, tmp
     assert sum(len(batch.rows) for batch in batches) == 12
     reader = BatchReader(ModelConfig(path=str(vision_model_dir)))
 
-    def plan_step(step: StepRows) -> list[Pass]:
-        return plan_passes(gather_examples(step.table, step.rows), PassOptions(128))
+    def plan_step(step: StepRows) -> list[MicroBatch]:
+        return plan_micro_batches(gather_examples(step.table, step.rows), PackingOptions(128))
 
     read = [batch for [batch] in reader.read(batches, plan_step)]
     assert [batch.step for batch in read] == list(range(len(batches))), "threads keep the order"

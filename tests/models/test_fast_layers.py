@@ -23,7 +23,7 @@ from raylm.objectives.gradients import ComputePath, follow_path
 from raylm.objectives.module import LossModule
 from raylm.runs.run_dir import RunDir
 from raylm.training.data.datasets import make_reference_caches
-from raylm.training.data.workload import PassShape
+from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning.estimator import build_meta_module
 from raylm.training.planning.trace import trace_micro_batch
 from raylm.utils.device import autocast
@@ -190,7 +190,7 @@ def test_the_planner_traces_the_same_layers(tiny_model_dir: Path) -> None:
         module, _ = build_meta_module(make_config(tiny_model_dir, Path("unused"), *settings), "bf16")
         assert _list_fast_layers(module) == _list_fast_layers(_load(tiny_model_dir, *settings))
         traced = trace_micro_batch(
-            module, PassShape(tokens=64, loss_tokens=64, seq_len=64), precision="bf16", accumulated=False
+            module, MicroBatchShape(tokens=64, loss_tokens=64, seq_len=64), precision="bf16", accumulated=False
         )
         activations.append(traced.activations)
     # In each of the two blocks, five adapters share two bf16 inputs instead of keeping a copy each.

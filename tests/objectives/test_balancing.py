@@ -19,7 +19,7 @@ from tests.support.families import BATCH, IDS, build_random_model
 from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED
 from tests.support.gradient_faults import AGREE, record_messages
 from tests.support.ranks import Ranks, train_rank
-from tests.training.support import ONE_PASS, Rows, make_config, run_in_process
+from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
 
 BALANCE = "loss.router_aux_loss_coef=0.5"
 STEPS = [BALANCE, "training.max_steps=3", "optimizer.name=sgd", "optimizer.learning_rate=0.1"]
@@ -105,7 +105,7 @@ def _train(model: Path, folder: Path, *settings: str) -> list[list[float]]:
 )
 def test_steps_do_not_depend_on_micro_batches_or_recomputation(method: list[str], model: Path, tmp_path: Path) -> None:
     method = [setting.format(model=model) for setting in method]
-    expected = _train(model, tmp_path / "one", *method, ONE_PASS)
+    expected = _train(model, tmp_path / "one", *method, ONE_MICRO_BATCH)
     np.testing.assert_allclose(_train(model, tmp_path / "four", *method, CHECKPOINTING), expected, rtol=1e-5)
 
 
@@ -139,7 +139,7 @@ def test_compiled_blocks_give_the_same_steps(model: Path, tmp_path: Path, monkey
         return graph
 
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
-    common = [CHECKPOINTING, "training.precision=bf16", ONE_PASS]
+    common = [CHECKPOINTING, "training.precision=bf16", ONE_MICRO_BATCH]
     expected = _train(model, tmp_path / "eager", *common)
     counts = []
     for check in (CHECK, "training.check_gradients=false"):

@@ -131,7 +131,7 @@ def test_unsupported_attention_is_refused_before_the_start(check: Check, tmp_pat
 
 
 @pytest.mark.parametrize("family", ["mpt", "bloom"])
-def test_a_teacher_that_reads_other_sequences_gets_one_per_pass(
+def test_a_teacher_that_reads_other_sequences_gets_one_per_micro_batch(
     tiny_model_dir: Path, tmp_path: Path, family: str
 ) -> None:
     teacher = build_family(tmp_path / family, family)
@@ -140,7 +140,7 @@ def test_a_teacher_that_reads_other_sequences_gets_one_per_pass(
     assert distill(tiny_model_dir, teacher, tmp_path / "default") == pytest.approx(expected, rel=1e-6)
 
 
-def test_a_policy_that_reads_other_sequences_gets_one_per_pass(tmp_path: Path) -> None:
+def test_a_policy_that_reads_other_sequences_gets_one_per_micro_batch(tmp_path: Path) -> None:
     model = build_family(tmp_path / "mpt", "mpt")
     expected = run_in_process(make_config(model, tmp_path / "single", "training.max_steps=1", UNPACKED), Rows())
     lines = run_in_process(make_config(model, tmp_path / "default", "training.max_steps=1"), Rows())
@@ -166,10 +166,10 @@ def test_a_teacher_gets_the_attention_that_the_policy_would_get(tmp_path: Path) 
     assert distill(model, model, tmp_path / "run") == pytest.approx(0, abs=1e-5)
 
 
-@pytest.mark.parametrize("pass_tokens", [1, 64])
-def test_pairs_are_refused_if_the_model_cannot_keep_their_sides_apart(tmp_path: Path, pass_tokens: int) -> None:
+@pytest.mark.parametrize("tokens", [1, 64])
+def test_pairs_are_refused_if_the_model_cannot_keep_their_sides_apart(tmp_path: Path, tokens: int) -> None:
     model = build_family(tmp_path / "mpt", "mpt")
-    config = make_config(model, tmp_path / "run", "objective.name=simpo", f"training.micro_batch_tokens={pass_tokens}")
+    config = make_config(model, tmp_path / "run", "objective.name=simpo", f"training.micro_batch_tokens={tokens}")
     with pytest.raises(ModelError, match=r"across the boundaries .* Use another model"):
         run_in_process(config, PairRows())
 

@@ -17,7 +17,7 @@ from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, ObjectiveConfig, PolicyGradientSettings
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, RolloutInputs
-from raylm.data.batching.passes import PassOptions
+from raylm.data.batching.micro_batches import PackingOptions
 from raylm.data.schema import IGNORE_INDEX
 from raylm.objectives.build import make_objective
 from raylm.objectives.policy_gradient import PolicyGradientObjective
@@ -195,7 +195,7 @@ def config_of(name: str, *overrides: str) -> TrainConfig:
 def build_batches(
     table: pa.Table, config: TrainConfig, *, rank: int = 0, world_size: int = 1, shares_prefixes: bool = False
 ) -> list[PackedBatch]:
-    options = PassOptions(config.training.pass_tokens, shares_prefixes=shares_prefixes, world_size=world_size)
+    options = PackingOptions(config.training.micro_batch_limit, shares_prefixes=shares_prefixes, world_size=world_size)
     return build_step_batches(table, 0, config, options, rank=rank)
 
 
@@ -284,7 +284,7 @@ def test_all_ranks_get_the_same_number_of_micro_batches(world_size: int) -> None
 def test_a_micro_batch_computes_no_more_tokens_than_its_limit(
     name: str, first_tokens: list[int], shares_prefixes: bool, expected: list[int]
 ) -> None:
-    """Prompts of 10 tokens, completions of 1 to 3, and passes of 16."""
+    """Prompts of 10 tokens, completions of 1 to 3, and micro-batches of 16."""
     rows = [
         row | {"prompt_ids": [token] * 10, "completion_ids": [100 + row["sample"]] * len(row["completion_ids"])}
         for row, token in zip(make_round([[1, 0, 0]]).to_pylist(), first_tokens, strict=True)
@@ -297,7 +297,7 @@ def test_a_micro_batch_computes_no_more_tokens_than_its_limit(
 
 @pytest.mark.parametrize(("num_rollouts", "expected"), [(64, [64]), (65, [64, 1])])
 def test_equal_rollouts_are_limited_by_their_labels(num_rollouts: int, expected: list[int]) -> None:
-    """Sequences of 44 + 1 tokens, and passes of 64. Any number of them are only 45 computed tokens."""
+    """Sequences of 44 + 1 tokens, and micro-batches of 64. Any number of them are only 45 computed tokens."""
     one_token = {"completion_ids": [100], "log_probs": [-1.0], "weights_steps": [0]}
     first = make_round([[1, 0]]).to_pylist()[0] | one_token | {"prompt_ids": [5] * 44}
     rows = [first | {"sample": sample, "reward": float(sample == 0)} for sample in range(num_rollouts)]

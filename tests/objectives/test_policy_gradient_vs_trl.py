@@ -7,7 +7,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from raylm.data.batching.passes import PassOptions
+from raylm.data.batching.micro_batches import PackingOptions
 from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
 from tests.training.support import CPU, load_module, make_config
@@ -54,7 +54,7 @@ def test_a_step_matches_trl(name: str, is_on_policy: bool, tiny_model_dir: Path,
         for index, mask in enumerate(MASK)
     ]
     config = make_config(tiny_model_dir, tmp_path, f"objective={name}", "rewards=a.py:f", "max_tokens=6")
-    options = PassOptions(64, shares_prefixes=False, world_size=1)
+    options = PackingOptions(64, shares_prefixes=False, world_size=1)
     [batch] = build_step_batches(pa.Table.from_pylist(rows, ROLLOUT_SCHEMA), 1, config, options, rank=0)
     module = load_module(config, CPU, "fp32")
     loss, clip_ratio, *_ = module(batch.to(CPU)) / batch.loss_tokens

@@ -38,7 +38,7 @@ def test_attention_with_a_mask_cannot_share(attention: str, expected: bool) -> N
 
 
 @pytest.mark.parametrize(("max_seq_len", "expected"), [(64, True), (65, False)])
-def test_positions_that_depend_on_a_pass_prevent_sharing(max_seq_len: int, expected: bool) -> None:
+def test_positions_that_depend_on_a_micro_batch_prevent_sharing(max_seq_len: int, expected: bool) -> None:
     rope = {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 1e4}
     module = build_module("plain", "segments", CPU, rope_parameters=rope, max_position_embeddings=64)
     try_prefix_sharing(module, max_seq_len=max_seq_len)

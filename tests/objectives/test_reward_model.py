@@ -28,7 +28,7 @@ from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.support.tiny_model import CHATML
-from tests.training.support import ONE_PASS, PairRows, make_config, run_in_process
+from tests.training.support import ONE_MICRO_BATCH, PairRows, make_config, run_in_process
 
 pytestmark = pytest.mark.lengthy
 
@@ -78,7 +78,7 @@ def test_an_exported_reward_model_has_the_scores_of_the_trained_one(
 ) -> None:
     settings = ["objective.name=reward", f"training.method={method}", "export.dtype=fp32", "training.num_epochs=4"]
     settings += ["lisa.num_active_layers=1"] if method == "lisa" else []
-    config = make_config(tiny_model_dir, tmp_path / "run", ONE_PASS, *settings)
+    config = make_config(tiny_model_dir, tmp_path / "run", ONE_MICRO_BATCH, *settings)
     lines = run_in_process(config, ROWS)
     assert lines[-1]["train/accuracy"] > 0.7
     assert lines[-1]["train/loss"] < lines[0]["train/loss"]

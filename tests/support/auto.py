@@ -3,13 +3,13 @@
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import TokenTable
 from raylm.training.data.steps import choose_steps
-from raylm.training.data.workload import choose_pass_tokens
+from raylm.training.data.workload import choose_micro_batch_tokens
 from raylm.training.job import Layout
 
 
 def choose_cpu_layout(config: TrainConfig, table: TokenTable) -> Layout:
     """Returns the layout of a run that has enough memory on CPUs."""
-    return Layout(config.cluster.num_workers, config.training.strategy, choose_pass_tokens(config, table))
+    return Layout(config.cluster.num_workers, config.training.strategy, choose_micro_batch_tokens(config, table))
 
 
 def fill_auto(config: TrainConfig, table: TokenTable, *, scale: float = 1) -> TrainConfig:

@@ -1,15 +1,15 @@
-"""The reference for the planner's estimate: a trace of the whole pass, as the configured strategy runs it."""
+"""The reference for the planner's estimate: a trace of the whole micro-batch, as the configured strategy runs it."""
 
 from raylm.config.train import TrainConfig
 from raylm.models.structure import get_decoder_blocks
-from raylm.training.data.workload import PassShape
+from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning.estimator import load_estimator
 from raylm.training.planning.lisa import convert_parked_matrices
 from raylm.training.planning.memory import Memory, estimate_memory
 from raylm.training.planning.trace import trace_micro_batch
 
 
-def trace_memory(config: TrainConfig, shape: PassShape, *, precision: str, accumulated: bool) -> Memory:
+def trace_memory(config: TrainConfig, shape: MicroBatchShape, *, precision: str, accumulated: bool) -> Memory:
     """Returns a rank's memory on a GPU."""
     module = load_estimator(config, precision).module
     convert_parked_matrices(module, config, precision)

@@ -91,7 +91,7 @@ def describe_workload(config: TrainConfig, num_rows: int = 50_000, *, longest: i
 def trace_exactly(estimate: LayoutEstimate, workload: Workload) -> Memory:
     """Returns a choice's memory without the planner's scaling."""
     config = resolve_checkpointing(estimate.config, torch.device("cuda"))
-    shape = workload.describe_pass(config)
+    shape = workload.describe_micro_batch(config)
     return trace_memory(config, shape, precision=estimate.estimator.precision, accumulated=workload.accumulates(config))
 
 

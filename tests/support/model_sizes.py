@@ -9,7 +9,7 @@ import torch
 
 from raylm.config.train import TrainConfig
 from raylm.models.gradient_checkpointing import resolve_checkpointing
-from raylm.training.data.workload import PassShape
+from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning.estimator import MemoryEstimator
 from raylm.training.planning.memory import Memory
 
@@ -104,14 +104,14 @@ def write_config(name: str, folder: Path) -> Path:
 
 
 def plan_memory(config: TrainConfig) -> Memory:
-    """Returns the memory of a GPU for the largest possible pass in bf16, in which every token has a label."""
+    """Returns the memory of a GPU for the largest possible micro-batch in bf16, in which every token has a label."""
     config = resolve_checkpointing(config, torch.device("cuda"))
     training = config.training
     group_size = training.sequence_parallel_size
-    tokens = max(training.pass_tokens, config.sequences_per_example * config.max_seq_len) // group_size
+    tokens = max(training.micro_batch_limit, config.sequences_per_example * config.max_seq_len) // group_size
     num_groups = config.cluster.max_workers // group_size
     accumulated = training.global_batch_size == "auto" or training.global_batch_size > num_groups
-    shape = PassShape(tokens, tokens, tokens)
+    shape = MicroBatchShape(tokens, tokens, tokens)
     return MemoryEstimator(config, "bf16").estimate(config, shape, tokens=tokens, accumulated=accumulated, on_gpu=True)
 
 

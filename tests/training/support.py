@@ -12,7 +12,7 @@ import torch
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, collate
-from raylm.data.batching.passes import PassOptions, plan_passes
+from raylm.data.batching.micro_batches import PackingOptions, plan_micro_batches
 from raylm.data.batching.reader import StepReader
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.cache import Cache
@@ -36,8 +36,8 @@ from tests.support.settings import PLAIN_FULL
 from tests.support.worker_data import GivenData, build_table
 
 CPU = torch.device("cpu")
-ONE_PASS = "training.micro_batch_tokens=1024"
-"""Computes each step of `make_config` in one pass per rank instead of about four, which is faster."""
+ONE_MICRO_BATCH = "training.micro_batch_tokens=1024"
+"""Computes each step of `make_config` in one micro-batch per rank instead of about four, which is faster."""
 
 
 def find_sequences(order: BatchOrder, step: int, rows: "Rows") -> np.ndarray:
@@ -56,9 +56,9 @@ class Rows:
 
     def stream(self, plan: BatchOrder, micro: int, *, rank: int = 0, world: int = 1) -> Iterable[PackedBatch]:
         """Yields one rank's micro-batches, of up to `micro` x 64 tokens each."""
-        options = PassOptions(64 * micro, world_size=world)
+        options = PackingOptions(64 * micro, world_size=world)
         for step in StepReader(self.to_table(), plan).iter_steps():
-            for planned in plan_passes(gather_examples(step.table, step.rows), options)[rank::world]:
+            for planned in plan_micro_batches(gather_examples(step.table, step.rows), options)[rank::world]:
                 yield replace(self.batch(step.rows[planned.members]), step=step.step, eval_set=step.epoch)
 
     def batch(self, rows: Iterable[int]) -> PackedBatch:

@@ -22,7 +22,7 @@ from raylm.models.template_defaults import set_default_system
 from raylm.training.checks.run import check_run
 from tests.support.conversations import PAIRS
 from tests.support.tiny_model import CHATML, build_tiny_model, build_tokenizer
-from tests.training.support import ONE_PASS, Rows, make_config, run_in_process
+from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.lengthy
 
@@ -139,7 +139,7 @@ def test_the_advice_trains_only_the_row_of_the_end_token(check: Check, tmp_path:
     rows = Rows()
     for ids in rows.ids:
         ids[-1] = IM_END
-    run_in_process(make_config(base, tmp_path / "trained", *LORA, advice, ONE_PASS, "export.enabled=true"), rows)
+    run_in_process(make_config(base, tmp_path / "trained", *LORA, advice, ONE_MICRO_BATCH, "export.enabled=true"), rows)
     before = AutoModelForCausalLM.from_pretrained(base).get_output_embeddings().weight
     after = load_file(tmp_path / "trained/export/model.safetensors")
     changed = (after["model.embed_tokens.weight" if tied else "lm_head.weight"] != before).any(dim=1)

@@ -26,7 +26,7 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.models.bnb_reference import dequantize_model
 from tests.support.conversations import PAIRS
-from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process
+from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, read_checkpoint, run_in_process
 
 pytestmark = pytest.mark.lengthy
 
@@ -52,7 +52,7 @@ def test_the_run_is_that_of_lora_over_dequantized_weights(tiny_model_dir: Path, 
     for number, (model, method) in enumerate(
         [(tiny_model_dir, "qlora"), (tmp_path / "dequantized", "lora"), (tiny_model_dir, "lora")]
     ):
-        config = make_config(model, tmp_path / str(number), f"training.method={method}", "lora.rank=4", ONE_PASS)
+        config = make_config(model, tmp_path / str(number), f"training.method={method}", "lora.rank=4", ONE_MICRO_BATCH)
         curves.append([(line["train/loss"], line["train/grad_norm"]) for line in run_in_process(config, ROWS)])
     np.testing.assert_allclose(curves[0], curves[1], rtol=1e-5)
     assert np.abs(np.subtract(curves[0], curves[2])).max() > 3e-3, "not the plain weights"
@@ -60,7 +60,7 @@ def test_the_run_is_that_of_lora_over_dequantized_weights(tiny_model_dir: Path, 
 
 def test_adapter_and_export_are_on_the_base_as_it_is_stored(tiny_model_dir: Path, tmp_path: Path) -> None:
     settings = ["training.method=qlora", "lora.rank=4", "lora.alpha=8", "export.enabled=true", "export.dtype=fp32"]
-    run_in_process(make_config(tiny_model_dir, tmp_path, ONE_PASS, *settings), ROWS)
+    run_in_process(make_config(tiny_model_dir, tmp_path, ONE_MICRO_BATCH, *settings), ROWS)
     newest = find_newest_checkpoint(tmp_path / "checkpoints")
     assert newest is not None
     state = read_checkpoint(newest)
@@ -85,7 +85,7 @@ def test_adapter_and_export_are_on_the_base_as_it_is_stored(tiny_model_dir: Path
 
 def test_dora_and_gradient_checkpointing_go_with_it(tiny_model_dir: Path, tmp_path: Path) -> None:
     settings = ["training.method=qlora", "lora.use_dora=true", "training.gradient_checkpointing=true"]
-    lines = run_in_process(make_config(tiny_model_dir, tmp_path, ONE_PASS, *settings), ROWS)
+    lines = run_in_process(make_config(tiny_model_dir, tmp_path, ONE_MICRO_BATCH, *settings), ROWS)
     assert lines[-1]["train/loss"] < lines[0]["train/loss"]
 
 
@@ -126,7 +126,7 @@ def test_a_bnb_4bit_base_is_trained_as_published_and_exported(
     stored = AutoModelForCausalLM.from_pretrained(tiny_model_dir, quantization_config=options, dtype=dtype)
     stored.save_pretrained(base, max_shard_size="20KB")
     load_tokenizer(str(tiny_model_dir)).save_pretrained(base)
-    settings = [f"data.train={write_dataset(PAIRS)}", "export.enabled=true", "lora.rank=4", ONE_PASS]
+    settings = [f"data.train={write_dataset(PAIRS)}", "export.enabled=true", "lora.rank=4", ONE_MICRO_BATCH]
     config = make_config(base, tmp_path / "run", "training.method=qlora", *settings)
     resolve_with_tokenizer(resolve(config))
     run_in_process(config, ROWS)

@@ -23,7 +23,7 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from tests.support.in_process import train
 from tests.support.tiny_model import build_tiny_model
 from tests.training.support import (
-    ONE_PASS,
+    ONE_MICRO_BATCH,
     Rows,
     find_sequences,
     make_config,
@@ -58,7 +58,7 @@ def rows_with_new_tokens(model: Path) -> Rows:
 
 def _config(model: Path, run: Path, method: str, *more: str) -> TrainConfig:
     options = ("optimizer.weight_decay=0.5", "export.enabled=true", "export.dtype=fp32", f"training.method={method}")
-    return make_config(model, run, ONE_PASS, *options, *more)
+    return make_config(model, run, ONE_MICRO_BATCH, *options, *more)
 
 
 def _weights(folder: Path) -> dict[str, torch.Tensor]:

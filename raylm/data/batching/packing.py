@@ -1,7 +1,7 @@
-"""Packs items into forward passes, and arranges the passes in rounds of one per rank.
+"""Packs items into micro-batches, and arranges them in rounds of one per rank.
 
-An item has a size, which counts against a pass's token limit, and a cost, which includes its attention. Ranks wait for
-each other, so a round takes as long as its costliest pass.
+An item has a size, which counts against a micro-batch's token limit, and a cost, which includes its attention. Ranks
+wait for each other, so a round takes as long as its costliest micro-batch.
 """
 
 import heapq
@@ -12,13 +12,13 @@ import numpy as np
 
 
 def pack_rounds(sizes: np.ndarray, costs: np.ndarray, *, capacity: int, world_size: int) -> list[list[int]]:
-    """Returns each pass's items. Uses no more rounds than best-fit packing, and balances the passes within a round.
+    """Returns each micro-batch's items. Uses no more rounds than best-fit packing, and balances the costs in a round.
 
     Args:
-        sizes: (n,) in tokens. An item above `capacity` gets a pass to itself.
+        sizes: (n,) in tokens. An item above `capacity` gets a micro-batch to itself.
         costs: (n,) in tokens.
-        capacity: The limit on a pass's total size.
-        world_size: The number of passes in a round.
+        capacity: The limit on a micro-batch's total size.
+        world_size: The number of micro-batches in a round.
     """
     if world_size == 1:
         return pack_best_fit(sizes, capacity)
@@ -60,13 +60,13 @@ def sum_by_bin(values: np.ndarray, bins: list[list[int]]) -> list[float]:
     return [sum(map(numbers.__getitem__, members)) for members in bins]
 
 
-def estimate_time(pass_costs: list[float], world_size: int) -> float:
-    """Returns the time of all rounds, if passes of similar cost share a round."""
-    return sum(sorted(pass_costs, reverse=True)[::world_size])
+def estimate_time(batch_costs: list[float], world_size: int) -> float:
+    """Returns the time of all rounds, if micro-batches of similar cost share a round."""
+    return sum(sorted(batch_costs, reverse=True)[::world_size])
 
 
 def _choose_targets(costs: np.ndarray, num_rounds: int, world_size: int) -> np.ndarray:
-    """Returns the cost that each round's passes should have, (num_rounds,).
+    """Returns the cost that each round's micro-batches should have, (num_rounds,).
 
     Equal rounds would leave ranks waiting for the one with the longest example. So the first rounds take as long as
     their costliest items, and the others share what's left.

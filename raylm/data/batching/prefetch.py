@@ -18,7 +18,7 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import PackedBatch, collate
-from raylm.data.batching.passes import Pass
+from raylm.data.batching.micro_batches import MicroBatch
 from raylm.data.batching.reader import StepRows
 from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
@@ -33,8 +33,8 @@ STEPS_AHEAD = 1
 """Kept low because decoded images take a lot of memory."""
 MODEL_INPUTS = ("pixel_values", "pixel_attention_mask", "image_grid_thw")
 
-PlanPasses = Callable[[StepRows], Sequence[Pass]]
-"""Returns one rank's forward passes in a step."""
+PlanMicroBatches = Callable[[StepRows], Sequence[MicroBatch]]
+"""Returns one rank's micro-batches in a step."""
 
 
 class BatchReader:
@@ -45,7 +45,7 @@ class BatchReader:
         self._model_config = model_config
         self._tokens_lock = threading.Lock()
 
-    def read(self, steps: Iterable[StepRows], plan: PlanPasses) -> Iterator[list[PackedBatch]]:
+    def read(self, steps: Iterable[StepRows], plan: PlanMicroBatches) -> Iterator[list[PackedBatch]]:
         """Yields each step's micro-batches, in order. Raises a step's DataError only after all earlier steps."""
         pending: deque[Future[Iterator[PackedBatch]]] = deque()
         for future in self._submit(steps, plan):
@@ -55,7 +55,7 @@ class BatchReader:
         while pending:
             yield list(pending.popleft().result())
 
-    def _submit(self, steps: Iterable[StepRows], plan: PlanPasses) -> Iterator[Future[Iterator[PackedBatch]]]:
+    def _submit(self, steps: Iterable[StepRows], plan: PlanMicroBatches) -> Iterator[Future[Iterator[PackedBatch]]]:
         try:
             for step in steps:
                 yield self._threads.submit(self._start_reading, step, plan)
@@ -64,12 +64,12 @@ class BatchReader:
             failed.set_exception(error)
             yield failed
 
-    def _start_reading(self, step: StepRows, plan: PlanPasses) -> Iterator[PackedBatch]:
+    def _start_reading(self, step: StepRows, plan: PlanMicroBatches) -> Iterator[PackedBatch]:
         with self._tokens_lock:
-            passes = plan(step)
-        return self._threads.map(partial(self._read, step), passes)
+            micro_batches = plan(step)
+        return self._threads.map(partial(self._read, step), micro_batches)
 
-    def _read(self, step: StepRows, planned: Pass) -> PackedBatch:
+    def _read(self, step: StepRows, planned: MicroBatch) -> PackedBatch:
         # Arrow releases the GIL for each sequence. Threads that pass it back and forth need four times the CPU time.
         with self._tokens_lock:
             sequences = gather_sequences(step.table, step.rows[planned.members])

@@ -154,7 +154,7 @@ def gather_sequences(table: TokenTable, rows: np.ndarray) -> Sequences:
 
 
 class Example(NamedTuple):
-    """A sequence, or both sides of a pair, that must stay in one forward pass. Each sequence is (n,) token IDs."""
+    """A sequence, or both sides of a pair, that must stay in one micro-batch. Each sequence is (n,) token IDs."""
 
     sequences: Sequence[np.ndarray]
     num_labels: int
@@ -167,7 +167,7 @@ class Example(NamedTuple):
 
 
 def gather_examples(table: TokenTable, rows: np.ndarray) -> list[Example]:
-    """Returns just enough of some stored rows to plan their passes. It copies no tokens and unpacks no masks."""
+    """Returns just enough of some stored rows to plan their micro-batches. It copies no tokens and unpacks no masks."""
     views = table.views
     sequences = (tuple(map(views.ids.__getitem__, spans)) for spans in views.locate_sequences(rows))
     return list(map(Example, sequences, views.num_labels[rows].tolist(), views.has_images[rows].tolist()))

@@ -79,7 +79,7 @@ def compute_boundaries(lengths: Sequence[int], device: torch.device) -> Tensor:
     return copy_to_device(torch.from_numpy(np.cumsum([0, *lengths], dtype=np.int32)), device)
 
 
-@torch.compiler.disable  # the number of calls differs from pass to pass
+@torch.compiler.disable  # the number of calls differs between micro-batches
 def _attend_to_tree(
     attention: AttentionFunction,
     layout: TreeLayout,

@@ -67,14 +67,14 @@ class GradientCheck(Callback):
     """Compares the run's gradients with the reference. Must start before any callback that runs the model or loads a
     checkpoint."""
 
-    def __init__(self, lisa: "Lisa | None" = None, *, num_passes: int = 1) -> None:
+    def __init__(self, lisa: "Lisa | None" = None, *, num_micro_batches: int = 1) -> None:
         """Checks nothing yet.
 
         Args:
             lisa: Selects the blocks to compare, since gradients for all blocks wouldn't fit in memory.
-            num_passes: This rank's passes in a typical step.
+            num_micro_batches: This rank's micro-batches in a typical step.
         """
-        self._num_passes = num_passes
+        self._num_micro_batches = num_micro_batches
         self._lisa = lisa
 
     def start(self, run: Run) -> None:
@@ -89,7 +89,7 @@ class GradientCheck(Callback):
         started = time.perf_counter()
         if self._lisa:
             run.strategy.train_only(self._lisa.select_parameters(run.step // run.config.lisa.interval_steps))
-        probe = _GradientProbe(run, self._num_passes)
+        probe = _GradientProbe(run, self._num_micro_batches)
         doubts = [_judge(run, probe.compare(path)) for path in _list_paths(run)]
         if not any(doubts):
             seconds = time.perf_counter() - started
@@ -101,12 +101,12 @@ class GradientCheck(Callback):
 class _GradientProbe:
     """Compares the gradients of test rows with plain ones. All ranks make the same calls, with the same results."""
 
-    def __init__(self, run: Run, num_passes: int) -> None:
+    def __init__(self, run: Run, num_micro_batches: int) -> None:
         self._run = run
         trainable = run.strategy.module.named_trainable_parameters()
         self._names = [name for name, parameter in trainable if parameter.requires_grad]
         # Compiled blocks depend on this option of autocast. With another value, the steps would compile their own.
-        self._keeps_copies = run.strategy.keeps_copies(num_passes)
+        self._keeps_copies = run.strategy.keeps_copies(num_micro_batches)
         self._plain_sketches: dict[tuple[int, bool], Tensor] = {}
         self._expert_choices = ExpertChoices()
 

@@ -4,7 +4,12 @@ from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable
 from raylm.models.structure import unwrap_model
 from raylm.training.callbacks.base import Callback, Run, StepResult
-from raylm.training.passes import find_obstacle, get_pass_options, warn_about_small_passes, warn_about_split_turns
+from raylm.training.micro_batches import (
+    find_obstacle,
+    get_packing_options,
+    warn_about_small_micro_batches,
+    warn_about_split_turns,
+)
 from raylm.utils.display import details
 
 
@@ -28,7 +33,7 @@ class PrefixSharingLog(Callback):
             obstacle = find_obstacle(run.config, unwrap_model(module.model))
             obstacle = obstacle or ("this model and its teacher" if run.config.objective.teacher else "this model")
         warn_about_split_turns(run.config, self._first_window, obstacle)
-        warn_about_small_passes(self._first_window, self._order, get_pass_options(run))
+        warn_about_small_micro_batches(self._first_window, self._order, get_packing_options(run))
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Counts the step's tokens."""

@@ -27,7 +27,7 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import JsonLine, Phase
 from raylm.storage.locks import work_folder
 from raylm.training.callbacks.base import Callback, Run, StepResult
-from raylm.training.passes import get_pass_options
+from raylm.training.micro_batches import get_packing_options
 
 if TYPE_CHECKING:
     from raylm.rollouts.collector import RolloutCollector
@@ -196,7 +196,7 @@ class Rollouts(RolloutEvaluation):
         if run.strategy.rank == 0:
             save_rollouts(run.job.run.rollouts, run.step, rows)
         run.micro_batches = build_step_batches(
-            rows, run.step, run.config, get_pass_options(run), rank=run.strategy.rank
+            rows, run.step, run.config, get_packing_options(run), rank=run.strategy.rank
         )
 
     def after_step(self, run: Run, result: StepResult) -> None:

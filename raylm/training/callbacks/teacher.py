@@ -30,7 +30,7 @@ class Teacher(Callback):
         self._teacher = load_checked(
             use, strategy.device, run.precision, lambda model: strategy.place_frozen(model, run.precision)
         )
-        # Both models compute the same passes.
+        # Both models compute the same micro-batches.
         strategy.module.packs_sequences &= strategy.is_true_on_all_ranks(self._teacher.module.packs_sequences)
         strategy.module.shares_prefixes &= strategy.is_true_on_all_ranks(self._teacher.module.shares_prefixes)
         objective = strategy.module.objective

@@ -156,7 +156,7 @@ def describe_steps(order: BatchOrder) -> str:
 
 
 def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
-    """Warns if the run is very short or shorter than its warmup, or if its pass size looks like a batch size."""
+    """Warns if the run is very short or shorter than its warmup, or if its micro-batch size looks like a batch size."""
     training = config.training
     num_epochs = training.epoch_limit or 1
     warmup = config.schedule.warmup_steps or 0
@@ -171,7 +171,7 @@ def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
         )
     elif num_steps < min(_FEW_STEPS, _FEW_STEPS_PER_EPOCH * num_epochs) and training.max_steps is None:
         logger.warning("The run has only %s, so the model won't learn much. %s", steps, _suggest_more_steps(config))
-    if 1 < training.pass_tokens <= _FEW_TOKENS:
+    if 1 < training.micro_batch_limit <= _FEW_TOKENS:
         logger.warning("training.micro_batch_tokens counts tokens, not examples. Remove it, or set it to 1024 or more.")
     if warmup > num_steps:
         logger.warning(

@@ -1,4 +1,4 @@
-"""Sizes a run's steps and its largest forward pass, from a sample of its data."""
+"""Sizes a run's steps and its largest micro-batch, from a sample of its data."""
 
 import math
 from dataclasses import dataclass
@@ -6,14 +6,14 @@ from dataclasses import dataclass
 import numpy as np
 
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import MIN_AUTO_PASS_TOKENS
+from raylm.config.trainer import MIN_AUTO_MICRO_BATCH_TOKENS
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable
 
 
 @dataclass(frozen=True, slots=True)
-class PassShape:
-    """One rank's part of a forward pass.
+class MicroBatchShape:
+    """One rank's part of a micro-batch.
 
     Attributes:
         seq_len: The length of its longest sequence. Some attention kernels need memory for each pair of its tokens.
@@ -52,25 +52,25 @@ class Workload:
             mean_length = config.rollout.num_generations * (mean_length + config.rollout.completion_tokens / 2)
         return self.order.global_batch_size * mean_length
 
-    def count_pass_tokens(self, config: TrainConfig) -> int:
-        """Returns the tokens in the largest pass: at least the longest example, and at most a whole step."""
-        tokens = max(config.training.pass_tokens, self.find_longest(config))
+    def count_micro_batch_tokens(self, config: TrainConfig) -> int:
+        """Returns the tokens in the largest micro-batch: at least the longest example, and at most a whole step."""
+        tokens = max(config.training.micro_batch_limit, self.find_longest(config))
         return min(tokens, self._count_max_tokens(config, self.order.global_batch_size))
 
-    def describe_pass(self, config: TrainConfig) -> PassShape:
-        """Returns a rank's part of the largest pass."""
-        tokens = math.ceil(self.count_pass_tokens(config) / config.training.sequence_parallel_size)
+    def describe_micro_batch(self, config: TrainConfig) -> MicroBatchShape:
+        """Returns a rank's part of the largest micro-batch."""
+        tokens = math.ceil(self.count_micro_batch_tokens(config) / config.training.sequence_parallel_size)
         loss_ratio = 1.0
         if not config.objective.is_online:
             loss_ratio = self.table.count_loss_tokens() / max(1, int(self.table.lengths.sum()))
         seq_len = min(tokens, self.find_longest(config), config.max_seq_len)
-        return PassShape(tokens, max(1, round(tokens * loss_ratio)), seq_len)
+        return MicroBatchShape(tokens, max(1, round(tokens * loss_ratio)), seq_len)
 
     def accumulates(self, config: TrainConfig) -> bool:
-        """Returns whether a worker may need several passes for a step."""
+        """Returns whether a worker may need several micro-batches for a step."""
         num_groups = max(1, config.cluster.max_workers // config.training.sequence_parallel_size)
         num_examples = math.ceil(self.order.global_batch_size / num_groups)
-        return self._count_max_tokens(config, num_examples) > self.count_pass_tokens(config)
+        return self._count_max_tokens(config, num_examples) > self.count_micro_batch_tokens(config)
 
     def _count_max_tokens(self, config: TrainConfig, num_examples: int) -> int:
         """Returns a bound on the tokens of some examples, each of which can have several sequences."""
@@ -80,9 +80,9 @@ class Workload:
         return num_examples * num_sequences * self.find_longest(config)
 
 
-def choose_pass_tokens(config: TrainConfig, table: TokenTable) -> int:
+def choose_micro_batch_tokens(config: TrainConfig, table: TokenTable) -> int:
     """Returns `micro_batch_tokens`, or else the smallest automatic size. On GPUs, the planner may raise that."""
     if config.training.micro_batch_tokens != "auto":
         return config.training.micro_batch_tokens
     longest = config.max_seq_len if config.objective.is_online else int(table.lengths.max(initial=0))
-    return max(MIN_AUTO_PASS_TOKENS, longest)
+    return max(MIN_AUTO_MICRO_BATCH_TOKENS, longest)

@@ -6,7 +6,7 @@ from itertools import product
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import MIN_AUTO_PASS_TOKENS
+from raylm.config.trainer import MIN_AUTO_MICRO_BATCH_TOKENS
 from raylm.errors import RaylmError
 from raylm.models.load import load_model_config
 from raylm.optim.checks import check_optimizer_use
@@ -38,8 +38,8 @@ def advise_after_failure(
     config: TrainConfig, workload: Workload, machines: Machines, tried: TrainConfig, *, on_host: bool
 ) -> Settings:
     """Returns overrides that need less memory than `tried`, which has run out of it, whatever its plan said."""
-    fewest_tokens = max(MIN_AUTO_PASS_TOKENS, workload.find_longest(config))
-    if workload.count_pass_tokens(tried) > fewest_tokens and on_host != machines.use_gpu:
+    fewest_tokens = max(MIN_AUTO_MICRO_BATCH_TOKENS, workload.find_longest(config))
+    if workload.count_micro_batch_tokens(tried) > fewest_tokens and on_host != machines.use_gpu:
         return {"training.micro_batch_tokens": str(fewest_tokens)}
     failed = search_layouts(tried, workload, machines, traces_cpu=True)
     if machines.gpu and not on_host:
@@ -61,7 +61,7 @@ def advise_after_failure(
     return settings | {
         "cluster.num_workers": str(candidate.memory.workers),
         "training.strategy": candidate.config.strategy,
-        "training.micro_batch_tokens": str(candidate.config.training.pass_tokens),
+        "training.micro_batch_tokens": str(candidate.config.training.micro_batch_limit),
     }
 
 
@@ -119,14 +119,14 @@ def _list_alternatives(config: TrainConfig, workload: Workload, machines: Machin
 
 
 def _free_layout(config: TrainConfig) -> Settings:
-    """Returns the overrides that leave the workers, the strategy and the pass size to `auto`."""
+    """Returns the overrides that leave the workers, the strategy and the micro-batch size to `auto`."""
     training = config.training
     settings: Settings = {section: "null" for section in ("fsdp", "deepspeed") if section in config.model_fields_set}
     if config.cluster.num_workers != "auto" and training.sequence_parallel_size == 1:
         settings["cluster.num_workers"] = "auto"
     if training.strategy != "auto":
         settings["training.strategy"] = "auto"
-    if training.pass_tokens > MIN_AUTO_PASS_TOKENS:
+    if training.micro_batch_limit > MIN_AUTO_MICRO_BATCH_TOKENS:
         settings["training.micro_batch_tokens"] = "auto"
     return settings
 

@@ -17,14 +17,14 @@ from raylm.models.structure import unwrap_model
 from raylm.training.checks.cluster import check_device
 from raylm.training.data.datasets import check_validation_sets, make_prompt_options
 from raylm.training.data.steps import choose_steps, describe_choice, plan_order, warn_about_run_length
-from raylm.training.data.workload import PassShape, Workload, choose_pass_tokens
-from raylm.training.passes import (
-    PassEstimate,
-    estimate_passes,
+from raylm.training.data.workload import MicroBatchShape, Workload, choose_micro_batch_tokens
+from raylm.training.micro_batches import (
+    PackingEstimate,
+    estimate_packing,
     find_obstacle,
-    make_pass_options,
+    make_packing_options,
     warn_about_idle_workers,
-    warn_about_small_passes,
+    warn_about_small_micro_batches,
     warn_about_split_turns,
 )
 from raylm.training.planning.advice import advise_settings, list_overrides
@@ -76,28 +76,28 @@ def plan_training(
     module = best.estimator.module
     obstacle = find_obstacle(config, unwrap_model(module.model))
     if prompts:  # the rollouts aren't known yet
-        passes = PassEstimate(computed_ratio=1.0, idle_ratio=0.0)
+        packing = PackingEstimate(computed_ratio=1.0, idle_ratio=0.0)
         tokens_per_step = workload.count_step_tokens(config)
     else:
         warn_about_split_turns(config, data.tokenized, obstacle)
-        options = make_pass_options(config, module.model.config, shares_prefixes=not obstacle)
-        passes = estimate_passes(data.tokenized, order, options)
-        warn_about_small_passes(data.tokenized, order, options)
+        options = make_packing_options(config, module.model.config, shares_prefixes=not obstacle)
+        packing = estimate_packing(data.tokenized, order, options)
+        warn_about_small_micro_batches(data.tokenized, order, options)
         tokens_per_step = data.scale * data.table.sum_weighted(data.table.lengths) / max(1, order.steps_per_epoch[0])
     steps = order.num_steps
     if data.source != "beginning":  # else the number of steps is unknown
         warn_about_run_length(config, steps)
         warn_about_idle_workers(config, data.tokenized, order)
     tokens = round(tokens_per_step * steps)
-    flops = module.count_flops(tokens=passes.computed_ratio, loss_tokens=1 if prompts else data.loss_token_ratio)
+    flops = module.count_flops(tokens=packing.computed_ratio, loss_tokens=1 if prompts else data.loss_token_ratio)
     if tokens_per_second is None:
-        extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=passes.computed_ratio)
-        paid_flops = (flops + extra_flops) * tokens / (1 - passes.idle_ratio)
+        extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=packing.computed_ratio)
+        paid_flops = (flops + extra_flops) * tokens / (1 - packing.idle_ratio)
         duration = estimate_duration(paid_flops, device, precision=precision, workers=workers)
     else:
         duration = Duration.from_throughput(tokens, tokens_per_second)
-    traced = workload.describe_pass(
-        requested.replace_auto(micro_batch_tokens=choose_pass_tokens(requested, workload.table))
+    traced = workload.describe_micro_batch(
+        requested.replace_auto(micro_batch_tokens=choose_micro_batch_tokens(requested, workload.table))
     )
     memory = tuple(_compare_strategies(config, best, workload, traced))
     chosen = next(row for row in memory if row.chosen)
@@ -119,11 +119,11 @@ def plan_training(
         steps_per_epoch=order.steps_per_epoch,
         steps=steps,
         tokens=tokens,
-        computed_tokens=round(tokens * passes.computed_ratio),
+        computed_tokens=round(tokens * packing.computed_ratio),
         sharing_obstacle=obstacle,
         global_batch_size=order.global_batch_size,
-        pass_tokens=workload.count_pass_tokens(config),
-        idle_ratio=passes.idle_ratio,
+        micro_batch_tokens=workload.count_micro_batch_tokens(config),
+        idle_ratio=packing.idle_ratio,
         auto_settings=describe_choice(resolved.requested, config),
         tokens_per_step=round(tokens_per_step),
         loss_token_ratio=data.loss_token_ratio,
@@ -144,13 +144,13 @@ def plan_training(
 
 
 def _compare_strategies(
-    config: TrainConfig, best: LayoutEstimate, workload: Workload, traced: PassShape
+    config: TrainConfig, best: LayoutEstimate, workload: Workload, traced: MicroBatchShape
 ) -> Iterator[Memory]:
     """Yields each strategy's memory as `search_layouts` estimates it, with activations even where that needs none."""
     on_gpu = best.machines.use_gpu
     # An elastic run is planned for its fewest workers.
-    config = config.replace_layout(best.memory.workers, config.training.strategy, config.training.pass_tokens)
-    tokens = workload.describe_pass(config).tokens
+    config = config.replace_layout(best.memory.workers, config.training.strategy, config.training.micro_batch_limit)
+    tokens = workload.describe_micro_batch(config).tokens
     for variant in list_strategy_variants(config, on_gpu=on_gpu):
         accumulated = workload.accumulates(variant)
         memory = best.estimator.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)

@@ -1,8 +1,8 @@
-"""Estimates a model's memory for any number of workers, strategy and pass size, from a single trace.
+"""Estimates a model's memory for any number of workers, strategy and micro-batch size, from a single trace.
 
-A trace (trace.py) takes seconds, which is too slow for a search. So one pass is traced without the decoder blocks'
-gradients, and the rest is arithmetic that errs on the high side. The tests compare it with exact traces.
-If a step is just that pass on one worker, its gradients replace its activations, so they're traced too.
+A trace (trace.py) takes seconds, which is too slow for a search. So one micro-batch is traced without the decoder
+blocks' gradients, and the rest is arithmetic that errs on the high side. The tests compare it with exact traces.
+If a step is just that micro-batch on one worker, its gradients replace its activations, so they're traced too.
 """
 
 from dataclasses import dataclass, field, replace
@@ -20,7 +20,7 @@ from raylm.models.precision import convert_weights
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
-from raylm.training.data.workload import PassShape
+from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning.lisa import convert_parked_matrices, freeze_inactive_blocks
 from raylm.training.planning.memory import Memory, estimate_memory
 from raylm.training.planning.trace import TracedMemory, trace_micro_batch
@@ -50,25 +50,25 @@ class MemoryEstimator:
         self._blocks = list(get_decoder_blocks(self.module.model))
         self._stored_dtype = read_stored_dtype(config.model, download=False)
         self._converts = precision != "fp32" and not config.method.merges
-        self._traces: dict[tuple[PassShape, bool], TracedMemory] = {}
+        self._traces: dict[tuple[MicroBatchShape, bool], TracedMemory] = {}
 
     def estimate(
-        self, config: TrainConfig, traced: PassShape | None, *, tokens: int, accumulated: bool, on_gpu: bool
+        self, config: TrainConfig, traced: MicroBatchShape | None, *, tokens: int, accumulated: bool, on_gpu: bool
     ) -> Memory:
         """Returns a rank's memory.
 
         Args:
-            traced: The pass to trace, unless that's been done. None leaves out the activations.
-            tokens: The size of the largest pass, to which the trace is scaled up.
+            traced: The micro-batch to trace, unless that's been done. None leaves out the activations.
+            tokens: The size of the largest micro-batch, to which the trace is scaled up.
         """
         convert_parked_matrices(self.module, config, self.precision)
         if traced and traced.tokens == tokens and config.strategy == "single" and not accumulated:
-            pass_memory = self._trace(traced, tokens, is_whole_step=True)
+            batch_memory = self._trace(traced, tokens, is_whole_step=True)
         else:
-            pass_memory = self._trace(traced, tokens) if traced else TracedMemory()
-            pass_memory = replace(pass_memory, peak=pass_memory.peak + self._count_untraced_bytes(config))
+            batch_memory = self._trace(traced, tokens) if traced else TracedMemory()
+            batch_memory = replace(batch_memory, peak=batch_memory.peak + self._count_untraced_bytes(config))
         return estimate_memory(
-            config, self.module, pass_memory, precision=self.precision, on_gpu=on_gpu, accumulated=accumulated
+            config, self.module, batch_memory, precision=self.precision, on_gpu=on_gpu, accumulated=accumulated
         )
 
     def count_mapped_bytes(self, config: TrainConfig) -> int:
@@ -80,7 +80,7 @@ class MemoryEstimator:
             weights -= {weight for block in self._blocks for weight in block.parameters()}
         return sum(weight.nbytes for weight in weights if weight.dtype == self._stored_dtype)
 
-    def _trace(self, shape: PassShape, tokens: int, *, is_whole_step: bool = False) -> TracedMemory:
+    def _trace(self, shape: MicroBatchShape, tokens: int, *, is_whole_step: bool = False) -> TracedMemory:
         if (shape, is_whole_step) not in self._traces:
             self._traces[shape, is_whole_step] = trace_micro_batch(
                 self.module,

@@ -13,7 +13,7 @@ from raylm.runs.changes import MAY_CHANGE, matches
 from raylm.runs.run_dir import RunDir
 from raylm.training.checks.disk import find_disk_shortage
 from raylm.training.data.datasets import PreparedData
-from raylm.training.data.workload import Workload, choose_pass_tokens
+from raylm.training.data.workload import Workload, choose_micro_batch_tokens
 from raylm.training.job import Layout, WorkerJob
 from raylm.training.launch.failures import record_failure
 from raylm.training.planning.advice import Settings, advise_after_failure, advise_settings, list_overrides
@@ -44,7 +44,7 @@ def plan_layout(
     """
     estimate = check_memory(config, data.workload, machines, fewest=fewest, resumes=resumes)
     if estimate is None:
-        num_tokens = choose_pass_tokens(config, data.table)
+        num_tokens = choose_micro_batch_tokens(config, data.table)
         return Layout(config.cluster.num_workers, config.training.strategy, num_tokens, machines.engine_gpu_share)
     _check_disks(estimate, data, run)
     return estimate.layout

@@ -155,8 +155,8 @@ def estimate_memory(
 
     Args:
         module: On the meta device, with the same `requires_grad` as in a step.
-        traced: The memory of the largest pass with this strategy.
-        accumulated: Whether a step can take several passes, which then accumulate gradients.
+        traced: The memory of the largest micro-batch with this strategy.
+        accumulated: Whether a step can take several micro-batches, which then accumulate gradients.
     """
     blocks = list(get_decoder_blocks(module.model))
     is_fsdp = config.strategy == "fsdp"
@@ -209,15 +209,15 @@ def estimate_memory(
     is_paged = on_gpu and get_optimizer_spec(config.optimizer.name).paged
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
     buffers = _estimate_buffers(config, module, blocks, precision, FP32 // 2 if converted else None)
-    pass_peak = device_weights + device_state + buffers.gathered + traced.peak
+    batch_peak = device_weights + device_state + buffers.gathered + traced.peak
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
     keeps_copies &= not config.parks_blocks(precision)  # as in Strategy.keeps_copies
     if keeps_copies and config.training.checkpointing_interval:  # otherwise, `traced` contains the converted weights
-        pass_peak += _count_bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
+        batch_peak += _count_bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
     if stage == 3 or (shards_state and accumulated):
-        pass_peak += device_gradients - (0 if accumulated else zero_gradients)
+        batch_peak += device_gradients - (0 if accumulated else zero_gradients)
     if stage == 3:  # other strategies allocate their buckets after they have released the activations
-        pass_peak += buffers.buckets
+        batch_peak += buffers.buckets
     loading = _estimate_loading_bytes(
         config, module, blocks, full_bytes=full_bytes, rank_bytes=weights, shards=shards, on_gpu=on_gpu
     )
@@ -234,7 +234,7 @@ def estimate_memory(
         communication=buffers.gathered + buffers.buckets,
         required=device_weights + device_gradients + (0 if is_paged else device_state),
         loading=loading,
-        peak=max(pass_peak, update_peak, loading),
+        peak=max(batch_peak, update_peak, loading),
         host=host + traced.offloaded,
         exporting=_estimate_export_bytes(config, module),
     )

@@ -28,7 +28,7 @@ class Plan(ReadableResult):
         computed_tokens: The same, without the repeats of shared prefixes.
         sharing_obstacle: What keeps the run from sharing prefixes, or an empty string.
         global_batch_size: Number of examples in a step.
-        pass_tokens: The size of the largest forward pass, for which the memory is planned.
+        micro_batch_tokens: The size of the largest micro-batch, for which the memory is planned.
         idle_ratio: The share of their time that workers wait for each other, which the duration includes.
         auto_settings: The values that `auto` chose, as command-line overrides.
         flops: Floating-point operations of all matrix products (models/flops.py).
@@ -65,7 +65,7 @@ class Plan(ReadableResult):
     computed_tokens: int
     sharing_obstacle: str
     global_batch_size: int
-    pass_tokens: int
+    micro_batch_tokens: int
     idle_ratio: float
     auto_settings: str
     tokens_per_step: int
@@ -136,7 +136,7 @@ def format_plan(plan: Plan) -> list[str]:
     lines += [
         f"steps           {qualifier}{plan.steps:,} ({qualifier}{epochs} per epoch), each with {step_size}",
         f"tokens          {plan.tokens_per_step:,} per step, {plan.tokens:,} in total",
-        f"passes          up to {plan.pass_tokens:,} tokens{guess}{idling}",
+        f"micro-batches   up to {plan.micro_batch_tokens:,} tokens{guess}{idling}",
         f"prefix sharing  {_describe_sharing(plan)}",
         f"FLOPs           {plan.flops_per_token:.3g} per token, {plan.flops:.3g} in total",
         *_format_time(plan.duration),

@@ -1,4 +1,4 @@
-"""Searches for a run's layout: chooses the workers, the strategy and the pass size where they're `auto`.
+"""Searches for a run's layout: chooses the workers, the strategy and the micro-batch size where they're `auto`.
 
 These settings change results only by rounding, so each attempt of a run chooses again. The choice needs the model's
 shapes, but not its weights. `raylm train`, `raylm plan`, sweeps and the web UI all get it from `search_layouts`.
@@ -22,9 +22,9 @@ from raylm.models.load import load_model_config, select_attention
 from raylm.objectives.load import choose_training_precision
 from raylm.objectives.roles import find_setting_obstacle
 from raylm.optim.checks import check_optimizer_use
-from raylm.training.data.workload import Workload, choose_pass_tokens
+from raylm.training.data.workload import Workload, choose_micro_batch_tokens
 from raylm.training.job import Layout
-from raylm.training.passes import MAX_QUIET_IDLING, estimate_passes, make_pass_options
+from raylm.training.micro_batches import MAX_QUIET_IDLING, estimate_packing, make_packing_options
 from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
 from raylm.training.planning.estimator import MemoryEstimator, load_estimator
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
@@ -35,16 +35,16 @@ MARGIN = 0.1
 """Fraction of the memory that should stay free for fragmentation and kernel buffers, which the planner can't count."""
 _WORKER_STEP_TOKENS = 2048
 """With fewer tokens per step, a GPU mostly waits for Python and for the other GPUs."""
-_LARGER_PASSES = (8192, 4096, 2048)
+_LARGER_SIZES = (8192, 4096, 2048)
 _AMPLE_SHARE = 0.7
-"""Passes grow only while the plan stays below this share of the memory."""
+"""Micro-batches grow only while the plan stays below this share of the memory."""
 _BF16_CAPABILITY = (8, 0)
 _CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True, slots=True)
 class LayoutEstimate:
-    """A choice of workers, strategy and pass size, and the memory that it needs.
+    """A choice of workers, strategy and micro-batch size, and the memory that it needs.
 
     Attributes:
         config: With the chosen values.
@@ -65,7 +65,7 @@ class LayoutEstimate:
         """The choice itself."""
         training = self.config.training
         engine_gpu_share = self.machines.engine_gpu_share if self.engine.is_shared else 1.0
-        return Layout(self.config.cluster.num_workers, training.strategy, training.pass_tokens, engine_gpu_share)
+        return Layout(self.config.cluster.num_workers, training.strategy, training.micro_batch_limit, engine_gpu_share)
 
     @property
     def limit_bytes(self) -> int:
@@ -164,7 +164,7 @@ def _choose_among(search: "_Search", tiers: Sequence[Sequence[int]], *, traces: 
         if candidate.has_room():
             larger = (
                 search.estimate(strategy, candidate.memory.workers, size)
-                for size in search.list_larger_passes(candidate)
+                for size in search.list_larger_sizes(candidate)
             )
             return next((grown for grown in larger if grown.has_room(_AMPLE_SHARE)), candidate)
         tight.append(candidate)
@@ -175,8 +175,8 @@ class _Search:
     """Lists a run's options, and estimates their memory."""
 
     def __init__(self, config: TrainConfig, workload: Workload, machines: Machines) -> None:
-        self._has_auto_passes = config.training.micro_batch_tokens == "auto"
-        self._config = config.replace_auto(micro_batch_tokens=choose_pass_tokens(config, workload.table))
+        self._has_auto_size = config.training.micro_batch_tokens == "auto"
+        self._config = config.replace_auto(micro_batch_tokens=choose_micro_batch_tokens(config, workload.table))
         self._workload = workload
         self._machines = machines
         self._model_config = load_model_config(config.model)
@@ -205,32 +205,32 @@ class _Search:
             return [training.strategy], []
         return ["auto"], ["deepspeed", "fsdp"] if training.method == "full" and self._supports_zero() else ["fsdp"]
 
-    def list_larger_passes(self, candidate: LayoutEstimate) -> Iterator[int]:
-        """Yields the pass sizes to try, the largest first. There are none if the plan wouldn't cover their memory."""
+    def list_larger_sizes(self, candidate: LayoutEstimate) -> Iterator[int]:
+        """Yields the micro-batch sizes to try, largest first, or none if the plan wouldn't cover their memory."""
         config = self._config
         has_images = not config.objective.is_online and self._workload.table.views.has_images.any()
-        if not (self._has_auto_passes and self._machines.use_gpu) or has_images:
+        if not (self._has_auto_size and self._machines.use_gpu) or has_images:
             return
         attention: str = config.model.attention
         if attention == "auto":  # a model that needs a mask needs it on every device
             attention = select_attention(config.model, self._model_config, _CPU, precision="fp32")
-        if attention not in MASKED:  # a mask grows with the square of the pass
-            largest = getattr(self._model_config.get_text_config(), "attention_chunk_size", None) or _LARGER_PASSES[0]
-            yield from (size for size in _LARGER_PASSES if config.training.pass_tokens < size <= largest)
+        if attention not in MASKED:  # a mask grows with the square of the micro-batch size
+            largest = getattr(self._model_config.get_text_config(), "attention_chunk_size", None) or _LARGER_SIZES[0]
+            yield from (size for size in _LARGER_SIZES if config.training.micro_batch_limit < size <= largest)
 
-    def estimate(self, strategy: str, num_workers: int, pass_tokens: int = 0, *, traces: bool = True) -> LayoutEstimate:
+    def estimate(self, strategy: str, num_workers: int, tokens: int = 0, *, traces: bool = True) -> LayoutEstimate:
         """Estimates the memory needed with this strategy and worker count.
 
         Args:
-            pass_tokens: Tokens per pass. 0 uses `micro_batch_tokens`, or the smallest automatic size if that's `auto`.
+            tokens: Tokens per micro-batch. 0 uses `micro_batch_tokens`, or its smallest `auto` value.
         """
         use_gpu = self._machines.use_gpu
-        pass_tokens = pass_tokens or self._config.training.pass_tokens
-        planned = self._planned.replace_layout(num_workers, strategy, pass_tokens)
+        tokens = tokens or self._config.training.micro_batch_limit
+        planned = self._planned.replace_layout(num_workers, strategy, tokens)
         memory = self._estimator.estimate(
             planned,
-            self._workload.describe_pass(self._planned) if traces else None,
-            tokens=self._workload.describe_pass(planned).tokens,
+            self._workload.describe_micro_batch(self._planned) if traces else None,
+            tokens=self._workload.describe_micro_batch(planned).tokens,
             accumulated=self._workload.accumulates(planned),
             on_gpu=use_gpu,
         )
@@ -241,7 +241,7 @@ class _Search:
             required_bytes += memory.host - self._estimator.count_mapped_bytes(planned)
         requested = self._config.cluster.num_workers
         chosen = self._config.replace_layout(
-            num_workers if use_gpu and requested == "auto" else requested, strategy, pass_tokens
+            num_workers if use_gpu and requested == "auto" else requested, strategy, tokens
         )
         return LayoutEstimate(chosen, self._machines, self._estimator, memory, required_bytes, self._engine)
 
@@ -252,10 +252,10 @@ class _Search:
         most = min(num_gpus, int(workload.count_step_tokens(config) // _WORKER_STEP_TOKENS))
         if config.objective.is_online:
             return max(1, most)
-        options = make_pass_options(config, self._model_config, shares_prefixes=not find_setting_obstacle(config))
+        options = make_packing_options(config, self._model_config, shares_prefixes=not find_setting_obstacle(config))
         for count in range(most, 1, -1):
-            passes = estimate_passes(workload.table, workload.order, replace(options, world_size=count))
-            if passes.idle_ratio <= MAX_QUIET_IDLING:
+            packing = estimate_packing(workload.table, workload.order, replace(options, world_size=count))
+            if packing.idle_ratio <= MAX_QUIET_IDLING:
                 return count
         return 1
 

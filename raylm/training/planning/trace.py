@@ -22,7 +22,7 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
-from raylm.training.data.workload import PassShape
+from raylm.training.data.workload import MicroBatchShape
 from raylm.utils.device import autocast
 from raylm.utils.dtypes import DTYPES
 
@@ -64,7 +64,7 @@ class TracedMemory:
 
 def trace_micro_batch(
     module: LossModule,
-    shape: PassShape,
+    shape: MicroBatchShape,
     *,
     precision: str,
     accumulated: bool,
@@ -226,7 +226,7 @@ def _drop_gradient(parameter: nn.Parameter) -> None:
     parameter.grad = None
 
 
-def _build_meta_batch(shape: PassShape) -> PackedBatch:
+def _build_meta_batch(shape: MicroBatchShape) -> PackedBatch:
     seq_len = max(shape.seq_len, _MIN_SEQ_LEN)
     lengths = torch.tensor([min(seq_len, shape.tokens - start) for start in range(0, shape.tokens, seq_len)])
     input_ids = torch.empty(1, shape.tokens, dtype=torch.int64, device=META)

@@ -1,7 +1,7 @@
 """A worker's view of the data: it turns windows into this rank's micro-batches.
 
-Every rank sees the same windows in the same order, plans the same passes, and takes every `world_size`-th one. So a
-step has the same rows with any number of workers, which Ray Train's `get_dataset_shard` can't guarantee.
+Every rank sees the same windows in the same order, plans the same micro-batches, and takes every `world_size`-th one.
+So a step has the same rows with any number of workers, which Ray Train's `get_dataset_shard` can't guarantee.
 """
 
 import threading
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from raylm.cluster.placement import GpuAddress
-from raylm.data.batching.passes import EMPTY_PASS, Pass, plan_passes
+from raylm.data.batching.micro_batches import EMPTY_MICRO_BATCH, MicroBatch, plan_micro_batches
 from raylm.data.batching.reader import FetchWindow, StepReader, StepRows, split_by_tokens
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable, gather_examples
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raylm.rollouts.collector import RolloutCollector
 
 _GROUP_ROUNDS = 8
-"""Outside of training steps, about this many rounds of passes are planned together."""
+"""Outside of training steps, about this many rounds of micro-batches are planned together."""
 _SHORT_WAIT_S = 1.0
 """Wait for data after which the progress line shows it."""
 
@@ -82,16 +82,16 @@ class WorkerData:
         )
         return RolloutCollector(job.config, job.run.path, self.open_steps(run), engines, self.prompts)
 
-    def count_typical_passes(self, run: Run) -> int:
-        """Returns a rank's number of passes in the first step, or a guess if that depends on rollouts."""
-        from raylm.training.passes import get_pass_options
+    def count_typical_micro_batches(self, run: Run) -> int:
+        """Returns a rank's number of micro-batches in the first step, or a guess if that depends on rollouts."""
+        from raylm.training.micro_batches import get_packing_options
 
         if run.config.objective.is_online:
             return self.order.global_batch_size
         table = self.first_window
         rows = table.list_sequences(self.order.list_examples(table, epoch=0)[: self.order.global_batch_size])
-        options = get_pass_options(run)
-        return len(plan_passes(gather_examples(table, rows), options)) // options.world_size
+        options = get_packing_options(run)
+        return len(plan_micro_batches(gather_examples(table, rows), options)) // options.world_size
 
     def find_window_start(self, run: Run) -> tuple[int, ...]:
         """Returns where a run that resumes after the current step must start reading."""
@@ -115,20 +115,20 @@ class WorkerData:
 
     def _read_own(self, run: Run, steps: Iterable[StepRows]) -> "Iterator[list[PackedBatch]]":
         from raylm.data.batching.prefetch import BatchReader
-        from raylm.training.passes import get_pass_options
+        from raylm.training.micro_batches import get_packing_options
 
-        def plan_own_passes(step: StepRows) -> list[Pass]:
-            options = get_pass_options(run)
-            passes = plan_passes(gather_examples(step.table, step.rows), options)
-            # The ranks of a sequence-parallel group take turns reading its passes, and then split each one.
+        def plan_own_micro_batches(step: StepRows) -> list[MicroBatch]:
+            options = get_packing_options(run)
+            micro_batches = plan_micro_batches(gather_examples(step.table, step.rows), options)
+            # The ranks of a sequence-parallel group take turns reading its micro-batches, and then split each one.
             group_size = run.config.training.sequence_parallel_size
             group, member = divmod(run.strategy.rank, group_size)
-            passes = passes[group :: options.world_size]
-            return (passes + [EMPTY_PASS] * (-len(passes) % group_size))[member::group_size]
+            micro_batches = micro_batches[group :: options.world_size]
+            return (micro_batches + [EMPTY_MICRO_BATCH] * (-len(micro_batches) % group_size))[member::group_size]
 
         if self._batches is None:
             self._batches = BatchReader(run.config.model)
-        return self._batches.read(steps, plan_own_passes)
+        return self._batches.read(steps, plan_own_micro_batches)
 
 
 def receive_steps(run: Run, steps: Iterable[Sequence["PackedBatch"]]) -> Iterator[Sequence["PackedBatch"]]:
@@ -154,7 +154,7 @@ def receive_steps(run: Run, steps: Iterable[Sequence["PackedBatch"]]) -> Iterato
 
 
 def _count_group_tokens(run: Run) -> int:
-    return _GROUP_ROUNDS * run.strategy.world_size * max(run.config.training.pass_tokens, run.config.max_seq_len)
+    return _GROUP_ROUNDS * run.strategy.world_size * max(run.config.training.micro_batch_limit, run.config.max_seq_len)
 
 
 @contextmanager

@@ -21,7 +21,7 @@ def test_best_fit_takes_the_fullest_row_that_still_fits() -> None:
     assert pack_best_fit(np.array([6, 5, 4, 3, 2]), 10) == [[0, 2], [1, 3, 4]]
 
 
-def test_passes_are_almost_full_with_conversations_of_usual_lengths() -> None:
+def test_micro_batches_are_almost_full_with_conversations_of_usual_lengths() -> None:
     lengths = np.random.default_rng(0).gamma(2.0, 70.0, 5000).astype(np.int32).clip(5, 1024)
     assert lengths.sum() / (len(pack_best_fit(lengths, 1024)) * 1024) > 0.97
 
@@ -37,7 +37,7 @@ def test_balancing_needs_no_more_rounds_or_time_than_best_fit(sizes: np.ndarray,
     assert estimate_time(sum_by_bin(costs, bins), ranks) <= estimate_time(sum_by_bin(costs, tightest), ranks)
 
 
-def test_a_round_takes_as_long_as_its_costliest_pass() -> None:
+def test_a_round_takes_as_long_as_its_costliest_micro_batch() -> None:
     assert estimate_time([1, 9, 4, 8, 3], 2) == 9 + 4 + 1
 
 

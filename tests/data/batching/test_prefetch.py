@@ -3,7 +3,7 @@ from itertools import islice
 import pytest
 
 from raylm.config.shared import ModelConfig
-from raylm.data.batching.passes import Pass, PassOptions, plan_passes
+from raylm.data.batching.micro_batches import MicroBatch, PackingOptions, plan_micro_batches
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.batching.reader import StepRows
 from raylm.data.tokenization.table import gather_examples
@@ -13,15 +13,15 @@ from tests.data.batching.support import WindowedRun
 MODEL = ModelConfig(path="unused")
 
 
-def plan(step: StepRows, options: PassOptions) -> list[Pass]:
-    return plan_passes(gather_examples(step.table, step.rows), options)
+def plan(step: StepRows, options: PackingOptions) -> list[MicroBatch]:
+    return plan_micro_batches(gather_examples(step.table, step.rows), options)
 
 
 @pytest.mark.parametrize("num_before", [0, 2, 9])
 def test_the_error_of_a_window_follows_all_batches_before_it(num_before: int) -> None:
     """Although batches are read ahead."""
     run = WindowedRun([num_before, 3], 1, errors={1: DataError("a.jsonl", "is bad.")})
-    batches = BatchReader(MODEL).read(run.open().iter_steps(), lambda step: plan(step, PassOptions(6)))
+    batches = BatchReader(MODEL).read(run.open().iter_steps(), lambda step: plan(step, PackingOptions(6)))
     assert [batch.step for [batch] in islice(batches, num_before)] == list(range(num_before))
     with pytest.raises(DataError, match="is bad"):
         next(batches)
@@ -34,7 +34,7 @@ def test_all_ranks_together_read_the_same_steps(world_size: int, size: int, star
     run = WindowedRun([0, 7, 0, 2, 5], 6, num_epochs=2)
     expected = [sorted(tokens) for _, tokens in run.list_steps()[start_step:]]
     found: list[list[int]] = [[] for _ in expected]
-    options = PassOptions(4 * size, world_size=world_size)
+    options = PackingOptions(4 * size, world_size=world_size)
     for rank in range(world_size):
         steps = BatchReader(MODEL).read(
             run.open().iter_steps(start_step), lambda step, rank=rank: plan(step, options)[rank::world_size]

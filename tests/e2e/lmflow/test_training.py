@@ -147,7 +147,7 @@ def test_gradient_checkpointing_computes_each_block_again(shell: Shell, command:
         return Counter(calls)["GPT2MLP"]
 
     without = count_passes("training.gradient_checkpointing=false", "output=output_models/no_checkpointing")
-    assert count_passes() - without == NUM_LAYERS  # the step's two examples share one pass
+    assert count_passes() - without == NUM_LAYERS  # the step's two examples share one micro-batch
 
 
 @covers("DeepSpeed ZeRO-3 offload")

@@ -120,7 +120,7 @@ def test_a_gradient_that_is_not_finite_in_one_row_stops_the_run(
 def test_the_check_has_the_autocast_of_the_steps(
     global_batch_size: int, accumulates: bool, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise, the steps would not use the compiled blocks that were checked. Two rows fit into one pass."""
+    """Otherwise, the steps would not use the compiled blocks that were checked. Two rows fit into one micro-batch."""
     forward = LossModule.forward
     keeps_copies = set()
 

@@ -21,7 +21,7 @@ from raylm.training.step import train_step
 from raylm.training.strategies.build import build_strategy
 from tests.support.ranks import Ranks
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process, whole_state
+from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, read_checkpoint, run_in_process, whole_state
 
 ROWS = Rows(60)
 OUTSIDE = {"model.embed_tokens.weight", "model.norm.weight"}  # the head is tied
@@ -137,8 +137,8 @@ def _state(run_dir: Path) -> dict[str, torch.Tensor]:
 
 
 def test_all_blocks_at_once_are_full_fine_tuning_bit_for_bit(deep_model: Path, tmp_path: Path) -> None:
-    full = run_in_process(make_config(deep_model, tmp_path / "full", ONE_PASS), ROWS)
-    options = ["training.method=lisa", "lisa.num_active_layers=5", "lisa.interval_steps=2", ONE_PASS]
+    full = run_in_process(make_config(deep_model, tmp_path / "full", ONE_MICRO_BATCH), ROWS)
+    options = ["training.method=lisa", "lisa.num_active_layers=5", "lisa.interval_steps=2", ONE_MICRO_BATCH]
     lisa = run_in_process(make_config(deep_model, tmp_path / "lisa", *options), ROWS)
     assert _curve(lisa) == _curve(full)
     expected = _state(tmp_path / "full")
@@ -151,7 +151,7 @@ def test_all_blocks_at_once_are_full_fine_tuning_bit_for_bit(deep_model: Path, t
 def test_resuming_within_an_interval_equals_the_uninterrupted_run(
     small_model: Path, tmp_path: Path, killed_at: int
 ) -> None:
-    options = ["training.method=lisa", "lisa.interval_steps=3", ONE_PASS]
+    options = ["training.method=lisa", "lisa.interval_steps=3", ONE_MICRO_BATCH]
     options += ["checkpoint.interval_steps=1", "checkpoint.keep_last=99"]
     whole = run_in_process(make_config(small_model, tmp_path / "whole", *options), ROWS)
     config = make_config(small_model, tmp_path / "cut", *options)

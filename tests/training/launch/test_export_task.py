@@ -27,11 +27,11 @@ from tests.support.conversations import PAIRS
 from tests.support.processes import command_line
 from tests.support.tiny_model import build_tiny_model
 from tests.support.waiting import wait_until
-from tests.training.support import ONE_PASS, Rows, make_attempt, make_config, read_checkpoint, run_in_process
+from tests.training.support import ONE_MICRO_BATCH, Rows, make_attempt, make_config, read_checkpoint, run_in_process
 
 ROWS = Rows()
 BEST_OF_TWO = (
-    *("training.max_steps=2", "data.eval=unused.json", "training.eval_interval_steps=1", ONE_PASS),
+    *("training.max_steps=2", "data.eval=unused.json", "training.eval_interval_steps=1", ONE_MICRO_BATCH),
     *("export.which=best", "export.dtype=fp32"),
     *("optimizer.learning_rate=1.0", "schedule.name=constant"),  # so large that the second step raises the loss
 )
@@ -175,9 +175,9 @@ def test_a_lost_task_is_repeated_and_raises_its_own_error(job: WorkerJob, monkey
 def make_lora_job(tmp_path: Path) -> WorkerJob:
     """Returns a LoRA run on its own base, whose workers have ended."""
     settings = (build_tiny_model(tmp_path / "base"), tmp_path / "run", "training.method=lora", "training.max_steps=1")
-    config = make_config(*settings, ONE_PASS)
+    config = make_config(*settings, ONE_MICRO_BATCH)
     run_in_process(config, ROWS, attempts=(make_attempt(config),))
-    config = make_config(*settings, ONE_PASS, "export.enabled=true")
+    config = make_config(*settings, ONE_MICRO_BATCH, "export.enabled=true")
     return WorkerJob(config, RunDir(tmp_path / "run"), 1, (1,), None)
 
 

@@ -1,4 +1,4 @@
-"""How the passes affect a plan's memory and time."""
+"""How the micro-batches affect a plan's memory and time."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -36,7 +36,7 @@ def make_plan(tmp_path: Path) -> MakePlan:
         ["training.strategy=deepspeed", "cluster.num_workers=2"],
         ["training.strategy=fsdp", "cluster.num_workers=[2, 4]"],
     ],
-    ids=["larger passes", "one pass", "sharded", "elastic"],
+    ids=["larger micro-batches", "one micro-batch", "sharded", "elastic"],
 )
 def test_a_plan_has_the_estimate_that_a_run_acts_on(
     settings: list[str], make_plan: MakePlan, monkeypatch: pytest.MonkeyPatch
@@ -52,13 +52,13 @@ def test_a_plan_has_the_estimate_that_a_run_acts_on(
 
 def test_a_generous_length_limit_costs_short_data_no_memory(make_plan: MakePlan) -> None:
     plan = make_plan()
-    assert plan.pass_tokens == 16 * 200
+    assert plan.micro_batch_tokens == 16 * 200
     assert plan.chosen == make_plan("data.max_seq_len=256").chosen
 
 
-def test_memory_is_planned_for_an_example_above_the_pass_size(make_plan: MakePlan) -> None:
+def test_memory_is_planned_for_an_example_above_the_micro_batch_size(make_plan: MakePlan) -> None:
     plan = make_plan("training.micro_batch_tokens=16")
-    assert "passes          up to 200 tokens" in str(plan)
+    assert "micro-batches   up to 200 tokens" in str(plan)
     assert plan.chosen == make_plan("training.micro_batch_tokens=200").chosen
 
 
@@ -84,7 +84,7 @@ def test_a_long_shared_prefix_leads_to_advice_that_works(
 
 
 @pytest.mark.parametrize(("value", "warns"), [(1, False), (4, True)])
-def test_a_batch_size_given_as_the_pass_size_gets_a_warning(
+def test_a_batch_size_given_as_the_micro_batch_size_gets_a_warning(
     value: int, warns: bool, make_plan: MakePlan, caplog: pytest.LogCaptureFixture
 ) -> None:
     make_plan(f"training.micro_batch_tokens={value}")

@@ -1,4 +1,4 @@
-"""The workers, strategy and pass size that `auto` chooses on described machines.
+"""The workers, strategy and micro-batch size that `auto` chooses on described machines.
 
 Most tests use four blocks of Llama 8B, which are quick to trace: 0.9 billion parameters. That's 1.7 GiB for LoRA, and
 13.5 GiB for full fine-tuning.
@@ -43,7 +43,7 @@ def cards(gib: float, *gpus_by_node: int, host_gib: float = 1024) -> Machines:
 
 
 def get_choice(estimate: LayoutEstimate) -> tuple[int, str, int]:
-    return estimate.config.cluster.max_workers, estimate.config.strategy, estimate.config.training.pass_tokens
+    return estimate.config.cluster.max_workers, estimate.config.strategy, estimate.config.training.micro_batch_limit
 
 
 @pytest.fixture(scope="module")
@@ -226,9 +226,9 @@ def test_a_resumed_run_is_not_told_to_continue_with_another_method(describe: Des
     assert not caught.value.overrides
 
 
-def test_no_pass_is_larger_than_a_step(describe: Describe) -> None:
+def test_no_micro_batch_is_larger_than_a_step(describe: Describe) -> None:
     config = describe("global_batch_size=2")
-    assert describe_workload(config, longest=20).describe_pass(config).tokens == 40
+    assert describe_workload(config, longest=20).describe_micro_batch(config).tokens == 40
 
 
 @pytest.mark.slow

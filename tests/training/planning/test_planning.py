@@ -189,7 +189,8 @@ def test_sharing_divides_what_is_held(plan_three_blocks: Any) -> None:
     single = rows["single"]
     assert (single.workers, rows["ddp"].workers) == (1, 2)
     assert rows["ddp"].communication == 0  # gradients lie in the buckets that are exchanged
-    assert rows["ddp"].peak == single.peak  # the buckets outlive a pass, like the gradients that `single` accumulates
+    # The buckets outlive a micro-batch, like the gradients that `single` accumulates.
+    assert rows["ddp"].peak == single.peak
     for name in ("fsdp", "fsdp reshard_after_forward=false", "deepspeed stage=3"):
         for part in ("weights", "gradients", "optimizer"):
             assert getattr(rows[name], part) == pytest.approx(getattr(single, part) / 2, rel=0.01)

@@ -14,7 +14,7 @@ from tests.support.model_sizes import plan_memory
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tiny_model
 from tests.training.planning.support import LLAMA_3_8B, save_without_weights
-from tests.training.support import ONE_PASS, Rows, make_config
+from tests.training.support import ONE_MICRO_BATCH, Rows, make_config
 
 ZERO_3 = (
     "cluster.num_workers=2",
@@ -47,7 +47,7 @@ class HeldWeights(Callback):
 
 def test_deepspeed_frees_only_the_checkpointed_blocks(pool: Ranks, tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", num_hidden_layers=4)
-    settings = ["training.method=lora", "training.gradient_checkpointing=3", "training.max_steps=2", ONE_PASS]
+    settings = ["training.method=lora", "training.gradient_checkpointing=3", "training.max_steps=2", ONE_MICRO_BATCH]
     config = make_config(model, tmp_path / "run", *ZERO_3, *settings, f"training.callbacks=[{__name__}:HeldWeights]")
     lines = pool.run(2, train_rank, config, Rows())[0]
     assert [line["held"] for line in lines if "held" in line][-1] == 2

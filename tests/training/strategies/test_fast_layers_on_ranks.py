@@ -12,7 +12,7 @@ from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tiny_model
 from tests.training.strategies.support import BLOCK
-from tests.training.support import ONE_PASS, Rows, make_config
+from tests.training.support import ONE_MICRO_BATCH, Rows, make_config
 
 ZERO_3 = [
     "training.strategy=deepspeed",
@@ -52,7 +52,13 @@ class GatheredWeights(Callback):
 @pytest.mark.parametrize("strategy", [["training.strategy=fsdp"], ZERO_3], ids=["fsdp", "zero3"])
 def test_steps_match_and_no_more_stays_gathered(strategy: list[str], method: str, pool: Ranks, tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", num_hidden_layers=4)
-    common = [*strategy, f"training.method={method}", "cluster.num_workers=2", "training.precision=bf16", ONE_PASS]
+    common = [
+        *strategy,
+        f"training.method={method}",
+        "cluster.num_workers=2",
+        "training.precision=bf16",
+        ONE_MICRO_BATCH,
+    ]
     common += ["training.max_steps=3", "training.global_batch_size=4", "optimizer.learning_rate=1e-3"]
     common += ["training.gradient_checkpointing=true", f"training.callbacks=[{__name__}:GatheredWeights]"]
 

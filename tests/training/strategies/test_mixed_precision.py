@@ -131,7 +131,8 @@ def test_frozen_weights_stay_in_bf16(
     AutoModelForCausalLM.from_pretrained(model).bfloat16().save_pretrained(model)
     settings = ["training.method=lora", "training.precision=bf16", "optimizer.learning_rate=3e-3"]
     settings.append(f"training.fast_layers={fast_layers}")
-    settings.append("training.micro_batch_tokens=1")  # two ranks would pack other passes, which round differently
+    # Two ranks would pack other micro-batches, which round differently.
+    settings.append("training.micro_batch_tokens=1")
     settings.append(f"training.callbacks=[{__name__}:FrozenBytes]")
     expected = run_in_process(make_config(model, tmp_path / "one", *settings), Rows(20))
     settings += [f"training.strategy={strategy}", "cluster.num_workers=2"]

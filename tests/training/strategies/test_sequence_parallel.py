@@ -11,7 +11,7 @@ from raylm.errors import ConfigError, ModelError
 from raylm.models.attention.ulysses import check_heads
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
-from tests.training.support import ONE_PASS, Rows, make_config, run_in_process
+from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
 
 SETTINGS = (
     "training.num_epochs=1",
@@ -28,7 +28,7 @@ SETTINGS = (
 def test_ranks_take_the_steps_of_one_process(
     strategy: str, ranks: int, size: int, tiny_model_dir: Path, tmp_path: Path, pool: Ranks
 ) -> None:
-    """The model has four heads, and two for keys and values. A step has fewer passes than ranks."""
+    """The model has four heads, and two for keys and values. A step has fewer micro-batches than ranks."""
     expected = run_in_process(make_config(tiny_model_dir, tmp_path / "one", *SETTINGS), Rows())
     split = [f"training.strategy={strategy}", f"cluster.num_workers={ranks}", f"training.sequence_parallel_size={size}"]
     lines = pool.run(ranks, train_rank, make_config(tiny_model_dir, tmp_path / "split", *SETTINGS, *split), Rows())[0]
@@ -40,18 +40,18 @@ def test_ranks_take_the_steps_of_one_process(
 class CountTokens(Callback):
     def after_step(self, run: Run, result: StepResult) -> None:
         tokens = run.strategy.gather(sum(batch.num_tokens for batch in run.micro_batches))
-        run.log({"my/first_group": sum(tokens[:2]) / sum(tokens), "my/passes": len(run.micro_batches)})
+        run.log({"my/first_group": sum(tokens[:2]) / sum(tokens), "my/micro_batches": len(run.micro_batches)})
 
 
-def test_all_groups_get_work_although_one_pass_could_hold_the_step(
+def test_all_groups_get_work_although_one_micro_batch_could_hold_the_step(
     tiny_model_dir: Path, tmp_path: Path, pool: Ranks
 ) -> None:
-    settings = ["cluster.num_workers=4", "training.sequence_parallel_size=2", "training.max_steps=2", ONE_PASS]
+    settings = ["cluster.num_workers=4", "training.sequence_parallel_size=2", "training.max_steps=2", ONE_MICRO_BATCH]
     config = make_config(
         tiny_model_dir, tmp_path, *SETTINGS, *settings, f"training.callbacks=['{__name__}:CountTokens']"
     )
-    lines = [line for line in pool.run(4, train_rank, config, Rows())[0] if "my/passes" in line]
-    assert [line["my/passes"] for line in lines] == [1, 1]
+    lines = [line for line in pool.run(4, train_rank, config, Rows())[0] if "my/micro_batches" in line]
+    assert [line["my/micro_batches"] for line in lines] == [1, 1]
     assert [line["my/first_group"] for line in lines] == pytest.approx([0.5, 0.5], abs=0.05)
 
 

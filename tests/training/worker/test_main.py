@@ -66,7 +66,7 @@ def test_the_split_of_a_batch_changes_nothing(tiny_model_dir: Path, tmp_path: Pa
 
 
 @pytest.mark.parametrize("tokens", [1, 1024])
-def test_a_run_can_resume_with_another_pass_size(tiny_model_dir: Path, tmp_path: Path, tokens: int) -> None:
+def test_a_run_can_resume_with_another_micro_batch_size(tiny_model_dir: Path, tmp_path: Path, tokens: int) -> None:
     whole = run_in_process(make_config(tiny_model_dir, tmp_path / "whole"), ROWS)
     run_in_process(make_config(tiny_model_dir, tmp_path / "cut", "checkpoint.interval_steps=1"), ROWS, stop_after=1)
     config = make_config(tiny_model_dir, tmp_path / "cut", f"training.micro_batch_tokens={tokens}")

@@ -1,4 +1,4 @@
-"""A run's forward passes: their limits, what prefix sharing saves, and how long workers wait for each other."""
+"""A run's micro-batches: their limits, what prefix sharing saves, and how long workers wait for each other."""
 
 import logging
 import math
@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from raylm.config.train import TrainConfig
+from raylm.data.batching.micro_batches import PackingOptions, count_computed_tokens, plan_micro_batches
 from raylm.data.batching.packing import estimate_time
-from raylm.data.batching.passes import PassOptions, count_computed_tokens, plan_passes
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable, gather_examples
 from raylm.models.load import load_model_config
@@ -38,8 +38,8 @@ they're equal at a length of this many widths."""
 
 
 @dataclass(frozen=True, slots=True)
-class PassEstimate:
-    """What the passes of some steps look like."""
+class PackingEstimate:
+    """What the micro-batches of some steps look like."""
 
     computed_ratio: float
     """The share of the tokens that's computed. 1 without sharing."""
@@ -47,21 +47,23 @@ class PassEstimate:
     """The share of their time that workers spend waiting for each other."""
 
 
-def make_pass_options(config: TrainConfig, hf_config: "PreTrainedConfig", *, shares_prefixes: bool) -> PassOptions:
+def make_packing_options(
+    config: TrainConfig, hf_config: "PreTrainedConfig", *, shares_prefixes: bool
+) -> PackingOptions:
     """Returns the options that a run is expected to have. A sequence-parallel group counts as one rank."""
     packs = not depends_on_batch(hf_config, config.max_seq_len)
-    return PassOptions(
-        max_tokens=config.training.pass_tokens if packs else 1,
+    return PackingOptions(
+        max_tokens=config.training.micro_batch_limit if packs else 1,
         shares_prefixes=shares_prefixes,
         world_size=config.cluster.max_workers // config.training.sequence_parallel_size,
         attention_tokens=_ATTENTION_WIDTHS * getattr(hf_config.get_text_config(), "hidden_size", math.inf),
     )
 
 
-def get_pass_options(run: "Run") -> PassOptions:
+def get_packing_options(run: "Run") -> PackingOptions:
     """Returns a running worker's options, which follow from the checks of its model."""
     module = run.strategy.module
-    options = make_pass_options(run.config, module.model.config, shares_prefixes=module.shares_prefixes)
+    options = make_packing_options(run.config, module.model.config, shares_prefixes=module.shares_prefixes)
     num_groups = run.strategy.world_size // run.config.training.sequence_parallel_size
     return replace(options, max_tokens=options.max_tokens if module.packs_sequences else 1, world_size=num_groups)
 
@@ -71,7 +73,7 @@ def find_obstacle(config: TrainConfig, model: "PreTrainedModel") -> str:
     return find_setting_obstacle(config) or find_model_obstacle(model, config.max_seq_len)
 
 
-def estimate_passes(table: TokenTable, order: BatchOrder, options: PassOptions) -> PassEstimate:
+def estimate_packing(table: TokenTable, order: BatchOrder, options: PackingOptions) -> PackingEstimate:
     """Plans a few steps, spread over an epoch of `table`, just as the workers would."""
     examples = order.list_examples(table, epoch=0)
     batch_size = order.global_batch_size
@@ -90,15 +92,15 @@ def estimate_passes(table: TokenTable, order: BatchOrder, options: PassOptions) 
     for first in np.linspace(0, num_steps, num_samples, endpoint=False, dtype=int) * batch_size:
         rows = table.list_sequences(examples[first : first + batch_size])
         step = gather_examples(table, rows)
-        passes = plan_passes(step, options)
+        micro_batches = plan_micro_batches(step, options)
         num_tokens += int(table.lengths[rows].sum())
-        num_computed += sum(count_computed_tokens(step, planned) for planned in passes)
-        costs = [planned.cost for planned in passes]
+        num_computed += sum(count_computed_tokens(step, planned) for planned in micro_batches)
+        costs = [planned.cost for planned in micro_batches]
         busy += sum(costs) / options.world_size
         elapsed += estimate_time(costs, options.world_size)
     if not num_tokens:
-        return PassEstimate(1.0, 0.0)
-    return PassEstimate(num_computed / num_tokens, max(0.0, 1 - busy / elapsed))
+        return PackingEstimate(1.0, 0.0)
+    return PackingEstimate(num_computed / num_tokens, max(0.0, 1 - busy / elapsed))
 
 
 def warn_about_idle_workers(config: TrainConfig, table: TokenTable, order: BatchOrder) -> None:
@@ -107,14 +109,14 @@ def warn_about_idle_workers(config: TrainConfig, table: TokenTable, order: Batch
     if config.objective.is_online or config.cluster.max_workers == group_size:
         return
     hf_config = load_model_config(config.model)
-    options = make_pass_options(config, hf_config, shares_prefixes=not find_setting_obstacle(config))
-    idle_ratio = estimate_passes(table, order, options).idle_ratio
+    options = make_packing_options(config, hf_config, shares_prefixes=not find_setting_obstacle(config))
+    idle_ratio = estimate_packing(table, order, options).idle_ratio
     if idle_ratio <= MAX_QUIET_IDLING:
         return
     if batch_size := advise_batch_size(table, order, options):
         remedy = f"To keep them busy, set training.global_batch_size={batch_size} in a new run."
     else:
-        while estimate_passes(table, order, options).idle_ratio > MAX_QUIET_IDLING:
+        while estimate_packing(table, order, options).idle_ratio > MAX_QUIET_IDLING:
             options = replace(options, world_size=options.world_size // 2)
         num_workers = options.world_size * group_size
         remedy = (
@@ -124,14 +126,14 @@ def warn_about_idle_workers(config: TrainConfig, table: TokenTable, order: Batch
     logger.warning(message, order.global_batch_size, config.cluster.max_workers, 100 * idle_ratio, remedy)
 
 
-def advise_batch_size(table: TokenTable, order: BatchOrder, options: PassOptions) -> int | None:
+def advise_batch_size(table: TokenTable, order: BatchOrder, options: PackingOptions) -> int | None:
     """Returns a batch size that keeps the workers busy, or None if the run's epochs would have too few steps."""
     num_epochs = order.num_epochs or len(order.steps_per_epoch)
     largest = order.global_batch_size * order.steps_per_epoch[0] * num_epochs / MIN_STEPS
     per_rank = order.global_batch_size // options.world_size + 1
     acceptable = None
     while (batch_size := per_rank * options.world_size) <= largest:
-        idle_ratio = estimate_passes(table, replace(order, global_batch_size=batch_size), options).idle_ratio
+        idle_ratio = estimate_packing(table, replace(order, global_batch_size=batch_size), options).idle_ratio
         if idle_ratio <= _ADVISED_IDLING:
             return batch_size
         if idle_ratio <= MAX_QUIET_IDLING:
@@ -140,15 +142,17 @@ def advise_batch_size(table: TokenTable, order: BatchOrder, options: PassOptions
     return acceptable
 
 
-def warn_about_small_passes(table: TokenTable, order: BatchOrder, options: PassOptions) -> None:
-    """Warns if shared prefixes are so long that few examples fit into a pass with them."""
+def warn_about_small_micro_batches(table: TokenTable, order: BatchOrder, options: PackingOptions) -> None:
+    """Warns if shared prefixes are so long that few examples fit into a micro-batch with them."""
     if not options.shares_prefixes or table.lengths.max(initial=0) <= options.max_tokens / 2:
         return
     larger = replace(options, max_tokens=2 * max(options.max_tokens, int(table.lengths.max())))
-    cost = estimate_passes(table, order, options).computed_ratio / estimate_passes(table, order, larger).computed_ratio
+    cost = (
+        estimate_packing(table, order, options).computed_ratio / estimate_packing(table, order, larger).computed_ratio
+    )
     if cost > MAX_QUIET_COST:
         logger.warning(
-            "Long shared prefixes fill the forward passes, so training computes %.1f times as many tokens as it would "
+            "Long shared prefixes fill the micro-batches, so training computes %.1f times as many tokens as it would "
             "with training.micro_batch_tokens=%d. Set that if you have the memory.",
             cost,
             larger.max_tokens,

@@ -1,14 +1,14 @@
-"""Simulates a million conversations on 8 to 512 GPUs with the real pass planner, and reports the useful GPU time.
+"""Simulates a million conversations on 8 to 512 GPUs with the real micro-batch planner. Reports the useful GPU time.
 
-    python benchmarks/pass_planning.py
+    python benchmarks/micro_batch_planning.py
 
 Needs no model and no GPU. Lengths are log-normal. `chat` has a median of 450 tokens and `long` of 6,000, with
 data.max_seq_len=32768. In `split turns`, the template splits a tenth of the conversations, as Qwen 3's does. All other
 settings are defaults, and where raylm warns about idle workers, its advised batch size is simulated too.
 
-A round takes as long as its slowest pass. A pass costs its tokens plus attention, in Llama 8B's proportion, counted
-here from the tokens rather than taken from the planner. Communication is free, so the shares are upper bounds. With
-RAYLM_SHARED, it also counts Banking77's passes per step. The last line of stdout is one JSON object.
+A round takes as long as its slowest micro-batch. Each costs its tokens plus attention, in Llama 8B's proportion,
+counted here from the tokens rather than taken from the planner. Communication is free, so the shares are upper bounds.
+With RAYLM_SHARED, it also counts Banking77's micro-batches per step. The last line of stdout is one JSON object.
 """
 
 import json
@@ -27,13 +27,13 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.batching.passes import Pass, PassOptions, plan_passes
+from raylm.data.batching.micro_batches import MicroBatch, PackingOptions, plan_micro_batches
 from raylm.data.batching.reader import StepReader
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.prefix_tree import count_tree_tokens, sort_by_prefix
 from raylm.data.tokenization.table import Example, SourceWeights, TokenTable, gather_examples
 from raylm.training.data.steps import choose_steps, plan_order
-from raylm.training.passes import advise_batch_size, make_pass_options
+from raylm.training.micro_batches import advise_batch_size, make_packing_options
 from tests.support.auto import fill_auto
 
 NUM_ROWS = 1_000_000
@@ -93,13 +93,13 @@ def build_window(workload: Workload, max_seq_len: int) -> TokenTable:
     return TokenTable(lengths, np.array(unit_lengths), zeros, zeros, zeros, weights, pa.table(columns))
 
 
-def count_cost(examples: list[Example], planned: Pass) -> float:
+def count_cost(examples: list[Example], planned: MicroBatch) -> float:
     sequences = [examples[index].sequences[0] for index in planned.members]
     spans = [(shared * planned.is_tree, len(sequences[index])) for index, shared in sort_by_prefix(sequences)]
     return sum(end - start + (end**2 - start**2) / ATTENTION_TOKENS for start, end in spans)
 
 
-def simulate(table: TokenTable, order: BatchOrder, options: PassOptions, num_steps: int) -> dict[str, float]:
+def simulate(table: TokenTable, order: BatchOrder, options: PackingOptions, num_steps: int) -> dict[str, float]:
     reader = StepReader(table, order)
     rounds = []
     seconds = []
@@ -107,9 +107,11 @@ def simulate(table: TokenTable, order: BatchOrder, options: PassOptions, num_ste
         rows = reader.get_step(step).rows
         started = time.process_time()
         examples = gather_examples(table, rows)
-        passes = plan_passes(examples, options)
+        micro_batches = plan_micro_batches(examples, options)
         seconds.append(time.process_time() - started)
-        rounds += list(np.reshape([count_cost(examples, planned) for planned in passes], (-1, options.world_size)))
+        rounds += list(
+            np.reshape([count_cost(examples, planned) for planned in micro_batches], (-1, options.world_size))
+        )
     return {
         "batch_size": order.global_batch_size,
         "useful_time": round(float(np.mean(rounds) / np.max(rounds, axis=1).mean()), 3),
@@ -126,7 +128,7 @@ def measure_workload(name: str, workload: Workload) -> dict[str, dict[str, float
     order = plan_order(choose_steps(config, table), table, scale=scale)
     results = {}
     for num_gpus in (8, 64, 512):
-        options = replace(make_pass_options(config, LlamaConfig(), shares_prefixes=True), world_size=num_gpus)
+        options = replace(make_packing_options(config, LlamaConfig(), shares_prefixes=True), world_size=num_gpus)
         label = f"{name}, {num_gpus} GPUs"
         results[label] = simulate(table, order, options, NUM_STEPS)
         if results[label]["useful_time"] < 0.75 and (batch_size := advise_batch_size(table, order, options)):
@@ -145,7 +147,7 @@ def measure_banking77(folder: Path) -> dict[str, float]:
     table, _ = tokenize_files(resolved.config.data.train, resolved.config.data, resolved.tokenizer)
     config = fill_auto(resolved.config, table)
     order = plan_order(choose_steps(config, table), table)
-    return simulate(table, order, make_pass_options(config, LlamaConfig(), shares_prefixes=True), order.num_steps)
+    return simulate(table, order, make_packing_options(config, LlamaConfig(), shares_prefixes=True), order.num_steps)
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""A run's passes: prefix sharing (compared with eager attention), models that can't pack, and idle workers."""
+"""A run's micro-batches: prefix sharing (compared with eager attention), models that can't pack, and idle workers."""
 
 import json
 import logging
@@ -19,7 +19,7 @@ from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.job import WorkerJob
-from raylm.training.passes import warn_about_idle_workers, warn_about_split_turns
+from raylm.training.micro_batches import warn_about_idle_workers, warn_about_split_turns
 from raylm.training.resolve import resolve
 from raylm.training.worker.data import WorkerData
 from raylm.training.worker.main import train_worker
@@ -107,7 +107,9 @@ def test_sharing_changes_only_the_work(shared: Path, unshared: Path) -> None:
     assert len({row.loss for row in raylm.explain(shared, row="chats.jsonl:1")}) == NUM_TURNS[0]
 
 
-def test_a_conversation_is_in_one_step_even_if_it_needs_several_passes(configure: Configure, shared: Path) -> None:
+def test_a_conversation_is_in_one_step_even_if_it_needs_several_micro_batches(
+    configure: Configure, shared: Path
+) -> None:
     assert prepare(configure()).table.unit_lengths.max() > MAX_SEQ_LEN
     records = read_rows(shared)
     assert len(set(records["step"])) > 1
@@ -125,7 +127,7 @@ def test_sample_completions_are_the_last_turns_of_the_first_conversations(shared
     "settings",
     ["training.gradient_checkpointing=offload", "training.micro_batch_tokens=352", "training.micro_batch_tokens=1"],
 )
-def test_other_passes_give_the_same_run(settings: str, configure: Configure, unshared: Path) -> None:
+def test_other_micro_batches_give_the_same_run(settings: str, configure: Configure, unshared: Path) -> None:
     assert_same_run(train(configure(settings)).run_dir, unshared)
 
 
@@ -162,12 +164,12 @@ def test_the_pieces_of_a_long_text_are_not_a_unit(configure: Configure, tmp_path
     assert table.unit_lengths.tolist() == table.lengths.tolist()
 
 
-class CountPasses(Callback):
+class CountMicroBatches(Callback):
     def after_step(self, run: Run, result: StepResult) -> None:
         assert len(set(run.strategy.gather(len(run.micro_batches)))) == 1
         assert max(batch.num_computed_tokens for batch in run.micro_batches) <= MAX_SEQ_LEN
         saved = run.strategy.gather(sum(batch.num_tokens - batch.num_computed_tokens for batch in run.micro_batches))
-        run.log({"my/imbalance": max(saved) - min(saved), "my/passes": len(run.micro_batches)})
+        run.log({"my/imbalance": max(saved) - min(saved), "my/micro_batches": len(run.micro_batches)})
 
 
 def train_rank(rank: int, world_size: int, config: TrainConfig, data: WorkerData) -> None:
@@ -187,11 +189,13 @@ def train_rank(rank: int, world_size: int, config: TrainConfig, data: WorkerData
 def test_two_ranks_that_share_different_amounts_match_one_worker(
     settings: str, configure: Configure, unshared: Path, pool: Ranks
 ) -> None:
-    config = configure("cluster.num_workers=2", f"training.callbacks=['{__name__}:CountPasses']", *settings.split())
+    config = configure(
+        "cluster.num_workers=2", f"training.callbacks=['{__name__}:CountMicroBatches']", *settings.split()
+    )
     data = prepare(config)
     pool.run(2, train_rank, config, WorkerData(data.table, data.order, evaluation=data.evaluation))
     assert_same_run(config.run.output, unshared)
-    assert max(read_curve(config.run.output, "my/passes")) > 1
+    assert max(read_curve(config.run.output, "my/micro_batches")) > 1
     assert any(read_curve(config.run.output, "my/imbalance")) == ("sequence_parallel" not in settings)
 
 
@@ -268,7 +272,7 @@ class CountSequences(Callback):
 
 
 @pytest.mark.parametrize(("kind", "expected"), [("bloom", 1), ("dynamic", 1), ("linear", 4)])
-def test_a_model_that_cannot_pack_gets_one_sequence_per_pass(
+def test_a_model_that_cannot_pack_gets_one_sequence_per_micro_batch(
     kind: str, expected: int, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     model = build_family(tmp_path / "model", kind) if kind == "bloom" else tiny_model_dir
