@@ -17,22 +17,22 @@ from raylm.models.structure import unwrap_model
 from raylm.training.checks.cluster import check_device
 from raylm.training.data.datasets import check_validation_sets, make_prompt_options
 from raylm.training.data.steps import choose_steps, describe_choice, plan_order, warn_about_run_length
-from raylm.training.data.workload import PassShape, Workload, choose_pass_tokens
-from raylm.training.passes import (
-    PassEstimate,
-    estimate_passes,
+from raylm.training.data.workload import MicroBatchShape, Workload, choose_micro_batch_tokens
+from raylm.training.micro_batches import (
+    PackingEstimate,
+    estimate_packing,
     find_obstacle,
-    make_pass_options,
+    make_packing_options,
     warn_about_idle_workers,
-    warn_about_small_passes,
+    warn_about_small_micro_batches,
     warn_about_split_turns,
 )
 from raylm.training.planning.advice import advise_settings, list_overrides
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
-from raylm.training.planning.fit import Fit, choose_fit
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines
 from raylm.training.planning.memory import Memory, format_strategy, list_strategy_variants
 from raylm.training.planning.plan import Plan
+from raylm.training.planning.search import LayoutEstimate, search_layouts
 from raylm.training.resolve import ResolvedRun
 
 
@@ -69,40 +69,40 @@ def plan_training(
     chosen_steps = choose_steps(config, data.table, scale=data.scale)
     order = plan_order(chosen_steps, data.table, scale=data.scale)
     workload = Workload(data.tokenized, order, is_complete=data.exact)
-    fit = choose_fit(requested, workload, machines)
-    config = resolve_checkpointing(chosen_steps.apply(fit.config), device)
+    best = search_layouts(requested, workload, machines)
+    config = resolve_checkpointing(chosen_steps.apply(best.config), device)
     workers = config.cluster.max_workers
-    precision = fit.footprint.precision
-    module = fit.footprint.module
+    precision = best.estimator.precision
+    module = best.estimator.module
     obstacle = find_obstacle(config, unwrap_model(module.model))
     if prompts:  # the rollouts aren't known yet
-        passes = PassEstimate(computed_ratio=1.0, idle_ratio=0.0)
+        packing = PackingEstimate(computed_ratio=1.0, idle_ratio=0.0)
         tokens_per_step = workload.count_step_tokens(config)
     else:
         warn_about_split_turns(config, data.tokenized, obstacle)
-        options = make_pass_options(config, module.model.config, shares_prefixes=not obstacle)
-        passes = estimate_passes(data.tokenized, order, options)
-        warn_about_small_passes(data.tokenized, order, options)
+        options = make_packing_options(config, module.model.config, shares_prefixes=not obstacle)
+        packing = estimate_packing(data.tokenized, order, options)
+        warn_about_small_micro_batches(data.tokenized, order, options)
         tokens_per_step = data.scale * data.table.sum_weighted(data.table.lengths) / max(1, order.steps_per_epoch[0])
     steps = order.num_steps
     if data.source != "beginning":  # else the number of steps is unknown
         warn_about_run_length(config, steps)
         warn_about_idle_workers(config, data.tokenized, order)
     tokens = round(tokens_per_step * steps)
-    flops = module.count_flops(tokens=passes.computed_ratio, loss_tokens=1 if prompts else data.loss_token_ratio)
+    flops = module.count_flops(tokens=packing.computed_ratio, loss_tokens=1 if prompts else data.loss_token_ratio)
     if tokens_per_second is None:
-        extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=passes.computed_ratio)
-        paid_flops = (flops + extra_flops) * tokens / (1 - passes.idle_ratio)
+        extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=packing.computed_ratio)
+        paid_flops = (flops + extra_flops) * tokens / (1 - packing.idle_ratio)
         duration = estimate_duration(paid_flops, device, precision=precision, workers=workers)
     else:
         duration = Duration.from_throughput(tokens, tokens_per_second)
-    traced = workload.describe_pass(
-        requested.replace_auto(micro_batch_tokens=choose_pass_tokens(requested, workload.table))
+    traced = workload.describe_micro_batch(
+        requested.replace_auto(micro_batch_tokens=choose_micro_batch_tokens(requested, workload.table))
     )
-    memory = tuple(_compare_strategies(config, fit, workload, traced))
-    chosen = next(estimate for estimate in memory if estimate.chosen)
-    fit = replace(fit, memory=chosen)
-    fitting_settings = {} if fit.has_room() else advise_settings(requested, workload, machines)
+    memory = tuple(_compare_strategies(config, best, workload, traced))
+    chosen = next(row for row in memory if row.chosen)
+    best = replace(best, memory=chosen)
+    fitting_settings = {} if best.has_room() else advise_settings(requested, workload, machines)
     return Plan(
         model=config.model.path,
         method=config.training.method,
@@ -111,7 +111,7 @@ def plan_training(
         device=device.type,
         precision=precision,
         parameters=sum(count_original_elements(module).values()),
-        trainable_parameters=fit.footprint.num_trainable,
+        trainable_parameters=best.estimator.num_trainable,
         data_source=data.source,
         rejected=dict(data.report.rejected_by_reason),
         sequences=data.num_sequences,
@@ -119,11 +119,11 @@ def plan_training(
         steps_per_epoch=order.steps_per_epoch,
         steps=steps,
         tokens=tokens,
-        computed_tokens=round(tokens * passes.computed_ratio),
+        computed_tokens=round(tokens * packing.computed_ratio),
         sharing_obstacle=obstacle,
         global_batch_size=order.global_batch_size,
-        pass_tokens=workload.count_pass_tokens(config),
-        idle_ratio=passes.idle_ratio,
+        micro_batch_tokens=workload.count_micro_batch_tokens(config),
+        idle_ratio=packing.idle_ratio,
         auto_settings=describe_choice(resolved.requested, config),
         tokens_per_step=round(tokens_per_step),
         loss_token_ratio=data.loss_token_ratio,
@@ -131,28 +131,30 @@ def plan_training(
         flops=flops * tokens,
         duration=duration,
         gradient_checkpointing=config.training.gradient_checkpointing,
-        limit_bytes=fit.limit_bytes,
+        limit_bytes=best.limit_bytes,
         limit_source=_describe_limit(machines, chosen.workers, is_given=memory_gib is not None),
         memory=memory,
-        engine=fit.engine,
+        engine=best.engine,
         is_online=config.objective.is_online,
         node_workers=machines.count_node_workers(chosen.workers),
-        node_bytes=max(fit.node_bytes, chosen.exporting),
+        node_bytes=max(best.node_bytes, chosen.exporting),
         node_limit_bytes=0 if memory_gib else machines.host_bytes,
         fitting_settings=" ".join(list_overrides(fitting_settings)),
     )
 
 
-def _compare_strategies(config: TrainConfig, fit: Fit, workload: Workload, traced: PassShape) -> Iterator[Memory]:
-    """Yields each strategy's memory as `choose_fit` estimates it, with activations even where that needs none."""
-    on_gpu = fit.machines.use_gpu
+def _compare_strategies(
+    config: TrainConfig, best: LayoutEstimate, workload: Workload, traced: MicroBatchShape
+) -> Iterator[Memory]:
+    """Yields each strategy's memory as `search_layouts` estimates it, with activations even where that needs none."""
+    on_gpu = best.machines.use_gpu
     # An elastic run is planned for its fewest workers.
-    config = config.replace_layout(fit.memory.workers, config.training.strategy, config.training.pass_tokens)
-    tokens = workload.describe_pass(config).tokens
+    config = config.replace_layout(best.memory.workers, config.training.strategy, config.training.micro_batch_limit)
+    tokens = workload.describe_micro_batch(config).tokens
     for variant in list_strategy_variants(config, on_gpu=on_gpu):
         accumulated = workload.accumulates(variant)
-        memory = fit.footprint.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)
-        fits = replace(fit, memory=memory).peak_bytes <= fit.limit_bytes
+        memory = best.estimator.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)
+        fits = replace(best, memory=memory).peak_bytes <= best.limit_bytes
         yield replace(memory, chosen=variant is config, fits=fits)
 
 

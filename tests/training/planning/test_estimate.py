@@ -1,4 +1,4 @@
-"""How the passes affect a plan's memory and time."""
+"""How the micro-batches affect a plan's memory and time."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -8,8 +8,8 @@ import torch
 
 import raylm
 from raylm.training.planning import estimate
+from raylm.training.planning.layout import check_memory
 from raylm.training.planning.plan import Plan
-from raylm.training.planning.shortage import fit_run
 from tests.data.support import write_rows
 from tests.support.tiny_model import build_tiny_model
 from tests.training.support import make_config
@@ -36,27 +36,29 @@ def make_plan(tmp_path: Path) -> MakePlan:
         ["training.strategy=deepspeed", "cluster.num_workers=2"],
         ["training.strategy=fsdp", "cluster.num_workers=[2, 4]"],
     ],
-    ids=["larger passes", "one pass", "sharded", "elastic"],
+    ids=["larger micro-batches", "one micro-batch", "sharded", "elastic"],
 )
 def test_a_plan_has_the_estimate_that_a_run_acts_on(
     settings: list[str], make_plan: MakePlan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fits = []
-    monkeypatch.setattr(estimate, "choose_fit", lambda *inputs: fits.append(fit_run(*inputs)) or fits[-1])
+    candidates = []
+    monkeypatch.setattr(
+        estimate, "search_layouts", lambda *inputs: candidates.append(check_memory(*inputs)) or candidates[-1]
+    )
     plan = make_plan(*settings)
-    (fit,) = fits
-    assert (plan.chosen, plan.limit_bytes) == (fit.memory, fit.limit_bytes)
+    (candidate,) = candidates
+    assert (plan.chosen, plan.limit_bytes) == (candidate.memory, candidate.limit_bytes)
 
 
 def test_a_generous_length_limit_costs_short_data_no_memory(make_plan: MakePlan) -> None:
     plan = make_plan()
-    assert plan.pass_tokens == 16 * 200
+    assert plan.micro_batch_tokens == 16 * 200
     assert plan.chosen == make_plan("data.max_seq_len=256").chosen
 
 
-def test_memory_is_planned_for_an_example_above_the_pass_size(make_plan: MakePlan) -> None:
+def test_memory_is_planned_for_an_example_above_the_micro_batch_size(make_plan: MakePlan) -> None:
     plan = make_plan("training.micro_batch_tokens=16")
-    assert "passes          up to 200 tokens" in str(plan)
+    assert "micro-batches   up to 200 tokens" in str(plan)
     assert plan.chosen == make_plan("training.micro_batch_tokens=200").chosen
 
 
@@ -82,7 +84,7 @@ def test_a_long_shared_prefix_leads_to_advice_that_works(
 
 
 @pytest.mark.parametrize(("value", "warns"), [(1, False), (4, True)])
-def test_a_batch_size_given_as_the_pass_size_gets_a_warning(
+def test_a_batch_size_given_as_the_micro_batch_size_gets_a_warning(
     value: int, warns: bool, make_plan: MakePlan, caplog: pytest.LogCaptureFixture
 ) -> None:
     make_plan(f"training.micro_batch_tokens={value}")

@@ -1,7 +1,7 @@
-"""Fits a run to its machines: chooses the workers, the strategy and the pass size where they're `auto`.
+"""Searches for a run's layout: chooses the workers, the strategy and the micro-batch size where they're `auto`.
 
 These settings change results only by rounding, so each attempt of a run chooses again. The choice needs the model's
-shapes, but not its weights. `raylm train`, `raylm plan`, sweeps and the web UI all get it from `choose_fit`.
+shapes, but not its weights. `raylm train`, `raylm plan`, sweeps and the web UI all get it from `search_layouts`.
 """
 
 from bisect import bisect_left
@@ -22,11 +22,11 @@ from raylm.models.load import load_model_config, select_attention
 from raylm.objectives.load import choose_training_precision
 from raylm.objectives.roles import find_setting_obstacle
 from raylm.optim.checks import check_optimizer_use
-from raylm.training.data.workload import Workload, choose_pass_tokens
+from raylm.training.data.workload import Workload, choose_micro_batch_tokens
 from raylm.training.job import Layout
-from raylm.training.passes import MAX_QUIET_IDLING, estimate_passes, make_pass_options
+from raylm.training.micro_batches import MAX_QUIET_IDLING, estimate_packing, make_packing_options
 from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
-from raylm.training.planning.footprint import Footprint, load_footprint
+from raylm.training.planning.estimator import MemoryEstimator, load_estimator
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.memory import Memory
 from raylm.utils.dtypes import has_native_bf16
@@ -35,16 +35,16 @@ MARGIN = 0.1
 """Fraction of the memory that should stay free for fragmentation and kernel buffers, which the planner can't count."""
 _WORKER_STEP_TOKENS = 2048
 """With fewer tokens per step, a GPU mostly waits for Python and for the other GPUs."""
-_LARGER_PASSES = (8192, 4096, 2048)
+_LARGER_SIZES = (8192, 4096, 2048)
 _AMPLE_SHARE = 0.7
-"""Passes grow only while the plan stays below this share of the memory."""
+"""Micro-batches grow only while the plan stays below this share of the memory."""
 _BF16_CAPABILITY = (8, 0)
 _CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True, slots=True)
-class Fit:
-    """A choice of workers, strategy and pass size, and the memory that it needs.
+class LayoutEstimate:
+    """A choice of workers, strategy and micro-batch size, and the memory that it needs.
 
     Attributes:
         config: With the chosen values.
@@ -55,7 +55,7 @@ class Fit:
 
     config: TrainConfig
     machines: Machines
-    footprint: Footprint
+    estimator: MemoryEstimator
     memory: Memory
     required_bytes: int
     engine: EngineMemory
@@ -65,7 +65,7 @@ class Fit:
         """The choice itself."""
         training = self.config.training
         engine_gpu_share = self.machines.engine_gpu_share if self.engine.is_shared else 1.0
-        return Layout(self.config.cluster.num_workers, training.strategy, training.pass_tokens, engine_gpu_share)
+        return Layout(self.config.cluster.num_workers, training.strategy, training.micro_batch_limit, engine_gpu_share)
 
     @property
     def limit_bytes(self) -> int:
@@ -102,10 +102,10 @@ class Fit:
         return self.peak_bytes <= share * self.limit_bytes and engine_fits and not self.fills_host
 
 
-def choose_fit(
+def search_layouts(
     config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool = False, traces_cpu: bool = False
-) -> Fit:
-    """Returns the fastest choice that leaves some memory free, or else the one that needs the least.
+) -> LayoutEstimate:
+    """Returns the fastest layout that leaves some memory free, or else the one that needs the least.
 
     GPUs that Ray has given to others count only if the run doesn't fit without them. It then waits for the fewest.
     Engines that would share the workers' GPUs get their own if memory is short and there are enough.
@@ -121,65 +121,70 @@ def choose_fit(
     """
     dedicated = machines.dedicate_gpus(config)
     can_share = config.rollout and machines.engine_gpu_share < 1 and count_engine_gpus(config.rollout.engine) == 1
-    fit_workers = partial(_fit_workers, config, workload, fewest=fewest, traces=machines.use_gpu or traces_cpu)
-    fit = fit_workers(machines if can_share else dedicated)
-    if can_share and not fit.has_room(share=1) and sum(dedicated.total_gpus) >= config.cluster.max_workers:
-        fit = min(fit_workers(dedicated), fit, key=lambda fit: fit.is_impossible)
-    return replace(fit, machines=machines)
+    choose_workers = partial(_choose_workers, config, workload, fewest=fewest, traces=machines.use_gpu or traces_cpu)
+    candidate = choose_workers(machines if can_share else dedicated)
+    if can_share and not candidate.has_room(share=1) and sum(dedicated.total_gpus) >= config.cluster.max_workers:
+        candidate = min(choose_workers(dedicated), candidate, key=lambda candidate: candidate.is_impossible)
+    return replace(candidate, machines=machines)
 
 
-def _fit_workers(config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool, traces: bool) -> Fit:
+def _choose_workers(
+    config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool, traces: bool
+) -> LayoutEstimate:
     search = _Search(config, workload, machines)
-    fit = _choose_among(search, search.list_worker_counts(machines.free_gpus, fewest=fewest), traces=traces)
-    if fit.has_room(share=1):
-        return fit
+    candidate = _choose_among(search, search.list_worker_counts(machines.free_gpus, fewest=fewest), traces=traces)
+    if candidate.has_room(share=1):
+        return candidate
     if config.cluster.is_elastic:  # it may never be as small as its minimum, so that's no reason to refuse it
         largest = _choose_among(search, [[config.cluster.max_workers]], traces=traces)
         smallest = search.estimate(largest.config.training.strategy, config.cluster.min_workers, traces=traces)
         return replace(smallest, required_bytes=largest.required_bytes)
     if machines.total_gpus == machines.free_gpus:
-        return fit
+        return candidate
     return _choose_among(search, search.list_worker_counts(machines.total_gpus, fewest=True), traces=traces)
 
 
-def _choose_among(search: "_Search", tiers: Sequence[Sequence[int]], *, traces: bool) -> Fit:
+def _choose_among(search: "_Search", tiers: Sequence[Sequence[int]], *, traces: bool) -> LayoutEstimate:
     unsharded, sharded = search.list_strategies()
-    candidates = [(strategy, tiers[0][:1]) for strategy in unsharded]
-    candidates += [(strategy, counts) for counts in tiers for strategy in sharded if counts[-1] > 1 or not unsharded]
+    options = [(strategy, tiers[0][:1]) for strategy in unsharded]
+    options += [(strategy, counts) for counts in tiers for strategy in sharded if counts[-1] > 1 or not unsharded]
 
     @cache
-    def estimate(strategy: str, count: int) -> Fit:
-        fit = search.estimate(strategy, count, traces=False)
-        return search.estimate(strategy, count, traces=True) if traces and not fit.is_impossible else fit
+    def estimate(strategy: str, count: int) -> LayoutEstimate:
+        candidate = search.estimate(strategy, count, traces=False)
+        return search.estimate(strategy, count, traces=True) if traces and not candidate.is_impossible else candidate
 
-    def find_fewest(strategy: str, counts: Sequence[int]) -> Fit:
+    def find_fewest(strategy: str, counts: Sequence[int]) -> LayoutEstimate:
         position = bisect_left(counts, True, key=lambda count: estimate(strategy, count).has_room())
         return estimate(strategy, counts[min(position, len(counts) - 1)])
 
     tight = []
-    for strategy, counts in candidates:
-        fit = find_fewest(strategy, counts)
-        if fit.has_room():
-            larger = (search.estimate(strategy, fit.memory.workers, size) for size in search.list_larger_passes(fit))
-            return next((grown for grown in larger if grown.has_room(_AMPLE_SHARE)), fit)
-        tight.append(fit)
-    return min(tight, key=lambda fit: (fit.is_impossible, fit.peak_bytes))
+    for strategy, counts in options:
+        candidate = find_fewest(strategy, counts)
+        if candidate.has_room():
+            larger = (
+                search.estimate(strategy, candidate.memory.workers, size)
+                for size in search.list_larger_sizes(candidate)
+            )
+            return next((grown for grown in larger if grown.has_room(_AMPLE_SHARE)), candidate)
+        tight.append(candidate)
+    return min(tight, key=lambda candidate: (candidate.is_impossible, candidate.peak_bytes))
 
 
 class _Search:
     """Lists a run's options, and estimates their memory."""
 
     def __init__(self, config: TrainConfig, workload: Workload, machines: Machines) -> None:
-        self._has_auto_passes = config.training.micro_batch_tokens == "auto"
-        self._config = config.replace_auto(micro_batch_tokens=choose_pass_tokens(config, workload.table))
+        self._has_auto_size = config.training.micro_batch_tokens == "auto"
+        self._config = config.replace_auto(micro_batch_tokens=choose_micro_batch_tokens(config, workload.table))
         self._workload = workload
         self._machines = machines
         self._model_config = load_model_config(config.model)
         has_bf16 = machines.gpu.capability >= _BF16_CAPABILITY if machines.gpu else has_native_bf16(_CPU)
         precision = choose_training_precision(config, on_gpu=machines.use_gpu, has_bf16=has_bf16)
         self._planned = resolve_checkpointing(self._config, torch.device("cuda") if machines.use_gpu else _CPU)
-        self._footprint = load_footprint(self._planned, precision)
-        self._engine = estimate_engine_memory(config, self._footprint.module, machines)
+        self._estimator = load_estimator(self._planned, precision)
+        self._engine = estimate_engine_memory(config, self._estimator.module, machines)
 
     def list_worker_counts(self, gpus_by_node: Sequence[int], *, fewest: bool) -> list[Sequence[int]]:
         """Returns tiers of ascending counts, in order of preference: one node's GPUs, then whole further nodes."""
@@ -200,32 +205,32 @@ class _Search:
             return [training.strategy], []
         return ["auto"], ["deepspeed", "fsdp"] if training.method == "full" and self._supports_zero() else ["fsdp"]
 
-    def list_larger_passes(self, fit: Fit) -> Iterator[int]:
-        """Yields the pass sizes to try, the largest first. There are none if the plan wouldn't cover their memory."""
+    def list_larger_sizes(self, candidate: LayoutEstimate) -> Iterator[int]:
+        """Yields the micro-batch sizes to try, largest first, or none if the plan wouldn't cover their memory."""
         config = self._config
         has_images = not config.objective.is_online and self._workload.table.views.has_images.any()
-        if not (self._has_auto_passes and self._machines.use_gpu) or has_images:
+        if not (self._has_auto_size and self._machines.use_gpu) or has_images:
             return
         attention: str = config.model.attention
         if attention == "auto":  # a model that needs a mask needs it on every device
             attention = select_attention(config.model, self._model_config, _CPU, precision="fp32")
-        if attention not in MASKED:  # a mask grows with the square of the pass
-            largest = getattr(self._model_config.get_text_config(), "attention_chunk_size", None) or _LARGER_PASSES[0]
-            yield from (size for size in _LARGER_PASSES if config.training.pass_tokens < size <= largest)
+        if attention not in MASKED:  # a mask grows with the square of the micro-batch size
+            largest = getattr(self._model_config.get_text_config(), "attention_chunk_size", None) or _LARGER_SIZES[0]
+            yield from (size for size in _LARGER_SIZES if config.training.micro_batch_limit < size <= largest)
 
-    def estimate(self, strategy: str, num_workers: int, pass_tokens: int = 0, *, traces: bool = True) -> Fit:
+    def estimate(self, strategy: str, num_workers: int, tokens: int = 0, *, traces: bool = True) -> LayoutEstimate:
         """Estimates the memory needed with this strategy and worker count.
 
         Args:
-            pass_tokens: Tokens per pass. 0 uses `micro_batch_tokens`, or the smallest automatic size if that's `auto`.
+            tokens: Tokens per micro-batch. 0 uses `micro_batch_tokens`, or its smallest `auto` value.
         """
         use_gpu = self._machines.use_gpu
-        pass_tokens = pass_tokens or self._config.training.pass_tokens
-        planned = self._planned.replace_layout(num_workers, strategy, pass_tokens)
-        memory = self._footprint.estimate(
+        tokens = tokens or self._config.training.micro_batch_limit
+        planned = self._planned.replace_layout(num_workers, strategy, tokens)
+        memory = self._estimator.estimate(
             planned,
-            self._workload.describe_pass(self._planned) if traces else None,
-            tokens=self._workload.describe_pass(planned).tokens,
+            self._workload.describe_micro_batch(self._planned) if traces else None,
+            tokens=self._workload.describe_micro_batch(planned).tokens,
             accumulated=self._workload.accumulates(planned),
             on_gpu=use_gpu,
         )
@@ -233,12 +238,12 @@ class _Search:
         if self._engine.is_shared:  # it takes its whole share on waking, when only the gradients may be freed
             required_bytes += max(0, self._engine.limit - memory.gradients)
         if not use_gpu:
-            required_bytes += memory.host - self._footprint.count_mapped_bytes(planned)
+            required_bytes += memory.host - self._estimator.count_mapped_bytes(planned)
         requested = self._config.cluster.num_workers
         chosen = self._config.replace_layout(
-            num_workers if use_gpu and requested == "auto" else requested, strategy, pass_tokens
+            num_workers if use_gpu and requested == "auto" else requested, strategy, tokens
         )
-        return Fit(chosen, self._machines, self._footprint, memory, required_bytes, self._engine)
+        return LayoutEstimate(chosen, self._machines, self._estimator, memory, required_bytes, self._engine)
 
     def _count_busy_workers(self, num_gpus: int) -> int:
         """Returns how many of a node's GPUs the steps have enough work for."""
@@ -247,15 +252,15 @@ class _Search:
         most = min(num_gpus, int(workload.count_step_tokens(config) // _WORKER_STEP_TOKENS))
         if config.objective.is_online:
             return max(1, most)
-        options = make_pass_options(config, self._model_config, shares_prefixes=not find_setting_obstacle(config))
+        options = make_packing_options(config, self._model_config, shares_prefixes=not find_setting_obstacle(config))
         for count in range(most, 1, -1):
-            passes = estimate_passes(workload.table, workload.order, replace(options, world_size=count))
-            if passes.idle_ratio <= MAX_QUIET_IDLING:
+            packing = estimate_packing(workload.table, workload.order, replace(options, world_size=count))
+            if packing.idle_ratio <= MAX_QUIET_IDLING:
                 return count
         return 1
 
     def _supports_zero(self) -> bool:
-        changes = {"training.strategy": "deepspeed", "training.precision": self._footprint.precision}
+        changes = {"training.strategy": "deepspeed", "training.precision": self._estimator.precision}
         try:
             check_optimizer_use(load_config(TrainConfig, self._config, changes))
         except ConfigError:
