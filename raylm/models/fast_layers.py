@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from raylm.models.experts.products import get_product_dtype
 from raylm.models.structure import add_mixin
+from raylm.utils.dtypes import get_matmul_dtype
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -72,7 +72,7 @@ class _FusedNorm(FastLayer):
         if self.weight_offset:
             weight = weight + self.weight_offset
         normalized = functional.rms_norm(hidden_states.float(), weight.shape, weight, _get_epsilon(self))
-        return normalized.to(get_product_dtype(hidden_states))
+        return normalized.to(get_matmul_dtype(hidden_states))
 
 
 class _RoundedRotary(FastLayer):
@@ -83,7 +83,7 @@ class _RoundedRotary(FastLayer):
 
     def forward(self, x: Tensor, *args: object, **kwargs: object) -> object:
         if self._is_fast(x):
-            x = x.detach().to(get_product_dtype(x))
+            x = x.detach().to(get_matmul_dtype(x))
         return super().forward(x, *args, **kwargs)
 
 

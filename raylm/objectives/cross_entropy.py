@@ -7,6 +7,7 @@ from torch import Tensor
 from torch.autograd.function import FunctionCtx
 
 from raylm.models.structure import OutputLayer
+from raylm.utils.dtypes import get_matmul_dtype
 
 PRODUCT_ELEMENTS = 2**24
 """Maximum size of a 16-bit product that is added to the fp32 gradient of the output layer."""
@@ -61,12 +62,6 @@ def apply_temperature(head: OutputLayer, temperature: float) -> OutputLayer:
     bias = None if head.bias is None else head.bias / temperature
     cap = None if head.cap is None else head.cap / temperature
     return OutputLayer(head.weight, bias, cap)
-
-
-def get_matmul_dtype(hidden: Tensor) -> torch.dtype:
-    """Returns the matmul dtype for `hidden`, which is the autocast dtype when autocast is on."""
-    device = hidden.device.type
-    return torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
 
 
 class _FusedCrossEntropy(torch.autograd.Function):

@@ -16,8 +16,8 @@ from raylm.objectives.cross_entropy import (
     apply_temperature,
     compute_logits,
     compute_softcap_slope,
-    get_matmul_dtype,
 )
+from raylm.utils.dtypes import get_matmul_dtype
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

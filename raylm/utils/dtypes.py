@@ -21,3 +21,11 @@ def has_native_bf16(device: torch.device) -> bool:
         return False
     capabilities = torch.cpu.get_capabilities()
     return bool(capabilities.get("amx_tile") or capabilities.get("avx512_bf16"))
+
+
+def get_matmul_dtype(hidden_states: torch.Tensor) -> torch.dtype:
+    """Returns the autocast dtype, if enabled. The meta device has no autocast, so plans use the CPU's setting."""
+    device_type = "cpu" if hidden_states.is_meta else hidden_states.device.type
+    if torch.is_autocast_enabled(device_type):
+        return torch.get_autocast_dtype(device_type)
+    return hidden_states.dtype

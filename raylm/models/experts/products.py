@@ -11,7 +11,7 @@ from typing import cast
 import torch
 from torch import Tensor, nn
 
-from raylm.utils.dtypes import DTYPES
+from raylm.utils.dtypes import DTYPES, get_matmul_dtype
 
 _IMPLEMENTATION = "raylm_grouped_mm"
 _ALIGNMENT = 8
@@ -75,7 +75,7 @@ def _run_experts(
 ) -> Tensor:
     """torch.compile supports grouped products only in bf16. In other types, it would fail at each of them in turn."""
     compute: Callable[..., Tensor] = _compute_experts
-    if get_product_dtype(hidden_states) != torch.bfloat16:
+    if get_matmul_dtype(hidden_states) != torch.bfloat16:
         compute = _compute_experts_uncompiled
     return compute(experts, hidden_states, *args, **kwargs)
 
@@ -109,7 +109,7 @@ def _compute_experts(
         return product
 
     up_name, down_name = get_matrix_names(experts)
-    dtype = get_product_dtype(hidden_states)
+    dtype = get_matmul_dtype(hidden_states)
     rows = project(up_name, hidden_states[order // top_k_index.shape[1]].to(dtype))
     rows = experts._apply_gate(rows) if experts.has_gate else experts.act_fn(rows)
     rows = project(down_name, rows.to(dtype))
@@ -126,11 +126,3 @@ def _multiply_matrices(experts: nn.Module, name: str, rows: Tensor, ends: Tensor
     if isinstance(matrices, nn.Module):  # in 4 bits (quantized.py)
         return cast(Tensor, matrices(rows, ends))
     return multiply_grouped(rows, matrices if experts.is_transposed else matrices.mT, ends)
-
-
-def get_product_dtype(hidden_states: Tensor) -> torch.dtype:
-    """Returns the autocast dtype, if enabled. The meta device has no autocast, so plans use the CPU's setting."""
-    device_type = "cpu" if hidden_states.is_meta else hidden_states.device.type
-    if torch.is_autocast_enabled(device_type):
-        return torch.get_autocast_dtype(device_type)
-    return hidden_states.dtype

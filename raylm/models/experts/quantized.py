@@ -20,9 +20,9 @@ from torch.autograd.function import FunctionCtx
 from raylm.models.experts.products import (
     find_experts,
     get_matrix_names,
-    get_product_dtype,
     multiply_grouped,
 )
+from raylm.utils.dtypes import get_matmul_dtype
 
 BLOCK_SIZE = 64
 """Number of consecutive weights that share a scale."""
@@ -165,7 +165,7 @@ def _compute_llama_4_experts(experts: nn.Module, hidden_states: Tensor) -> Tenso
     """
     num_tokens = len(hidden_states) // experts.num_experts
     ends = num_tokens * torch.arange(1, experts.num_experts + 1, dtype=torch.int32, device=hidden_states.device)
-    rows = hidden_states.to(get_product_dtype(hidden_states))
+    rows = hidden_states.to(get_matmul_dtype(hidden_states))
     gate, up = experts.gate_up_proj(rows, ends).chunk(2, dim=-1)
     outputs: Tensor = experts.down_proj((up * experts.act_fn(gate)).to(rows.dtype), ends)
     return outputs

@@ -15,9 +15,10 @@ from torch import Tensor
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, get_output_layer
 from raylm.objectives.base import find_labeled_positions, select_states
-from raylm.objectives.cross_entropy import compute_logits, get_matmul_dtype, next_token_loss
+from raylm.objectives.cross_entropy import compute_logits, next_token_loss
 from raylm.training.callbacks.base import Callback, Run, get_step_seed
 from raylm.training.step import accumulate_gradients
+from raylm.utils.dtypes import get_matmul_dtype
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
