@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -31,16 +30,6 @@ def split_last_turn(ids: np.ndarray, mask: np.ndarray) -> tuple[np.ndarray, np.n
         return None
     turn = ids[starts[-1] :][mask[starts[-1] :]]
     return ids[: starts[-1]], turn
-
-
-def generate_greedy_completions(
-    model: "PreTrainedModel | PeftModel",
-    tokenizer: "PreTrainedTokenizerBase",
-    rows: Iterable[tuple[np.ndarray, np.ndarray]],
-    show: Callable[[list[int], list[int]], str],
-) -> list[dict[str, str]]:
-    """Returns `build_samples` for a Transformers or PEFT model with all weights."""
-    return build_samples(partial(generate_greedy_tokens, model), tokenizer, rows, show)
 
 
 def build_samples(

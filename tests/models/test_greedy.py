@@ -1,5 +1,6 @@
 """Greedy completions of a model for rows of a dataset."""
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,7 @@ import torch
 
 from raylm.config.shared import ModelConfig
 from raylm.data.templates.reasoning import CompletionReader
-from raylm.models.greedy import MAX_TOKENS, generate_greedy_completions, split_last_turn
+from raylm.models.greedy import MAX_TOKENS, build_samples, generate_greedy_tokens, split_last_turn
 from raylm.models.load import load_model
 from raylm.models.tokenizer import load_tokenizer
 
@@ -35,7 +36,7 @@ def test_completions_are_the_most_likely_ones_for_prompts_of_different_lengths(
     model = load_model(ModelConfig(path=str(tiny_model_dir), attention=attention), torch.device("cpu")).eval()
     tokenizer = load_tokenizer(str(tiny_model_dir))
     rows = [_row(tokenizer, "Hi"), _row(tokenizer, "How many words does this longer question have?")]
-    found = generate_greedy_completions(model, tokenizer, rows, CompletionReader(tokenizer).show)
+    found = build_samples(partial(generate_greedy_tokens, model), tokenizer, rows, CompletionReader(tokenizer).show)
     assert [one["prompt"] for one in found] == ["Hi", "How many words does this longer question have?"]
     assert [one["expected"] for one in found] == ["yes", "yes"]
     for (prompt, _), one in zip(rows, found, strict=True):  # one token after the other, without padding or a cache

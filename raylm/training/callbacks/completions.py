@@ -4,6 +4,7 @@ import itertools
 import json
 import logging
 from collections.abc import Iterator
+from functools import partial
 
 import numpy as np
 
@@ -11,7 +12,7 @@ from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import AUTO, find_reasoning_markers
 from raylm.data.tokenization.table import TokenTable, gather_sequences
 from raylm.errors import first_line
-from raylm.models.greedy import generate_greedy_completions, split_last_turn
+from raylm.models.greedy import build_samples, generate_greedy_tokens, split_last_turn
 from raylm.objectives.load import locate_tokenizer
 from raylm.runs.control import REQUESTED
 from raylm.training.callbacks.base import Callback, Run
@@ -53,7 +54,8 @@ class SampleCompletions(Callback):
         module.eval()
         try:
             with use_averaged_weights(run.strategy, run.config), autocast(run.precision, run.strategy.device):
-                completions = generate_greedy_completions(module.model, tokenizer, rows, reader.show)
+                generate = partial(generate_greedy_tokens, module.model)
+                completions = build_samples(generate, tokenizer, rows, reader.show)
         except Exception as error:  # a few model classes can't generate, and that must not end the run
             logger.warning("the report has no sample completions: %s: %s", type(error).__name__, first_line(error))
             return
