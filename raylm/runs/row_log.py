@@ -27,8 +27,6 @@ class OutlierRow(NamedTuple):
     """Its first record, or the first one whose loss was not finite."""
     copies: int
     """Number of rows with the same tokens."""
-    excess: float
-    """Loss in excess of the step's mean, summed over all copies and epochs. Infinite if any loss wasn't finite."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +120,7 @@ def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
         copies = len(np.unique(records["row"][content == number]))
         diverged = np.flatnonzero((content == number) & ~is_finite)
         record = records[diverged[0] if len(diverged) else first[number]]
-        outliers.append(OutlierRow(record, copies, float(sums[number])))
+        outliers.append(OutlierRow(record, copies))
     return outliers
 
 
