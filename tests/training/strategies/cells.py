@@ -64,7 +64,7 @@ def losses(
     return {name: _losses(rank, world_size, config_of(model_dir, name, settings), steps) for name in names}
 
 
-def strategy_of(config: TrainConfig, world_size: int) -> Any:
+def strategy_of(config: TrainConfig) -> Any:
     """Returns the strategy of a configuration, with its model."""
     from raylm.models.load import load_model
     from raylm.models.sizes import list_head_dims
@@ -105,7 +105,7 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
         ]
         for step in range(steps)
     ]
-    run = Run(WorkerJob(config, RunDir(Path("unused")), steps, (), None), strategy_of(config, world_size))
+    run = Run(WorkerJob(config, RunDir(Path("unused")), steps, (), None), strategy_of(config))
     module = run.strategy.module
     callbacks: list[Callback] = [Recorder()]
     if OPTIMIZERS[config.optimizer.name].estimates_curvature:

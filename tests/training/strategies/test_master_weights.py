@@ -191,7 +191,7 @@ def test_checkpoints_with_and_without_offloading_resume_alike_on_other_ranks(
         assert [run.count_differences(runs[0]) for run in runs[1:]] == [0, 0, 0]
 
 
-def _build(config: TrainConfig, world_size: int) -> Strategy:
+def _build(config: TrainConfig) -> Strategy:
     module = load_module(config, CPU, "bf16")
     return build_strategy(
         config,
@@ -215,7 +215,7 @@ def _measure_offloading(rank: int, world_size: int, config: TrainConfig) -> list
             return result
 
     with Recorder():
-        strategy = _build(config, world_size)
+        strategy = _build(config)
     assert 32 in sizes
     assert MLP_SIZE not in sizes, "no matrix of a block is converted to fp32 while the model loads"
     master_weights = strategy.master_weights
@@ -254,7 +254,7 @@ def test_fp32_steps_and_deepspeed_offload_no_master_weights(settings: Sequence[s
 def test_the_reference_model_can_be_swapped_in_and_out(models: dict[str, Path]) -> None:
     """As callbacks/online_reference.py does. Its copy is made while all master weights are offloaded."""
     config = make_config(models["fp32"], Path("unused"), *LISA)
-    strategy = _build(config, 1)
+    strategy = _build(config)
     batch = Rows().batch([0, 1])
 
     def compute_loss() -> float:

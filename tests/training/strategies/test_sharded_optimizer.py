@@ -114,7 +114,7 @@ def _held(rank: int, world_size: int, model: str, settings: list[str]) -> tuple[
     from raylm.data.batching.batch import collate
     from raylm.training.step import train_step
 
-    strategy = strategy_of(config_of(model, "lamb", settings), world_size)
+    strategy = strategy_of(config_of(model, "lamb", settings))
     train_step(
         strategy,
         [collate([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])],
@@ -224,7 +224,7 @@ def _overflowing(rank: int, world_size: int, model: str, settings: list[str]) ->
     from raylm.training.callbacks.hessian import estimate_hessian
     from raylm.training.step import train_step
 
-    strategy = strategy_of(config_of(model, "sophia", settings), world_size)
+    strategy = strategy_of(config_of(model, "sophia", settings))
     batch = collate([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])
     estimate_hessian(Run(None, strategy, scaler=LossScaler(initial=1e39), micro_batches=[batch]), seed=1)
     held = sum(
