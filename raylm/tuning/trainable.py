@@ -150,7 +150,9 @@ class RunningTrial:
             self._data = data.load(trial.settings, resolved, run.dir.start, run.scratch)
             layout = plan_layout(run.config, self._data, machines, run.dir)
             layout = replace(layout, engine_gpu_share=resources.engine_gpu_share)  # the sweep has divided its GPUs
-            self._job = replace(begin_attempt(run, self._data, layout, resources), is_trial=True)
+            self._job = replace(
+                begin_attempt(run, self._data, layout, resources), is_trial=True, start_time=time.time()
+            )
             pause_at_step(run.dir.path, self._step + 1)
             self._training = _TRAINING_THREAD.submit(self._train, run, machines, stack.pop_all())
 

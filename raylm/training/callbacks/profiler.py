@@ -36,11 +36,14 @@ class Profiler(Callback):
         if profile is None:
             return
         self._profile = None
-        profile.stop()
-        target = run.job.run.store / TRACES_FOLDER / self._name
-        if isinstance(target, Path):
-            target.parent.mkdir(exist_ok=True)
-        with tempfile.NamedTemporaryFile(suffix=".json.gz") as trace:  # PyTorch can't write to object storage
-            profile.export_chrome_trace(trace.name)
-            copy_file(Path(trace.name), target)
-        logger.info("Saved a profiler trace: %s", target)
+        try:
+            profile.stop()
+            target = run.job.run.store / TRACES_FOLDER / self._name
+            if isinstance(target, Path):
+                target.parent.mkdir(exist_ok=True)
+            with tempfile.NamedTemporaryFile(suffix=".json.gz") as trace:  # PyTorch can't write to object storage
+                profile.export_chrome_trace(trace.name)
+                copy_file(Path(trace.name), target)
+            logger.info("Saved a profiler trace: %s", target)
+        except Exception as error:  # a trace isn't worth the steps since the last checkpoint
+            logger.warning("The profiler trace couldn't be saved: %s", error)

@@ -148,8 +148,8 @@ def _compare_strategies(
 ) -> Iterator[Memory]:
     """Yields each strategy's memory as `search_layouts` estimates it, with activations even where that needs none."""
     on_gpu = best.machines.use_gpu
-    # An elastic run is planned for its fewest workers.
-    config = config.replace_layout(best.memory.workers, config.training.strategy, config.training.micro_batch_limit)
+    if best.has_room(share=1):  # an elastic run is planned for its fewest workers, but only refused for its most
+        config = replace(best.layout, num_workers=best.memory.workers).apply(config)
     tokens = workload.describe_micro_batch(config).tokens
     for variant in list_strategy_variants(config, on_gpu=on_gpu):
         accumulated = workload.accumulates(variant)

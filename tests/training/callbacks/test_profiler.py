@@ -4,6 +4,7 @@ import gzip
 import json
 from pathlib import Path
 
+import pytest
 import torch
 
 from raylm.runs.checkpoints.layout import list_checkpoints
@@ -51,3 +52,12 @@ def test_an_interrupted_recording_is_saved_and_resumed(tiny_model_dir: Path, tmp
     (checkpoint,) = list_checkpoints(tmp_path / "checkpoints")
     run_in_process(config, ROWS, start_from=checkpoint, start=2)
     assert _read_recorded_steps(tmp_path) == {"step-2-rank-0.json.gz": [2], "step-3-rank-0.json.gz": [3, 4]}
+
+
+def test_training_goes_on_if_a_trace_cannot_be_saved(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / TRACES_FOLDER).touch()
+    metrics = run_in_process(make_config(tiny_model_dir, tmp_path, *SETTINGS, "training.profile_steps=2"), ROWS)
+    assert metrics[-1]["step"] == 5
+    assert [record.levelname for record in caplog.records if record.name.endswith("profiler")] == ["WARNING"]

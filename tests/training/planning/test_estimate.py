@@ -25,7 +25,9 @@ def make_plan(tmp_path: Path) -> MakePlan:
     model = build_tiny_model(tmp_path / "model", max_position_embeddings=8192, num_hidden_layers=1)
     file = write_rows(tmp_path / "rows.jsonl", [{"input_ids": [5 + number] * 200} for number in range(8)])
     common = (f"data.train={file}", "data.max_seq_len=auto", "training.micro_batch_tokens=auto", "cluster.use_gpu=true")
-    return lambda *settings: raylm.plan(make_config(model, tmp_path / "run", *common, *settings), memory_gib=80)
+    return lambda *settings, memory_gib=80: raylm.plan(
+        make_config(model, tmp_path / "run", *common, *settings), memory_gib=memory_gib
+    )
 
 
 @pytest.mark.parametrize(
@@ -48,6 +50,14 @@ def test_a_plan_has_the_estimate_that_a_run_acts_on(
     plan = make_plan(*settings)
     (candidate,) = candidates
     assert (plan.chosen, plan.limit_bytes) == (candidate.memory, candidate.limit_bytes)
+
+
+def test_an_elastic_run_fits_if_its_most_workers_do(make_plan: MakePlan) -> None:
+    sharded = ("training.strategy=fsdp", "training.micro_batch_tokens=200")
+    peaks = [make_plan(*sharded, f"cluster.num_workers={count}").chosen.peak for count in (2, 8)]
+    between = sum(peaks) / 2 / 2**30
+    assert not make_plan(*sharded, "cluster.num_workers=2", memory_gib=between).fits
+    assert make_plan(*sharded, "cluster.num_workers=[2, 8]", memory_gib=between).fits
 
 
 def test_a_generous_length_limit_costs_short_data_no_memory(make_plan: MakePlan) -> None:
