@@ -5,7 +5,7 @@ In YAML, the section is flat (`ObjectiveConfig`), and a key that is not set has 
 """
 
 from dataclasses import dataclass, fields, replace
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -22,6 +22,7 @@ ROW_KINDS = {
     PROMPTS: "prompts",
 }
 """Kind of training rows -> its name in messages."""
+PAIR_METRICS = ("accuracy", "rewards/margins", "rewards/chosen", "rewards/rejected")
 
 
 ObjectiveName = Literal[
@@ -55,6 +56,9 @@ KlDirection = Literal["forward", "reverse"]
 class ObjectiveSettings:
     """A loss's hyperparameters. Each field is a key of ObjectiveConfig, which documents it."""
 
+    METRICS: ClassVar[tuple[str, ...]] = ()
+    """The metrics that the objective returns after its loss, in order."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SftSettings(ObjectiveSettings):
@@ -67,6 +71,7 @@ class SftSettings(ObjectiveSettings):
 class DpoSettings(ObjectiveSettings):
     """Hyperparameters of DPO, offline and online."""
 
+    METRICS = PAIR_METRICS
     beta: float = 0.1
     label_smoothing: float = 0.0
     robust: bool = False
@@ -78,6 +83,7 @@ class DpoSettings(ObjectiveSettings):
 class IpoSettings(ObjectiveSettings):
     """Hyperparameters of IPO."""
 
+    METRICS = PAIR_METRICS
     beta: float = 0.1
     nll_weight: float = 0.0
 
@@ -86,6 +92,7 @@ class IpoSettings(ObjectiveSettings):
 class SimpoSettings(ObjectiveSettings):
     """Hyperparameters of SimPO."""
 
+    METRICS = PAIR_METRICS
     beta: float = 2.5
     margin: float = 1.375
     nll_weight: float = 0.0
@@ -95,6 +102,7 @@ class SimpoSettings(ObjectiveSettings):
 class OrpoSettings(ObjectiveSettings):
     """Hyperparameters of ORPO."""
 
+    METRICS = PAIR_METRICS
     beta: float = 0.1
 
 
@@ -102,6 +110,7 @@ class OrpoSettings(ObjectiveSettings):
 class KtoSettings(ObjectiveSettings):
     """Hyperparameters of KTO."""
 
+    METRICS = ("accuracy", "rewards/margins", "kl")
     beta: float = 0.1
     desirable_weight: float = 1.0
     undesirable_weight: float = 1.0
@@ -111,6 +120,7 @@ class KtoSettings(ObjectiveSettings):
 class RewardModelSettings(ObjectiveSettings):
     """Hyperparameters for training a reward model."""
 
+    METRICS = PAIR_METRICS
     center_rewards_coefficient: float = 0.0
 
 
@@ -118,6 +128,7 @@ class RewardModelSettings(ObjectiveSettings):
 class PolicyGradientSettings(ObjectiveSettings):
     """Hyperparameters of GRPO and its variants, with GRPO's defaults."""
 
+    METRICS = ("clip_ratio", "sampling_logp_difference", "kl")
     advantages: AdvantageEstimator = "standardized"
     average: LossAverage = "tokens"
     importance_sampling_level: ImportanceSamplingLevel = "token"
@@ -135,6 +146,7 @@ class PolicyGradientSettings(ObjectiveSettings):
 class DistillationSettings(ObjectiveSettings):
     """Settings of distillation, on a dataset or on-policy."""
 
+    METRICS = ("teacher_agrees",)
     teacher: str | None = None
     divergence: KlDirection = "forward"
 

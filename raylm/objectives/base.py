@@ -23,10 +23,6 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 
-PAIR_METRICS = ("accuracy", "rewards/margins", "rewards/chosen", "rewards/rejected")
-"""Metrics for preference objectives, in the order that `sum_pair_metrics` returns them."""
-
-
 class Objective(Protocol):
     """A loss and its metrics."""
 

@@ -37,7 +37,7 @@ class DistillObjective:
     the student's own completions, this is on-policy distillation (arXiv:2306.13649, section 3.1).
     """
 
-    metrics: tuple[str, ...] = ("teacher_agrees",)
+    metrics: tuple[str, ...] = DistillationSettings.METRICS
     """Fraction of labels where both models have the same top token."""
 
     def __init__(self, settings: DistillationSettings, temperature: float = 1.0) -> None:

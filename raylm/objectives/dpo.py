@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid, softplus
 
-from raylm.config.objective import DpoSettings, IpoSettings, OrpoSettings, SimpoSettings
+from raylm.config.objective import PAIR_METRICS, DpoSettings, IpoSettings, OrpoSettings, SimpoSettings
 from raylm.data.batching.batch import PackedBatch
-from raylm.objectives.base import PAIR_METRICS, compute_sequence_log_probs, reshape_to_pairs, sum_pair_metrics
+from raylm.objectives.base import compute_sequence_log_probs, reshape_to_pairs, sum_pair_metrics
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

@@ -22,7 +22,7 @@ class KtoObjective:
     KL divergence (training/callbacks/kto.py).
     """
 
-    metrics: tuple[str, ...] = ("accuracy", "rewards/margins", "kl")
+    metrics: tuple[str, ...] = KtoSettings.METRICS
 
     def __init__(self, settings: KtoSettings) -> None:
         self._settings = settings

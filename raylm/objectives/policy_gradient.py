@@ -46,7 +46,7 @@ class PolicyGradientObjective:
     equals the per-token KL gradient, even for off-policy rollouts (arXiv:2512.02556, section 3.1).
     """
 
-    metrics: tuple[str, ...] = ("clip_ratio", "sampling_logp_difference", "kl")
+    metrics: tuple[str, ...] = PolicyGradientSettings.METRICS
     """clip_ratio: fraction of the tokens whose ratio is clipped.
     sampling_logp_difference: mean absolute difference between the log-probabilities of trainer and engine, in nats.
     kl: KL divergence from the reference model.

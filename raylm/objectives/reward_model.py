@@ -8,7 +8,7 @@ from torch.nn.functional import softplus
 
 from raylm.config.objective import RewardModelSettings
 from raylm.data.batching.batch import PackedBatch
-from raylm.objectives.base import PAIR_METRICS, reshape_to_pairs, select_states, sum_pair_metrics
+from raylm.objectives.base import reshape_to_pairs, select_states, sum_pair_metrics
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -21,7 +21,7 @@ class RewardModelObjective:
     `center_rewards_coefficient` (arXiv:2312.09244, Eq. 2).
     """
 
-    metrics: tuple[str, ...] = PAIR_METRICS
+    metrics: tuple[str, ...] = RewardModelSettings.METRICS
 
     def __init__(self, settings: RewardModelSettings) -> None:
         self._settings = settings

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import JsonValue
 
+from raylm.config.objective import OBJECTIVES, PROMPTS
 from raylm.config.train import TrainConfig
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath
@@ -29,16 +30,12 @@ EXPORT_PERCENT = "export_percent"
 """Key of the lines in events.jsonl that only move an export's progress bar."""
 ACTIVITY = "activity"
 """Key of the lines that only say how far a phase has come, such as `quantizing 40%` (utils/activity.py)."""
-_TRAIN_AND_EVAL = (
-    "loss",
-    "accuracy",
-    "rewards/margins",
-    "rewards/chosen",
-    "rewards/rejected",
-    "kl",
-    "teacher_agrees",
-    "loss_tokens",
-)
+_OF_OBJECTIVES = {
+    f"{part}/{name}": name
+    for spec in OBJECTIVES.values()
+    for name in spec.defaults.METRICS
+    for part in (("train",) if spec.row_kind == PROMPTS else ("train", "eval"))
+}
 _REWARDS = ("reward", "unscored", "unscored_no_opinion", "unscored_failed", "unscored_diverged")
 _COMPLETIONS = ("completions/mean_length", "completions/clipped_ratio")
 EVAL_ROLLOUT_METRICS = tuple(f"eval/{name}" for name in (*_REWARDS, *_COMPLETIONS))
@@ -46,14 +43,13 @@ _TRAIN_REWARDS = (*(f"train/{name}" for name in _REWARDS), "train/reward_std", "
 _ONLINE = (
     *(f"train/{name}" for name in _COMPLETIONS),
     "train/entropy",
-    "train/clip_ratio",
-    "train/sampling_logp_difference",
     "time/weights_s",
     "time/generation_s",
     "time/rewards_s",
 )
 METRIC_NAMES = (
-    *(f"{part}/{name}" for part in ("train", "eval") for name in _TRAIN_AND_EVAL),
+    *(f"{part}/{name}" for part in ("train", "eval") for name in ("loss", "loss_tokens")),
+    *_OF_OBJECTIVES,
     "eval/perplexity",
     "train/router_aux_loss",
     "train/grad_norm",
@@ -86,7 +82,10 @@ def list_run_metrics(config: TrainConfig) -> list[str]:
     rollout = config.rollout
     is_online = config.objective.is_online
     evaluation = {name for name in METRIC_NAMES if name.startswith("eval/")}
-    omitted = set[str]()
+    own = config.objective.settings.METRICS
+    omitted = {metric for metric, name in _OF_OBJECTIVES.items() if name not in own}
+    if own:  # only the next-token loss has none
+        omitted.add("eval/perplexity")
     if not config.data.has_evaluation:
         omitted |= evaluation
     if not config.loss.router_aux_loss_coef:

@@ -17,7 +17,7 @@ import torch
 import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.errors import CheckpointError, ConfigError, RaylmError, RunDirError, TrainingError
+from raylm.errors import CheckpointError, RaylmError, RunDirError, TrainingError
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.conversations import PAIRS
@@ -129,13 +129,6 @@ def test_too_little_memory(config: TrainConfig, step: int) -> None:
     changes = re.findall(r"\b(?:training|cluster)\.\w+=\w+", caught.value.remedy)
     assert "training.gradient_checkpointing=true" in changes
     follow(caught.value, config, *changes)
-
-
-def test_a_metric_that_the_evaluation_does_not_have(config: TrainConfig) -> None:
-    config = load_config(TrainConfig, config, {"data.eval_ratio": 0.2, "training.eval_interval_steps": 3})
-    with pytest.raises(ConfigError, match="was not reported by this evaluation") as caught:
-        train(config, ["checkpoint.metric=eval/rewards/margins"])
-    follow(caught.value, config, "checkpoint.metric=eval/perplexity")
 
 
 def test_a_time_limit(config: TrainConfig) -> None:

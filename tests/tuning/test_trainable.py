@@ -87,7 +87,7 @@ def test_every_checkpoint_with_the_metric_is_a_report(
     [
         (1e30, {}, "the weights were not updated"),
         (1e2, {"metric": "eval/perplexity", "training.eval_interval_steps": 1}, "eval/perplexity is inf"),
-        (1e-3, {"metric": "train/accuracy"}, "ended before it reported train/accuracy"),
+        (1e-3, {"metric": "train/loss_scale"}, "ended before it reported train/loss_scale"),
     ],
 )
 def test_a_trial_without_a_finite_metric_fails(

@@ -131,6 +131,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
         ({"space.data.max_seq_len": {"integers": [64, 512]}}, ModelError, "512 exceeds the maximum context"),
         ({"space.data.train": {"choice": ["absent.json"]}}, DataError, "absent.json: there is no such file"),
         ({"metric": "eval/loss"}, ConfigError, "metric: eval/loss needs data.eval"),
+        ({"metric": "train/accuracy"}, ConfigError, "^metric: "),
         ({"metric": "loss"}, ConfigError, "'loss' is not a known metric"),
         ({"scheduler": "asha"}, ConfigError, "trials report only when they finish. Set checkpoint.interval_steps"),
         (

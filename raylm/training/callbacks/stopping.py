@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable
 
-from raylm.errors import ConfigError, suggest_name
 from raylm.runs.attempts import find_first_comparable_step
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, STOP_FILE, find_stop_reason, is_paused
 from raylm.runs.metrics import read_metrics
@@ -34,15 +33,9 @@ class EarlyStopping(Callback):
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Compares the evaluation after this step, if there is one, with the best so far."""
-        config = run.config.checkpoint
         patience = run.config.training.early_stopping_patience
-        score = config.compute_score(run.metrics)
+        score = run.config.checkpoint.compute_score(run.metrics)
         if score is None:
-            has_all_metrics = "eval/loss" in run.metrics and run.metrics.get("eval/unscored") != 1  # else no reward
-            if config.metric.startswith("eval/") and has_all_metrics and self._best_score == float("inf"):
-                problem = "was not reported by this evaluation."
-                remedy = f"{suggest_name(config.metric, run.metrics)} Then continue with training.resume=auto."
-                raise ConfigError(f"checkpoint.metric={config.metric}", problem, remedy)
             return
         num_since_best = self.record(score)
         if patience is not None and num_since_best >= patience:

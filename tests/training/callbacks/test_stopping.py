@@ -34,6 +34,7 @@ from raylm.runs.metrics import read_events
 from raylm.runs.resolve import resolve_model
 from raylm.training.callbacks import stopping
 from raylm.training.callbacks.stopping import EarlyStopping
+from raylm.training.resolve import check_settings
 from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -305,6 +306,28 @@ def test_an_evaluation_is_saved_if_it_is_the_best_so_far(
     config = make_config(tiny_model_dir, tmp_path, *base, *settings.split())
     run_in_process(config, ROWS, evaluation=lambda: [HELD_OUT.batch(range(2))], is_trial=is_trial)
     assert _steps(tmp_path) == saved
+
+
+@pytest.mark.parametrize(
+    ("objective", "reported", "missing"),
+    [
+        ("sft", "eval/perplexity", "eval/accuracy"),
+        ("sft", "train/loss", "train/kl"),
+        ("dpo", "eval/accuracy", "eval/perplexity"),
+        ("reward", "eval/rewards/chosen", "eval/kl"),
+        ("kto", "eval/kl", "eval/rewards/chosen"),
+        ("distill objective.teacher=t", "eval/teacher_agrees", "eval/perplexity"),
+    ],
+)
+def test_another_objectives_metric_is_refused_before_training(
+    objective: str, reported: str, missing: str, tmp_path: Path
+) -> None:
+    settings = f"data.eval=e.json objective.name={objective}".split()
+    check_settings(make_config(tmp_path, tmp_path, *settings, f"checkpoint.metric={reported}"))
+    with pytest.raises(ConfigError) as caught:
+        check_settings(make_config(tmp_path, tmp_path, *settings, f"checkpoint.metric={missing}"))
+    assert caught.value.where == "checkpoint.metric"
+    assert missing not in caught.value.remedy
 
 
 def test_patience_needs_evaluations() -> None:
