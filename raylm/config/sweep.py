@@ -219,7 +219,7 @@ class SweepConfig(BaseConfig):
     seed: int = Field(default=0, ge=0, lt=2**31)
     """Seed for the search. Training uses `run.seed` from `base`."""
     keep: Literal["best", "all"] = "best"
-    """Which trials keep their checkpoints."""
+    """Which trials keep their best and latest checkpoints."""
     export_best: bool = True
     """Export the best checkpoint to `output`/best/export."""
 

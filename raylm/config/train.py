@@ -360,7 +360,7 @@ class TrainConfig(BaseConfig):
 
     @property
     def saves_best_evaluation(self) -> bool:
-        """Whether each evaluation that improves `checkpoint.metric` gets a checkpoint, outside of sweeps."""
+        """Whether each evaluation that improves `checkpoint.metric` gets a checkpoint."""
         return self.evaluates_during_run and self.checkpoint.keep_best and self.checkpoint.metric.startswith("eval/")
 
     @property

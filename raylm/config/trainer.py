@@ -123,8 +123,8 @@ class TrainerConfig(BaseConfig):
     """Steps between evaluations. Needs `data.eval` or `data.eval_ratio`."""
     evals_per_epoch: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
     """Evaluations per epoch, instead of `eval_interval_steps`. The last one is at the end of the epoch. `auto`: with a
-    validation set and no other interval, after each epoch, but at most 10 times per run and not in sweep trials. With
-    early stopping, 10 times per run. `null`: only when the run ends."""
+    validation set and no other interval, after each epoch, but at most 10 times per run. With early stopping,
+    10 times per run. `null`: only when the run ends."""
     eval_interval_minutes: Annotated[float, Field(gt=0)] | None = None
     """Minutes of training between evaluations, instead of `eval_interval_steps`."""
     eval_on_start: bool | Literal["auto"] = "auto"

@@ -211,7 +211,8 @@ class TrialRecorder(JsonLoggerCallback):
         self._start_trackers(stored.number)
         for uploader in self._uploaders.get(stored.number, ()):
             uploader.end(stored.state if stored.has_ended else "stopped")
-        score = f", {self.configs.metric} {stored.last.value:.4g} at step {stored.last.step}" if stored.reports else ""
+        best = stored.find_best_report(self.configs.config.mode)
+        score = f", best {self.configs.metric} {best.value:.4g} at step {best.step}" if best else ""
         logger.info("trial %d %s%s%s", stored.number, stored.state, score, stored.reason and f": {stored.reason}")
         # A trial that was just stopped still needs its checkpoint to end its run.
         idle = [one for one in self.trials.values() if not RunDir(self.configs.trial_dir(one.number)).is_open]

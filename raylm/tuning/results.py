@@ -150,7 +150,8 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     path = configs.sweep_dir / BEST_FILE
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
     run_dir = configs.trial_dir(trial.number)
-    config = make_inputs_absolute(configs.merge(trial.settings))
+    best_step = configs.select_best_step(configs.merge(trial.settings))
+    config = make_inputs_absolute(configs.merge(trial.settings | best_step))
     if attempts := read_attempts(run_dir):  # on its own, the trial might not choose the sweep's batch size and epochs
         chosen = attempts[-1].settings["training"]
         num_epochs = chosen["num_epochs"] if "training.global_batch_size" in configs.config.space else None
@@ -167,8 +168,7 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     except CheckpointError as error:
         logger.warning("%s", error)
         return replace(result, export_failed=needs_model)
-    is_trusted = configs.merge(trial.settings).model.trust_remote_code
-    has_model = needs_model and _export_best(run_dir, is_trusted)
+    has_model = needs_model and _export_best(run_dir, config.model.trust_remote_code)
     export_dir = str(link.export) if has_model else None
     return replace(
         result, checkpoint=str(checkpoint), export_dir=export_dir, export_failed=needs_model and not has_model

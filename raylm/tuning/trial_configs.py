@@ -32,7 +32,14 @@ from raylm.tuning.trials import locate_trial, read_trials
 
 logger = logging.getLogger(__name__)
 
-MANAGED_SETTINGS = ("run.output", "run.storage_path", "run.overwrite", "training.resume", "export.enabled")
+MANAGED_SETTINGS = (
+    "run.output",
+    "run.storage_path",
+    "run.overwrite",
+    "training.resume",
+    "export.enabled",
+    "checkpoint.keep_last",
+)
 """Settings that the sweep sets for each trial."""
 _DEFINED_BY = {"loss": "objective", "reward": "rollout.rewards"}
 """The settings that define each kind of metric."""
@@ -171,6 +178,7 @@ class TrialConfigs:
             "run.overwrite": False,
             "export.enabled": False,
             "checkpoint.asynchronous": False,  # a trial waits at each checkpoint anyway
+            "checkpoint.keep_last": 1,
             "checkpoint.keep_best": True,
             "checkpoint.metric": self.metric,
             "checkpoint.mode": self.config.mode,
@@ -179,7 +187,7 @@ class TrialConfigs:
             "cluster.num_workers": workers,
             "cluster.cpus_per_worker": resources.cpus_per_worker or merged.cluster.cpus_per_worker or 1,
         }
-        managed |= self._schedule_reports(merged)
+        managed |= self.select_best_step(merged)
         if self.metric.startswith("train/"):
             managed["metrics.log_interval_steps"] = 1
         placement = resources.model_dump(include=WORKER_PLACEMENT_KEYS, exclude_defaults=True)
@@ -210,22 +218,12 @@ class TrialConfigs:
         """Returns the run directory of a trial."""
         return locate_trial(self.sweep_dir, number)
 
-    def _schedule_reports(self, config: TrainConfig) -> dict[str, int | None]:
-        """Returns the settings that give each evaluation a checkpoint, which makes it a report."""
-        key = "checkpoint.interval_steps"
-        steps = config.checkpoint.interval_steps
-        per_epoch = config.checkpoint.saves_per_epoch
-        if self.metric.startswith("eval/"):
-            key = "training.eval_interval_steps"
-            steps = config.training.eval_interval_steps
-            per_epoch = config.training.explicit_evals_per_epoch
-        if steps or per_epoch:
-            intervals = {"interval_steps": steps, "saves_per_epoch": per_epoch, "interval_minutes": None}
-            return {f"checkpoint.{name}": value for name, value in intervals.items()}
-        if self.config.scheduler.name != "none":
-            problem = "needs intermediate reports, but trials report only when they finish."
-            raise ConfigError(f"scheduler {self.config.scheduler.name}", problem, f"Set {key}.")
-        return {}
+    def select_best_step(self, config: TrainConfig) -> Settings:
+        """Returns the settings that make a run export its best evaluation by the sweep's metric, if it has several."""
+        if not (self.metric.startswith("eval/") and config.evaluates_during_run):
+            return {}
+        ranking = {"checkpoint.metric": self.metric, "checkpoint.mode": self.config.mode}
+        return {**ranking, "checkpoint.keep_best": True, "export.which": "best"}
 
     def build_grid(self) -> list[Settings]:
         """Returns all points of a grid search, in order."""
@@ -268,6 +266,7 @@ class TrialConfigs:
                 check_trackers(config.metrics)
                 self._commits |= resolve(config, commits=self._commits).commits
         for config, settings in pairs:
+            _check_scheduler(self.config.scheduler.name, config)
             _check_optimizer(config, settings)
         return [(settings, self.check_trial(config, settings)) for config, settings in samples]
 
@@ -314,6 +313,17 @@ def _check_metric(metric: str, config: TrainConfig) -> None:
             remedy = "Set data.eval or data.eval_ratio, or choose another metric."
             raise ConfigError("metric", f"{metric} needs data.eval.", remedy)
         raise ConfigError("metric", f"{metric!r} is not a known metric.", suggest_name(metric, known))
+
+
+def _check_scheduler(name: str, config: TrainConfig) -> None:
+    key = "checkpoint.interval_steps"
+    has_reports = bool(config.checkpoint.interval_steps or config.checkpoint.saves_per_epoch)
+    if config.checkpoint.metric.startswith("eval/"):
+        key = "training.evals_per_epoch"
+        has_reports = config.evaluates_during_run
+    if name != "none" and not has_reports:
+        problem = "needs intermediate reports, but trials report only when they finish."
+        raise ConfigError(f"scheduler {name}", problem, f"Set {key}.")
 
 
 def _check_optimizer(config: TrainConfig, settings: Mapping[str, Any]) -> None:

@@ -1,6 +1,7 @@
 """The rows of results.csv, and the configuration in best.yaml."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -8,13 +9,18 @@ import torch
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
-from raylm.runs.checkpoints.layout import CheckpointMeta
+from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, parse_checkpoint_step
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.training.job import Resources
+from raylm.training.planning.hardware import Machines
+from raylm.tuning.datasets import SweepData
 from raylm.tuning.results import finish_sweep
+from raylm.tuning.trainable import RunningTrial
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.tuning.trials import Trial, TrialReport
-from tests.tuning.support import RATE, make_reports, make_trial_configs
+from raylm.tuning.trials import Trial, TrialReport, write_trial
+from tests.support.conversations import WriteDataset
+from tests.tuning.support import RATE, load_sweep, make_reports, make_trial_configs, read_losses
 
 
 def test_the_table_has_exact_values_and_the_best_trial_first(tmp_path: Path) -> None:
@@ -27,6 +33,33 @@ def test_the_table_has_exact_values_and_the_best_trial_first(tmp_path: Path) -> 
         [1, "finished", 1.0, 1, 3.0, 2, 16, 0.00011000000000000002, ""],
         [0, "failed", "", "", 0.5, 1, 8, "", "None"],
     ]
+
+
+def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
+    sweep: dict[str, Any], write_dataset: WriteDataset, tmp_path: Path
+) -> None:
+    sweep["base"] |= {
+        "data.train": str(write_dataset([("why", "yes")] * 4)),
+        "data.eval": str(write_dataset([("hello", "12345678")], "e.json")),
+        "training.eval_interval_steps": None,
+        "training.evals_per_epoch": "auto",
+    }
+    configs = load_sweep(sweep, {"export_best": False})
+    trial = Trial(0, {RATE: 3e-2})
+    write_trial(configs.sweep_dir, trial)
+    data = SweepData(configs.check(), tmp_path)
+    running = RunningTrial(trial, configs, data, Resources(threads=1), Machines(host_bytes=0, use_gpu=False))
+    while not trial.has_ended:
+        running.advance()
+    result = finish_sweep(configs, [trial], interrupted=False)
+
+    losses = [(loss, step) for step, name, loss in read_losses(configs.trial_dir(0)) if name == "eval/loss"]
+    assert [report.step for report in trial.reports] == [1, 2, 3, 4]
+    assert (result.value, result.step) == min(losses)
+    kept = list_checkpoints(configs.sweep_dir / "best/checkpoints")
+    assert [parse_checkpoint_step(path) for path in kept] == [1, 4]
+    assert result.checkpoint == str(kept[0])
+    assert load_config(TrainConfig, result.best_config).exports_best
 
 
 def test_the_runner_up_keeps_its_checkpoints_while_the_leader_may_still_fail(tmp_path: Path) -> None:

@@ -79,18 +79,25 @@ def test_trials_keep_the_date_on_which_the_sweep_started(
     assert [sweep.build(7, {}).data.date for sweep in (started, resumed)] == [date(2026, 12, 23)] * 2
 
 
-def test_checkpoints_are_saved_at_every_evaluation(settings: dict[str, Any], write_dataset: Any) -> None:
+def test_a_validation_loss_selects_the_best_step(settings: dict[str, Any], write_dataset: Any) -> None:
     evaluation = {"set": {"data.eval": str(write_dataset(PAIRS[:4], "e.json")), "training.eval_interval_steps": 2}}
-    evaluation["set"]["checkpoint.saves_per_epoch"] = 1
     trial_configs = make_trial_configs(settings, evaluation)
     trial = trial_configs.build(0, {})
     assert trial_configs.metric == "eval/loss"
-    assert (trial.checkpoint.interval_steps, trial.checkpoint.saves_per_epoch) == (2, None)
+    assert trial.exports_best
     other = [evaluation["set"]["data.eval"], str(write_dataset(PAIRS[:2], "f.json"))]
     several = {"set": {**evaluation["set"], "data.eval": other}, "metric": "eval/f/loss"}
     assert make_trial_configs(settings, several).metric == "eval/f/loss"
     with pytest.raises(ConfigError, match=r"metric: 'eval/g/loss' is not a known metric\. Did you mean eval/[ef]/loss"):
         make_trial_configs(settings, {**several, "metric": "eval/g/loss"})
+
+
+def test_a_scheduler_needs_evaluations_during_the_run(settings: dict[str, Any]) -> None:
+    overrides = {"scheduler": "asha", "data.eval_ratio": 0.2}
+    make_trial_configs(settings, overrides | {"training.evals_per_epoch": "auto"}).check()
+    with pytest.raises(ConfigError) as caught:
+        make_trial_configs(settings, overrides | {"training.evals_per_epoch": None}).check()
+    assert caught.value.where == "scheduler asha"
 
 
 def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], write_dataset: Any, tmp_path: Path) -> None:
@@ -100,7 +107,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
     trial_configs = make_trial_configs(settings, {"set": evaluation, "metric": "eval/piqa/accuracy"})
     assert trial_configs.config.mode == "max"
     trial_configs.check()
-    assert trial_configs.build(0, {}).checkpoint.interval_steps == 2
+    assert trial_configs.build(0, {}).saves_best_evaluation
     with pytest.raises(ConfigError, match=r"Did you mean eval/piqa/accuracy\?"):
         make_trial_configs(settings, {"set": evaluation, "metric": "eval/piqua/accuracy"}).check()
 

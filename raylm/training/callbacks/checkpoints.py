@@ -64,7 +64,6 @@ class Checkpoints(Callback):
             per_epoch=config.saves_per_epoch,
             minutes=config.interval_minutes,
         )
-        self._has_time_limit = job.is_trial or not config.has_interval
         self._saved_at = time.monotonic()
         if strategy.rank == 0:  # its writer deletes unfinished uploads
             retry(check_ownership, job.run)
@@ -92,7 +91,7 @@ class Checkpoints(Callback):
                 run.needs_backup = True
             else:
                 run.save()
-        elif self._has_time_limit and run.strategy.rank == 0:
+        elif not run.config.checkpoint.has_interval and run.strategy.rank == 0:
             interval_s = max(DEFAULT_INTERVAL_S, self._writer.write_s / MAX_WRITING_RATIO)
             run.needs_backup = time.monotonic() - self._saved_at >= interval_s
 
@@ -152,6 +151,6 @@ class Checkpoints(Callback):
 def _can_be_best(run: Run) -> bool:
     """Returns whether this step's checkpoint gets a score: only if it would exist on a machine of any speed, and
     without interruptions. `EarlyStopping` requests one for every improvement."""
-    if run.job.is_trial and run.stopped:  # it ends for good at its time limit, but a step too late on request
-        return run.stopped != REQUESTED
+    if run.job.is_trial and run.stopped:  # it ends for good at its time limit
+        return True
     return run.save_requested or (run.is_over and run.stopped not in (REQUESTED, TIME_LIMIT))

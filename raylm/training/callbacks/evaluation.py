@@ -61,11 +61,10 @@ class Evaluation(Callback):
 
 
 def _choose_interval(run: Run) -> Interval:
-    """`auto` adds no evaluations to a sweep's trials, unless early stopping needs them."""
     config = run.config.training
     steps = config.eval_interval_steps
     per_epoch = config.explicit_evals_per_epoch
-    if run.config.has_auto_eval_interval and (config.early_stopping_patience or not run.job.is_trial):
+    if run.config.has_auto_eval_interval:
         if config.early_stopping_patience or len(run.job.steps_per_epoch) > MAX_AUTO_EVALUATIONS:
             steps = math.ceil(run.job.num_steps / MAX_AUTO_EVALUATIONS)
         else:

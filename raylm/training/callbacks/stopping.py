@@ -14,7 +14,8 @@ _PAUSE_POLL_S = 0.05
 class EarlyStopping(Callback):
     """Stops after `training.early_stopping_patience` evaluations without an improvement.
 
-    Also requests a checkpoint after each improvement, to keep the best one. A sweep schedules its trials' checkpoints.
+    Also requests a checkpoint after each improvement, to keep the best one. A sweep's trial saves at every evaluation,
+    because its checkpoints are its reports.
     """
 
     _best_score = float("inf")
@@ -40,8 +41,9 @@ class EarlyStopping(Callback):
         num_since_best = self.record(score)
         if patience is not None and num_since_best >= patience:
             run.stop(NO_IMPROVEMENT)
-        saves_best = run.config.exports_best or (run.config.saves_best_evaluation and not run.job.is_trial)
-        if saves_best and not num_since_best:
+        if run.config.saves_best_evaluation and run.job.is_trial:
+            run.save()
+        if (run.config.saves_best_evaluation or run.config.exports_best) and not num_since_best:
             run.save()
 
     def record(self, score: float) -> int:
@@ -72,8 +74,9 @@ class StopRequests(Callback):
         if run.strategy.rank:
             return
         reason = find_stop_reason(run.job.run.path, run.job.deadline)
-        if reason == REQUESTED and run.job.is_trial and (run.save_requested or run.is_over):
-            reason = None  # `save` stops it, after the evaluation for this step's report
+        if reason == REQUESTED and run.job.is_trial:
+            run.needs_backup = True
+            reason = None  # `save` stops it, after any evaluation for this step's report
         if reason:
             run.stop(reason)
         is_preempted = not self._has_saved and self._node_goes_away()

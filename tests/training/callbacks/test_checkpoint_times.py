@@ -47,7 +47,7 @@ def list_saved(run: Path) -> dict[int, bool]:
         ([], 30, False, {2: False, 4: False, 6: True}),
         ([], 45, False, {2: False, 5: False, 6: True}),
         (["checkpoint.interval_steps=3"], 999, False, {3: True, 6: True}),
-        (["checkpoint.interval_steps=3"], 0, True, {2: False, 3: True, 5: False, 6: True}),
+        ([], 0, True, {2: False, 4: False, 6: True}),
         (["checkpoint.interval_minutes=1e-9", "training.max_steps=2"], 0, False, {1: False, 2: True}),
         (["training.max_time_s=0.001"], 0, False, {1: False}),
     ],

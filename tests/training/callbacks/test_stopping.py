@@ -291,7 +291,8 @@ def test_a_time_limit_ends_a_run_with_a_checkpoint(tiny_model_dir: Path, tmp_pat
     ("settings", "is_trial", "saved"),
     [
         ("eval_interval_steps=1", False, [1, 3]),
-        ("eval_interval_steps=1", True, [3]),
+        ("eval_interval_steps=1", True, [1, 2, 3]),
+        ("eval_interval_minutes=1e-9", True, [1, 2, 3]),
         ("eval_interval_steps=1 keep_best=false", False, [3]),
         ("eval_interval_steps=1 checkpoint.metric=train/loss", False, [3]),
         ("early_stopping_patience=1", False, [1, 2]),
@@ -346,13 +347,16 @@ def test_patience_needs_evaluations() -> None:
         load_config(TrainConfig, {}, base | {"data.eval_ratio": 0.05, "data.eval": "e.json"})
 
 
+@pytest.mark.parametrize("setting", ["checkpoint.metric=train/loss checkpoint.interval_steps", "eval_interval_steps"])
 @pytest.mark.parametrize(("interval", "is_report"), [(1, True), (2, False)])
 def test_a_trial_that_is_asked_to_stop_keeps_the_report_of_its_current_step(
-    interval: int, is_report: bool, tiny_model_dir: Path, tmp_path: Path
+    setting: str, interval: int, is_report: bool, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     (tmp_path / STOP_FILE).touch()
-    settings = ["training.global_batch_size=1", "checkpoint.metric=train/loss", f"checkpoint.interval_steps={interval}"]
-    lines = run_in_process(make_config(tiny_model_dir, tmp_path, *settings), ROWS, is_trial=True)
+    config = make_config(
+        tiny_model_dir, tmp_path, *f"global_batch_size=1 data.eval=e.json {setting}={interval}".split()
+    )
+    lines = run_in_process(config, ROWS, evaluation=lambda: [HELD_OUT.batch(range(2))], is_trial=True)
     assert lines[-1]["step"] == 1
     assert (read_meta(tmp_path / "checkpoints/step-00000001").score is not None) == is_report
 
