@@ -1,14 +1,18 @@
-"""Gives a sweep's trials the fewest GPUs that they fit on, so that as many as possible run at a time."""
+"""Gives a sweep's trials the fewest GPUs that they fit on, so that many run at a time, and checks their disk."""
 
-from dataclasses import replace
-from pathlib import Path
+from dataclasses import dataclass, replace
 
 from raylm.config.train import TrainConfig
+from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.run_dir import RunDir
+from raylm.training.checks.disk import DiskNeed, find_joint_shortage, plan_checkpoints
 from raylm.training.data.datasets import PreparedData
 from raylm.training.job import Resources
 from raylm.training.planning.hardware import Machines, find_machines
-from raylm.training.planning.layout import plan_layout
+from raylm.training.planning.layout import check_memory, refuse_or_warn
+from raylm.training.planning.memory import estimate_file_bytes
+from raylm.tuning.recorder import TrialRecorder
+from raylm.tuning.results import BEST_LINK
 from raylm.tuning.space import Settings
 from raylm.tuning.trial_configs import TrialConfigs, name_trial_in_errors
 
@@ -19,19 +23,73 @@ def find_trial_machines(config: TrainConfig, resources: Resources) -> Machines:
     return replace(machines, free_gpus=machines.total_gpus)
 
 
-def plan_trial_layout(
-    configs: TrialConfigs, machines: Machines, settings: Settings, config: TrainConfig, data: PreparedData
-) -> None:
-    """Checks that a trial fits in memory and on disk, and chooses the worker count for similar trials if it's `auto`.
+@dataclass(frozen=True, slots=True)
+class TrialFiles:
+    """A sample trial's disk space: for one checkpoint, for the ones that it keeps, at its peak, and for its export."""
 
-    Raises:
-        DoesNotFitError: The weights, gradients and optimizer state alone are too large.
-        RunDirError: The download and the checkpoints don't fit on the workers' disks.
-    """
-    is_auto = configs.has_auto_workers(settings) and machines.gpu is not None
-    if is_auto:
-        config = config.replace_layout("auto", config.training.strategy, config.training.micro_batch_tokens)
-    with name_trial_in_errors(settings):
-        layout = plan_layout(config, data, machines, RunDir(Path(config.run.output)), fewest=True)
-    if is_auto and isinstance(layout.num_workers, int):
-        configs.require_workers(settings, layout.num_workers)
+    config: TrainConfig
+    checkpoint_bytes: int
+    kept_bytes: int
+    peak_bytes: int
+    export_bytes: int
+
+
+class TrialPlanner:
+    """Plans sample trials one by one, and then checks the disk for the whole sweep."""
+
+    def __init__(self, configs: TrialConfigs, machines: Machines) -> None:
+        self._configs = configs
+        self._machines = machines
+        self.samples: list[TrialFiles] = []
+
+    def plan(self, settings: Settings, config: TrainConfig, data: PreparedData) -> None:
+        """Checks that a trial fits in memory, and chooses the worker count for similar trials if it's `auto`.
+
+        Raises:
+            DoesNotFitError: The weights, gradients and optimizer state alone are too large.
+        """
+        is_auto = self._configs.has_auto_workers(settings) and self._machines.gpu is not None
+        if is_auto:
+            config = config.replace_layout("auto", config.training.strategy, config.training.micro_batch_tokens)
+        with name_trial_in_errors(settings):
+            estimate = check_memory(config, data.workload, self._machines, fewest=True)
+        if estimate is None:
+            return
+        if is_auto and isinstance(estimate.layout.num_workers, int):
+            self._configs.require_workers(settings, estimate.layout.num_workers)
+        config = data.steps.apply(estimate.config)
+        checkpoint_bytes, export_bytes = estimate_file_bytes(config, estimate.estimator.module)
+        keep_last = config.checkpoint.keep_last
+        need = plan_checkpoints(config, self._configs.sweep_dir, checkpoint_bytes, keep_last, data.order.num_steps)
+        self.samples.append(TrialFiles(config, checkpoint_bytes, need.final_bytes, need.training_bytes, export_bytes))
+
+    def check_disk(self, recorder: TrialRecorder, concurrency: int) -> None:
+        """Checks for room for the running and the kept trials' checkpoints, one being written, and the export.
+
+        It's unknown which trials will run together or win, so they count as the smallest sample, except for one trial
+        of a new sweep. Each trial checks again when it starts, and so does the export.
+
+        Raises:
+            RunDirError: The downloads and these files don't fit on the workers' disks.
+        """
+        pending = recorder.list_pending(concurrency)
+        if not pending or not self.samples:
+            return
+        sweep = self._configs.config
+        folder = self._configs.sweep_dir
+        smallest = min(self.samples, key=lambda sample: sample.kept_bytes)
+        writing = smallest if recorder.trials else max(self.samples, key=lambda sample: sample.peak_bytes)
+        has_leader = any(trial.state in ("finished", "stopped") for trial in recorder.trials.values())
+        num_kept = len(pending) if sweep.keep == "all" else int(not has_leader)  # a new leader replaces the old one
+        num_at_once = min(len(pending), concurrency + num_kept)
+        runs = [RunDir(self._configs.trial_dir(number)) for number in pending]
+        held_bytes = smallest.checkpoint_bytes * sum(len(list_checkpoints(run.checkpoints)) for run in runs)
+        peak_bytes = writing.peak_bytes + (num_at_once - 1) * smallest.kept_bytes - held_bytes
+        final_bytes = num_kept * smallest.kept_bytes - held_bytes
+        needs = [DiskNeed("the trials' checkpoints", folder, "output", peak_bytes, final_bytes)]
+        if sweep.export_best and not RunDir(folder / BEST_LINK).export.exists():
+            export_bytes = min(sample.export_bytes for sample in self.samples)
+            needs.append(DiskNeed("the export", folder, "output", 0, export_bytes))
+        advice = " Lowering max_concurrent_trials, with keep=best, also saves space." if num_at_once > 2 else ""
+        if shortage := find_joint_shortage([sample.config for sample in self.samples], needs, advice):
+            refuse_or_warn(shortage, smallest.config)

@@ -74,6 +74,16 @@ class TrialRecorder(JsonLoggerCallback):
             logger.warning("%d consecutive trials failed, so no more will be started", _MAX_FAILURES)
         return has_room and not self._is_over()
 
+    def list_pending(self, concurrency: int) -> list[int]:
+        """Returns the numbers of the trials that are sure to train. Time or tokens may run out after the first ones."""
+        if self._is_over():
+            return []
+        states = ("unfinished", "failed") if self._retries_failed else ("unfinished",)
+        pending = [number for number, trial in self.trials.items() if trial.state in states]
+        pending += sorted(range(self._num_trials or len(self.trials) + concurrency) - self.trials.keys())
+        budget = self.configs.config.budget
+        return pending[:concurrency] if budget.time_s or budget.tokens else pending
+
     def interrupt(self) -> None:
         """Stops the sweep after its trials' current steps."""
         self.is_interrupted = True

@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterator
 from contextlib import chdir, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -245,7 +244,7 @@ def _name_file_in_errors(source: str) -> Iterator[None]:
 
 def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: bool) -> SweepResult:
     from raylm.tuning.datasets import SweepData
-    from raylm.tuning.layout import find_trial_machines, plan_trial_layout
+    from raylm.tuning.layout import TrialPlanner, find_trial_machines
     from raylm.tuning.ray_tune import run_on_tune
     from raylm.tuning.recorder import TrialRecorder
 
@@ -259,13 +258,15 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
             resources, concurrency = plan_resources(runs, config.resources, config.max_concurrent_trials, list_nodes())
             check_trial_nodes(runs, resources, scratch)
             machines = find_trial_machines(runs[0], resources)
-            data = SweepData(samples, scratch, partial(plan_trial_layout, configs, machines))
+            planner = TrialPlanner(configs, machines)
+            data = SweepData(samples, scratch, planner.plan)
             fitted = [configs.build(0, settings) for settings, _ in samples]
             if max(run.cluster.max_workers for run in fitted) != resources.num_workers:
                 resources, concurrency = plan_resources(
                     fitted, config.resources, config.max_concurrent_trials, list_nodes()
                 )
             recorder = TrialRecorder(configs, cluster, data.compute_fingerprint(), retry_failed=retry_failed)
+            planner.check_disk(recorder, concurrency)
         tree = config.model_dump(mode="json", exclude_unset=True) | {"metric": configs.metric, "mode": config.mode}
         write_atomically(configs.sweep_dir / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
         logger.info("%s: ranking trials by %s, running %d at a time", configs.sweep_dir, configs.metric, concurrency)

@@ -3,7 +3,7 @@
 import math
 import shutil
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +22,7 @@ from raylm.utils.formatting import format_count, format_gib
 
 
 @dataclass(frozen=True, slots=True)
-class _Need:
+class DiskNeed:
     """How much a folder grows at most during training, and by the end of the export. `setting` moves the folder."""
 
     name: str
@@ -48,16 +48,30 @@ def find_disk_shortage(
         replaced = () if config.training.resume else (run.export, run.adapter)
         freed = _sum_sizes(file for folder in replaced for file in list_model_files(folder))
         added = export_bytes if config.export.enabled else 0
-        needs.append(_Need("the export", run.path, "XDG_CACHE_HOME" if run.uri else "output", -freed, added - freed))
+        needs.append(DiskNeed("the export", run.path, "XDG_CACHE_HOME" if run.uri else "output", -freed, added - freed))
         if not isinstance(run.checkpoints, Path):
             return _find_full_disk(needs)
         planned, fewest = (
-            _plan_checkpoints(config, run.checkpoints, checkpoint_bytes, keep_last, num_steps)
+            plan_checkpoints(config, run.checkpoints, checkpoint_bytes, keep_last, num_steps)
             for keep_last in (config.checkpoint.keep_last, 1)
         )
         advice = "" if _find_full_disk([*needs, fewest]) else " Setting checkpoint.keep_last=1 is also enough."
         return _find_full_disk([*needs, planned], advice)
 
+    return _check_nodes(config, check_node)
+
+
+def find_joint_shortage(configs: Sequence[TrainConfig], needs: Sequence[DiskNeed], advice: str) -> RaylmError | None:
+    """Like `find_disk_shortage`, for runs on the same nodes that together need their downloads and `needs`."""
+
+    def check_node() -> RaylmError | None:
+        downloads = dict.fromkeys(need for config in configs for need in _list_downloads(config))
+        return _find_full_disk([*downloads, *needs], advice)
+
+    return _check_nodes(configs[0], check_node)
+
+
+def _check_nodes(config: TrainConfig, check_node: Callable[[], RaylmError | None]) -> RaylmError | None:
     if not is_on_cluster():
         return check_node()
     nodes = [node for node in config.cluster.placement.select(list_nodes()) if node.resources.get("CPU")]
@@ -67,8 +81,8 @@ def find_disk_shortage(
     return next(filter(None, call_on_nodes([node.id for node in nodes], check_node).values()), None)
 
 
-def _find_full_disk(needs: Iterable[_Need], advice: str = "") -> RunDirError | None:
-    disks: dict[int, list[_Need]] = {}
+def _find_full_disk(needs: Iterable[DiskNeed], advice: str = "") -> RunDirError | None:
+    disks: dict[int, list[DiskNeed]] = {}
     for need in needs:
         disks.setdefault(_find_existing(need.folder).stat().st_dev, []).append(need)
     for disk in disks.values():
@@ -86,8 +100,11 @@ def _find_full_disk(needs: Iterable[_Need], advice: str = "") -> RunDirError | N
     return None
 
 
-def _plan_checkpoints(config: TrainConfig, root: Path, num_bytes: int, keep_last: int, num_steps: int | None) -> _Need:
-    """Old checkpoints are only deleted once a new one is complete. Those of an overwritten run are deleted first."""
+def plan_checkpoints(
+    config: TrainConfig, root: Path, num_bytes: int, keep_last: int, num_steps: int | None
+) -> DiskNeed:
+    """Returns the space for a run's checkpoints. Old ones are only deleted once a new one is complete, but an
+    overwritten run's are deleted first."""
     checkpoint = config.checkpoint
     resumed = list_checkpoints(root) if config.training.resume else []
     first_step = max(map(parse_checkpoint_step, resumed), default=0)
@@ -103,7 +120,7 @@ def _plan_checkpoints(config: TrainConfig, root: Path, num_bytes: int, keep_last
     deleted = [*root.glob(".step-*"), *(() if config.training.resume else list_checkpoint_folders(root))]
     held = len(resumed) * num_bytes + _sum_sizes(file for folder in deleted for file in folder.glob("*"))
     name = f"up to {format_count(peak, 'checkpoint')} of {format_gib(num_bytes)} GiB"
-    return _Need(name, root, "output", peak * num_bytes - held, final * num_bytes - held)
+    return DiskNeed(name, root, "output", peak * num_bytes - held, final * num_bytes - held)
 
 
 def _count_improvements(config: TrainConfig, first_step: int, last_step: int | None) -> float:
@@ -131,7 +148,7 @@ def _count_intervals(
     return math.inf
 
 
-def _list_downloads(config: TrainConfig) -> Iterator[_Need]:
+def _list_downloads(config: TrainConfig) -> Iterator[DiskNeed]:
     """Yields the weights that this node's caches lack."""
     models = [(config.model.path, config.model.revision), (config.objective.teacher, config.objective.teacher_revision)]
     for model, revision in dict.fromkeys(models):
@@ -144,7 +161,7 @@ def _list_downloads(config: TrainConfig) -> Iterator[_Need]:
         if not num_bytes or _has_bf16_copy(folder):
             continue
         setting = "XDG_CACHE_HOME" if get_scheme(model) else "HF_HUB_CACHE"
-        yield _Need(f"the {format_gib(num_bytes)} GiB download of {model}", folder, setting, num_bytes, num_bytes)
+        yield DiskNeed(f"the {format_gib(num_bytes)} GiB download of {model}", folder, setting, num_bytes, num_bytes)
 
 
 def _has_bf16_copy(snapshot: Path) -> bool:

@@ -28,21 +28,15 @@ _TRY_ANYWAY = "To try anyway, set cluster.on_shortage=warn."
 
 
 def plan_layout(
-    config: TrainConfig,
-    data: PreparedData,
-    machines: Machines,
-    run: RunDir,
-    *,
-    fewest: bool = False,
-    resumes: bool = False,
+    config: TrainConfig, data: PreparedData, machines: Machines, run: RunDir, *, resumes: bool = False
 ) -> Layout:
-    """Chooses a run's layout, and checks that its memory and disks suffice. See `check_memory` for the options.
+    """Chooses a run's layout, and checks that its memory and disks suffice. See `check_memory` for `resumes`.
 
     Raises:
         DoesNotFitError: The weights, gradients and optimizer state alone are too large.
         RunDirError: The download, the checkpoints and the export don't fit on the workers' disks.
     """
-    estimate = check_memory(config, data.workload, machines, fewest=fewest, resumes=resumes)
+    estimate = check_memory(config, data.workload, machines, resumes=resumes)
     if estimate is None:
         num_tokens = choose_micro_batch_tokens(config, data.table)
         return Layout(config.cluster.num_workers, config.training.strategy, num_tokens, machines.engine_gpu_share)
