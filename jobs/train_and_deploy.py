@@ -3,9 +3,9 @@
     ray job submit --working-dir . -- python jobs/train_and_deploy.py --output /shared/runs/assistant-1
     python serve/client.py "Who are you?"  # on the head node
 
-The server outlives the job, and a later job with a new --output upgrades it. With GPUs, that job needs a spare one,
-because the server keeps its own. If the model isn't better, the job fails and leaves the server alone. Without a
-cluster, Ray and the server stop when this program ends.
+The server outlives the job, and a later job with a new --output upgrades it, without comparing the two fine-tunes. With
+GPUs, that job needs a spare one, because the server keeps its own. If the model isn't better than its base, the job
+fails and leaves the server alone. Without a cluster, Ray and the server stop when this program ends.
 """
 
 import argparse
@@ -16,7 +16,6 @@ import raylm
 parser = argparse.ArgumentParser(description="Train a model, and deploy it if it beats its base.")
 parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
 parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
-parser.add_argument("--test-data", default="examples/data/identity_heldout.json", help="held-out examples")
 parser.add_argument("--output", default="~/raylm-runs/assistant", help="a folder that all nodes share")
 parser.add_argument("--port", type=int, default=8000, help="the server's port")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
@@ -27,6 +26,7 @@ def main(args: argparse.Namespace) -> None:
         run = raylm.train(
             model=args.model,
             data=args.data,
+            eval_ratio=0.1,  # never trained on, and evaluate() compares on these rows
             use_gpu=args.use_gpu,
             num_epochs=1,
             output=f"{args.output}/fine-tuned",
@@ -35,7 +35,7 @@ def main(args: argparse.Namespace) -> None:
         if run.stopped:
             sys.exit(f"Not deployed: training stopped early because {run.stopped}.")
 
-        comparison = raylm.evaluate(run, data=args.test_data, use_gpu=args.use_gpu, output=f"{args.output}/evals")
+        comparison = raylm.evaluate(run, use_gpu=args.use_gpu, output=f"{args.output}/evals")
         print(comparison)
         if comparison.verdict != "better":
             sys.exit(f"Not deployed: the verdict is '{comparison.verdict}'.")

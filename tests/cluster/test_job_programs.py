@@ -4,6 +4,7 @@ import json
 import re
 import runpy
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,8 @@ from raylm.runs.metrics import read_metrics
 from raylm.training.launch.nodes import plan_resources
 from tests.cluster.hosts import Hosts
 from tests.cluster.support import SUBMIT, share_inputs
+from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.in_process import train
 
 ROOT = Path(__file__).parents[2]
 
@@ -36,6 +39,19 @@ def test_every_program_can_choose_its_device(text: str, expected: str | bool) ->
     assert load_config(EvaluateConfig, None, settings).use_gpu == expected
     sweep = load_config(SweepConfig, None, {**settings, "space": {"learning_rate": "suggested"}, "trials": 1})
     assert load_config(TrainConfig, None, sweep.set).cluster.use_gpu == expected
+
+
+def test_train_and_deploy_tests_on_rows_held_out_from_the_users_data(
+    tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The example data is out of reach, and one held-out row is too few to deploy."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("raylm.connect", nullcontext)
+    monkeypatch.setattr("raylm.train", lambda **settings: train(settings))
+    program = runpy.run_path(str(ROOT / "jobs/train_and_deploy.py"))
+    options = [f"--model={tiny_model_dir}", f"--data={write_dataset(PAIRS[:2])}", "--output=out", "--use-gpu=false"]
+    with pytest.raises(SystemExit, match="cannot tell"):
+        program["main"](program["parser"].parse_args(options))
 
 
 @pytest.mark.slow

@@ -231,16 +231,15 @@ def test_sweep_optimizers_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tm
 def test_train_and_deploy_runs_as_a_job(
     submit: Submit, job_cluster: HeadNode, served_model_dir: Path, tmp_path: Path
 ) -> None:
-    """The model gets worse at one test set and better at the other. The second job reuses the finished run."""
+    """One held-out row can't show that a model is better, but the default data has enough."""
     port = free_port()
     url = f"http://127.0.0.1:{port}"
     command = ["python", "jobs/train_and_deploy.py", f"--model={served_model_dir}", f"--output={tmp_path}/out"]
     command += [f"--port={port}"]
-    unrelated = tmp_path / "unrelated.json"
-    unrelated.write_text(json.dumps([{"prompt": f"{n}?", "response": str(7**n)} for n in range(40, 60)]))
-    job = submit(*command, f"--test-data={unrelated}")
+    few = write_conversations(tmp_path / "few.json", PAIRS[:2])
+    job = submit(*command, f"--data={few}", f"--output={tmp_path}/few")
     assert job.returncode != 0
-    assert "Not deployed: the verdict is 'worse'" in job.stdout, job.stdout[-4000:]
+    assert "Not deployed: the verdict is 'cannot tell'" in job.stdout, job.stdout[-4000:]
     with pytest.raises(httpx.ConnectError):
         httpx.get(url, trust_env=False)
 
