@@ -1,5 +1,6 @@
 """Gives a sweep's trials the fewest GPUs that they fit on, so that many run at a time, and checks their disk."""
 
+import logging
 from dataclasses import dataclass, replace
 
 from raylm.config.train import TrainConfig
@@ -15,6 +16,8 @@ from raylm.tuning.recorder import TrialRecorder
 from raylm.tuning.results import BEST_LINK
 from raylm.tuning.space import Settings
 from raylm.tuning.trial_configs import TrialConfigs, name_trial_in_errors
+
+logger = logging.getLogger(__name__)
 
 
 def find_trial_machines(config: TrainConfig, resources: Resources) -> Machines:
@@ -48,6 +51,10 @@ class TrialPlanner:
         Raises:
             DoesNotFitError: The weights, gradients and optimizer state alone are too large.
         """
+        is_per_epoch = config.has_auto_eval_interval and not config.training.early_stopping_patience
+        reports_once = config.saves_best_evaluation and is_per_epoch and len(data.order.steps_per_epoch) == 1
+        if reports_once and self._configs.config.scheduler.name != "none" and not self.samples:
+            logger.warning("The scheduler can't stop one-epoch trials early unless you set training.evals_per_epoch.")
         is_auto = self._configs.has_auto_workers(settings) and self._machines.gpu is not None
         if is_auto:
             config = config.replace_layout("auto", config.training.strategy, config.training.micro_batch_tokens)

@@ -95,3 +95,13 @@ def test_the_disk_check_counts_what_a_sweep_holds_at_once(
     with pytest.raises(RunDirError) as caught:
         planner.check_disk(make_recorder(configs, retry_failed=True), 4)
     assert caught.value.where.startswith(str(tmp_path))
+
+
+@pytest.mark.parametrize(("max_steps", "warns"), [(2, True), (99, False)])
+def test_a_scheduler_warns_about_trials_with_a_single_evaluation(
+    max_steps: int, warns: bool, sweep: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    sweep["base"] |= {"training.eval_interval_steps": None, "training.evals_per_epoch": "auto"}
+    configs = load_sweep(sweep, {"scheduler": "asha", "training.max_steps": max_steps})
+    SweepData(configs.check(), tmp_path, TrialPlanner(configs, Machines(host_bytes=0, use_gpu=False)).plan)
+    assert ("training.evals_per_epoch" in caplog.text) == warns
