@@ -18,7 +18,7 @@ from raylm.errors import DataError
 ROWS = [{"question": f"wie {number}?", "answer": "ja " * (1 + number % 3)} for number in range(20)]
 LINES = "".join(json.dumps(row) + "\n" for row in ROWS).encode()
 TEXTS = [{"text": row["question"]} for row in ROWS]
-PARAGRAPH = "  a line\n" * 40 + "\n"
+PARAGRAPH = "  a line\n" * 60 + "\n"
 LMFLOW = {"type": "text_only", "instances": TEXTS}
 SECRET = "raylm-test-secret"
 
@@ -45,7 +45,7 @@ FORMATS = {
     "a.parquet": (_arrow_file("parquet"), ROWS),
     "a.arrow": (_arrow_file("arrow"), ROWS),
     "a.csv": (_arrow_file("csv"), ROWS),
-    "a.txt": (PARAGRAPH.encode() * 20, [{"text": PARAGRAPH, "add_eos": False}] * 19 + [{"text": PARAGRAPH}]),
+    "a.txt": (PARAGRAPH.encode() * 7, [{"text": PARAGRAPH, "add_eos": False}] * 6 + [{"text": PARAGRAPH}]),
 }
 
 

@@ -1,9 +1,11 @@
 """Cuts a text document into blocks, which become its rows.
 
-Rows are what gets shuffled, streamed and held out, so a small dataset needs short blocks. The cost: a block is trained
-without the text before it. That's why blocks grow with the data, and end where the least context is lost.
+The cuts depend on nothing but the document, so an evaluation recognizes trained text wherever the file is. Rows are
+what gets held out, so even a short document needs several. The cost: a block is trained and scored without the text
+before it. That's why blocks grow with the document, and end where the least context is lost.
 """
 
+import math
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -11,10 +13,10 @@ from typing import TextIO
 
 from raylm.data.formats.content import PROMPT_PARTS, read_name
 
-DATASET_BLOCKS = 64
-"""Enough rows for a validation split and a few hundred steps."""
 _MIN_CHARS = 2**8
-_MAX_CHARS = 2**16
+_MEASURED_CHARS = 2**22
+"""How much of a document is read to choose the block size."""
+_SAMPLE_CHARS = 2**16
 _SEARCH_CHARS = 2**14
 """How much a block may grow to reach a boundary."""
 _MAX_MEAN_GAP = 2**12
@@ -26,17 +28,13 @@ _STATEMENT = r"(?m:^)(?!#).*[^\s?:\uff1f\uff1a*_][*_]*[^\S\n]*\n"
 _BLANK_LINE = r"(?:[^\S\n]*\n)"
 
 
-def cut_blocks(document: TextIO, num_blocks: int) -> Iterator[tuple[int, str]]:
-    """Yields each block's first line number and its text.
-
-    Args:
-        num_blocks: About how many blocks to make, if the limits on their size allow it.
-    """
-    text = document.read(num_blocks * _MAX_CHARS + _SEARCH_CHARS)
+def cut_blocks(document: TextIO) -> Iterator[tuple[int, str]]:
+    """Yields each block's first line number and its text. Four times the text gives twice as many, twice as long."""
+    text = document.read(_MEASURED_CHARS)
     # With a power of two, appending to a file rarely changes its earlier blocks, or which of them are held out.
-    size = max(_MIN_CHARS, 2 ** (len(text) // num_blocks).bit_length() // 2) if num_blocks > 1 else _MAX_CHARS
+    size = max(_MIN_CHARS, 2 ** math.isqrt(_MIN_CHARS * len(text)).bit_length() // 2)
     limit = size + _SEARCH_CHARS
-    boundaries = _list_boundaries(text[:_MAX_CHARS])
+    boundaries = _list_boundaries(text[:_SAMPLE_CHARS])
     line = 1
     while text:
         matches = (boundary.search(text, size, limit) for boundary in boundaries)

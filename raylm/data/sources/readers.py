@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 from raylm.data.formats.parse import LINES, LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
-from raylm.data.sources.documents import DATASET_BLOCKS, cut_blocks
+from raylm.data.sources.documents import cut_blocks
 from raylm.data.sources.files import get_suffix, open_bytes
 from raylm.data.sources.spreadsheets import read_sheet
 from raylm.data.sources.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
@@ -78,8 +78,8 @@ class ReadOptions:
     start: int = 0
     stop: int | None = None
     sheet: str | None = None
-    num_blocks: int | None = DATASET_BLOCKS
-    """About how many rows a text file is cut into. None makes each line a row."""
+    by_line: bool = False
+    """Whether a text file has one row per line, instead of being a document."""
 
 
 def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
@@ -260,12 +260,12 @@ def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
 
 def _read_text(path: str, options: ReadOptions) -> Iterator[RawRow]:
     """Yields a document's blocks, of which only the last gets an end token, or else each line that is not blank."""
-    if options.num_blocks is None:
+    if options.by_line:
         for row in _read_lines(path, options):
             yield replace(row, text=row.text and json.dumps({"text": row.text}), format=LINES)
         return
     with open_bytes(path) as stream:
-        blocks = cut_blocks(io.TextIOWrapper(stream, "utf-8-sig", errors="surrogateescape"), options.num_blocks)
+        blocks = cut_blocks(io.TextIOWrapper(stream, "utf-8-sig", errors="surrogateescape"))
         for index, ((line, text), (_, following)) in enumerate(itertools.pairwise(itertools.chain(blocks, [(0, "")]))):
             if invalid := _INVALID_BYTE.search(text):
                 bad_line = line + text.count("\n", 0, invalid.start())

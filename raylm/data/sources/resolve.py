@@ -160,7 +160,7 @@ def log_layouts(files: Sequence[SourceFile]) -> None:
     mappings = (", ".join(f"{key}: {name.strip()}" for name, key in file.aliases.items()) for file in files)
     for mapping in filter(None, dict.fromkeys(mappings)):
         logger.info("%s", format_labeled([("columns", mapping)]))
-    if count := sum(get_suffix(file.path) in TEXT_SUFFIXES for file in files if file.options.num_blocks):
+    if count := sum(get_suffix(file.path) in TEXT_SUFFIXES for file in files if not file.options.by_line):
         text = f"{format_count(count, 'document')}, read in blocks. For one example per line, use"
         logger.info("%s", format_labeled([("text", text), ("", "'data={path: FILE, format: lines}'")]))
 

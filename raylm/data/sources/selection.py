@@ -4,7 +4,6 @@ Each of these settings either takes effect or is refused. After this step, nothi
 """
 
 import logging
-import math
 import posixpath
 import sys
 from collections.abc import Iterator, Sequence
@@ -13,8 +12,7 @@ from functools import cache
 
 from raylm.config.data import EvalSourceConfig, SourceConfig
 from raylm.data.formats.parse import LINES
-from raylm.data.sources.documents import DATASET_BLOCKS
-from raylm.data.sources.files import README, Listing, expand_path, fingerprint_file, get_suffix
+from raylm.data.sources.files import Listing, expand_path, fingerprint_file, get_suffix
 from raylm.data.sources.readers import READERS, TEXT_SUFFIXES, WORKBOOK_SUFFIXES, ReadOptions, count_rows
 from raylm.data.sources.splits import SAVED_STATE, Layout, guess_split, read_layout
 from raylm.errors import DataError, first_line, join_names
@@ -75,14 +73,13 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
 
 
 def _choose_options(source: SourceConfig, listing: Listing, *, by_line: bool) -> dict[str, ReadOptions]:
-    """Returns how to read each file, by name. The more documents there are, the less each one needs to be cut."""
-    texts = [name for name, path in listing.paths.items() if get_suffix(path) in TEXT_SUFFIXES and name != README]
+    """Returns how to read each file, by name."""
+    texts = [name for name, path in listing.paths.items() if get_suffix(path) in TEXT_SUFFIXES]
     workbooks = [name for name, path in listing.paths.items() if get_suffix(path) in WORKBOOK_SUFFIXES]
     if source.sheet and not workbooks:
         raise DataError(listing.where, "is not an Excel workbook, so it has no sheets.", "Remove `sheet`.")
     options = dict.fromkeys(listing.paths, ReadOptions())
-    for name in texts:
-        options[name] = ReadOptions(num_blocks=None if by_line else math.ceil(DATASET_BLOCKS / len(texts)))
+    options |= dict.fromkeys(texts, ReadOptions(by_line=by_line))
     return options | dict.fromkeys(workbooks, ReadOptions(sheet=source.sheet))
 
 

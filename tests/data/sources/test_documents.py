@@ -80,8 +80,8 @@ def test_lines_are_examples_on_request_and_prompts_always(source: TokenizerSourc
 )
 def test_blocks_keep_exchanges_and_paragraphs_whole(unit: str) -> None:
     for padding in range(len(unit)):
-        text = f"Title: {'a' * padding}\n\n{unit * 100}"
-        first, *blocks = cut_blocks(io.StringIO(text), 64)
+        text = f"Title: {'a' * padding}\n\n{unit * 250}"
+        first, *blocks = cut_blocks(io.StringIO(text))
         assert len(blocks) > 3
         assert not any(block.replace(unit, "") for _, block in blocks)
         assert blocks[0][0] == 1 + first[1].count("\n")
@@ -90,17 +90,18 @@ def test_blocks_keep_exchanges_and_paragraphs_whole(unit: str) -> None:
 @pytest.mark.parametrize("question", ["User: Shop {}.", "Q{}: Hours.", "{}. When?", "\n{}. Name the hours."])
 @pytest.mark.parametrize("answer", ["Chatbot: Hello!\n", "Answer: At nine.\n"])
 def test_a_greeting_or_numbering_does_not_separate_answers(question: str, answer: str) -> None:
-    text = answer + "".join(f"{question.format(number)}\n{answer}" for number in range(100))
-    blocks = [block for _, block in cut_blocks(io.StringIO(text), 64)]
+    text = answer + "".join(f"{question.format(number)}\n{answer}" for number in range(200))
+    blocks = [block for _, block in cut_blocks(io.StringIO(text))]
     assert len(blocks) > 3
     assert all(block.strip().endswith(answer.strip()) for block in blocks)
 
 
 @pytest.mark.parametrize("unit", ["word ", "潮", "a line\n"])
-def test_a_large_document_is_streamed_even_if_it_is_one_line(unit: str) -> None:
+def test_a_large_document_is_streamed_even_if_it_is_one_line(unit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.data.sources.documents._MEASURED_CHARS", 2**17)
     text = unit * (400_000 // len(unit))
     stream = io.StringIO(text)
-    blocks = (block for _, block in cut_blocks(stream, 2))
+    blocks = (block for _, block in cut_blocks(stream))
     first = next(blocks)
     assert stream.tell() < 200_000
     assert first + "".join(blocks) == text
@@ -110,13 +111,22 @@ def test_a_small_file_has_a_validation_split(source: TokenizerSource, tmp_path: 
     (tmp_path / "a.txt").write_text(DIALOGUE)
     config = DataConfig(train=str(tmp_path / "a.txt"), eval_ratio=0.1, cache=False)
     estimate = estimate_dataset(config.train, config, source, where="data.train")
-    assert 5 < len(estimate.table.lengths) < estimate.report.used
+    assert (len(estimate.table.lengths), estimate.report.used) == (5, 6)
 
 
-def test_many_documents_stay_whole(tmp_path: Path) -> None:
-    for number in range(64):
+def test_a_document_has_the_same_rows_whatever_is_beside_it(source: TokenizerSource, tmp_path: Path) -> None:
+    for number in range(70):
         (tmp_path / f"{number}.md").write_text(DIALOGUE)
-    assert values_of(read(str(tmp_path))) == [{"text": DIALOGUE}] * 64
+    alone = values_of(read(str(tmp_path / "0.md")))
+    assert values_of(read(str(tmp_path))) == alone * 70
+    (job,) = read_dataset_jobs(EvaluateConfig(model=source.folder, data=str(tmp_path / "1*.md"), metrics="nll"))
+    assert values_of([row.raw for row in job.source_rows]) == alone * 11
+
+
+@pytest.mark.parametrize(("length", "size"), [(500, 256), (6704, 1024), (500_000, 8192), (5_000_000, 32768)])
+def test_blocks_grow_with_the_document(length: int, size: int) -> None:
+    _, first = next(cut_blocks(io.StringIO("abc\n" * (length // 4))))
+    assert len(first) == size + 4  # it ends after the next line
 
 
 def test_an_invalid_byte_spoils_only_its_block(tmp_path: Path) -> None:
