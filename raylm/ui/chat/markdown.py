@@ -1,6 +1,12 @@
 """Renders a model's Markdown as HTML that is safe to insert into the page."""
 
+import re
+
 from markdown_it import MarkdownIt
+from markdown_it.rules_inline import StateInline
+
+_LITERAL = re.compile(r"_+|\*(?!\*)|(?<=[\w)\]])\*\*(?=[\w(]|-\d)", re.ASCII)
+"""Emphasis marks that may be code or arithmetic, as in `__init__`, `2*3*4` and `x**2 + y**2`."""
 
 
 class _ChatMarkdown(MarkdownIt):
@@ -12,5 +18,16 @@ class _ChatMarkdown(MarkdownIt):
 def render_markdown(text: str) -> str:
     """Returns the HTML for a complete or partial response. Raw HTML stays text, and images become links."""
     # A link definition has no output, so `reference` would hide lines such as "[1]: https://example.com".
-    parser = _ChatMarkdown("js-default", {"html": False, "breaks": True}).disable(["image", "reference"])
+    # `escape` would drop the backslashes in LaTeX and Windows paths.
+    parser = _ChatMarkdown("js-default", {"html": False, "breaks": True}).disable(["image", "reference", "escape"])
+    parser.inline.ruler.before("emphasis", "literal", _keep_literal)
     return str(parser.render(text))
+
+
+def _keep_literal(state: StateInline, silent: bool) -> bool:
+    match = _LITERAL.match(state.src, state.pos, state.posMax)
+    if silent or not match:
+        return False
+    state.pending += match[0]
+    state.pos = match.end()
+    return True
