@@ -27,13 +27,11 @@ class _Change:
     """A metric early and late in a run.
 
     Attributes:
-        source: What the two values were measured on.
-        is_noisy: Whether they come from just a few training batches.
+        is_noisy: Whether the values come from just a few training batches.
     """
 
     before: float
     after: float
-    source: str
     is_noisy: bool = False
 
 
@@ -78,28 +76,27 @@ def count_averaged_steps(num_steps: int) -> int:
 def _describe_metric(lines: Sequence[JsonLine], metric: str) -> str:
     validation = _select(lines, f"eval/{metric}")
     training = _select(lines, f"train/{metric}")
-    validation_change = _compare_validation(validation)
+    if change := _compare_validation(validation):
+        return f"{change.before:.4g} → {change.after:.4g} (validation, steps 0 and {max(validation)})"
     parts = []
-    if change := validation_change or _compare_training(training):
-        parts.append(f"{change.before:.4g} → {change.after:.4g} ({change.source})")
-    elif training:
-        parts.append(_describe_latest(training, "training"))
-    if validation and not validation_change:
-        parts.append(_describe_latest(validation, "validation"))
+    if training:  # no arrow, because the first steps had other rows
+        parts.append(_describe_latest(training, "training", count_averaged_steps(len(training)) or 1))
+    if validation:
+        parts.append(_describe_latest(validation, "validation", 1))
     return "; ".join(parts)
 
 
-def _describe_latest(values: dict[int, float], source: str) -> str:
-    step = max(values)
-    return f"{values[step]:.4g} ({source}, step {step})"
+def _describe_latest(values: dict[int, float], source: str, num_steps: int) -> str:
+    steps = sorted(values)[-num_steps:]
+    span = f"mean over steps {steps[0]}-{steps[-1]}" if num_steps > 1 else f"step {steps[0]}"
+    return f"{fmean(values[step] for step in steps):.4g} ({source}, {span})"
 
 
 def _compare_validation(values: dict[int, float]) -> _Change | None:
     """Returns None without a value from before training: most of the change usually precedes the next evaluation."""
     if 0 not in values or len(values) == 1:
         return None
-    step = max(values)
-    return _Change(values[0], values[step], f"validation, steps 0 and {step}")
+    return _Change(values[0], values[max(values)])
 
 
 def _compare_training(values: dict[int, float]) -> _Change | None:
@@ -108,15 +105,9 @@ def _compare_training(values: dict[int, float]) -> _Change | None:
     count = count_averaged_steps(len(steps))
     if not count:
         return None
-    first = steps[:count]
-    last = steps[-count:]
-    source = f"training, means over steps {first[0]}-{first[-1]} and {last[0]}-{last[-1]}"
-    if count == 1:
-        source = f"training, steps {first[0]} and {last[0]}"
     return _Change(
-        before=sum(values[step] for step in first) / count,
-        after=sum(values[step] for step in last) / count,
-        source=source,
+        before=fmean(values[step] for step in steps[:count]),
+        after=fmean(values[step] for step in steps[-count:]),
         is_noisy=len(steps) < _MIN_TREND_STEPS,
     )
 

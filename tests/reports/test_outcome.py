@@ -16,13 +16,13 @@ def log(name: str, *values: float) -> list[dict[str, Any]]:
     ("lines", "expected"),
     [
         (log("train/loss", 9, 8) + log("eval/loss", 3, 2, 1), "3 → 1 (validation, steps 0 and 2)"),
-        (log("train/loss", *range(100, 0, -1)), "95.5 → 5.5 (training, means over steps 1-10 and 91-100)"),
-        (log("train/loss", 1, 2, 3, 4), "1.5 → 3.5 (training, means over steps 1-2 and 3-4)"),
+        (log("train/loss", *range(100, 0, -1)), "5.5 (training, mean over steps 91-100)"),
+        (log("train/loss", 1, 2, 3, 4), "3.5 (training, mean over steps 3-4)"),
         (log("train/loss", 2), "2 (training, step 1)"),
-        (log("train/loss", 9, 8, 7, 6)[2:], "7 → 6 (training, steps 3 and 4)"),
+        (log("train/loss", 9, 8, 7, 6)[2:], "6 (training, step 4)"),
         (
             log("train/loss", 9, 8) + log("eval/loss", 3, 1, 1)[1:],
-            "9 → 8 (training, steps 1 and 2); 1 (validation, step 2)",
+            "8 (training, step 2); 1 (validation, step 2)",
         ),
         (log("eval/loss", 3, 0.001, 0.002), "3 → 0.002 (validation, steps 0 and 2)"),
     ],
@@ -59,7 +59,7 @@ def test_steps_after_the_exported_checkpoint_do_not_count() -> None:
 
 def test_losses_on_an_earlier_validation_set_are_not_compared() -> None:
     lines = log("train/loss", 9, 8) + log("eval/loss", 3, 1, 5)
-    expected = "9 → 8 (training, steps 1 and 2); 5 (validation, step 2)"
+    expected = "8 (training, step 2); 5 (validation, step 2)"
     assert describe_outcome(lines, 2, first_eval_step=2) == {"loss": expected}
 
 
@@ -70,10 +70,10 @@ def test_preference_training_shows_its_margin() -> None:
 
 def test_only_distillation_is_judged_by_its_loss_online() -> None:
     lines = log("train/loss", 2, 1) + log("train/reward", 0, 1) + log("eval/loss", 0, -1, 0)
-    reward = "0 → 1 (training, steps 1 and 2)"
+    reward = "1 (training, step 2)"
     assert describe_outcome(lines, 2) == {"reward": reward}
     lines += log("train/teacher_agrees", 0, 1) + log("train/frac_reward_zero_std", 1, 1)
-    assert describe_outcome(lines, 2) == {"loss": "2 → 1 (training, steps 1 and 2)", "reward": reward}
+    assert describe_outcome(lines, 2) == {"loss": "1 (training, step 2)", "reward": reward}
 
 
 def test_continuations_that_are_cut_off_need_no_note_if_the_reward_rose() -> None:
