@@ -49,6 +49,7 @@ class TrainConfig(BaseConfig):
         "dry_run": "To check a run without starting it, use raylm plan with the same settings.",
         "batch_size": "Did you mean global_batch_size?",
         "dataset": "Did you mean data?",
+        "layers_to_transform": "Name the layers, as in lora.target_modules=[layers.10,layers.11].",
         "dtype": "Did you mean precision or export.dtype?",
         "enabled": "Did you mean export.enabled?",
     }
@@ -131,7 +132,8 @@ class TrainConfig(BaseConfig):
         if training.freeze and not self.method.freezes:
             raise ValueError(
                 f"training.freeze can't be combined with training.method={method}, which does not train the base "
-                "weights. Set training.method=full or lisa, or remove training.freeze"
+                "weights. Set training.method=full or lisa, or remove training.freeze. With LoRA, choose the layers "
+                "to train, as in lora.target_modules=[layers.10,layers.11]"
             )
         if method == "lisa" and training.ema_decay:
             raise ValueError(

@@ -270,8 +270,9 @@ class LoraConfig(BaseConfig):
     dropout: float = Field(default=0.0, ge=0, lt=1)
     """Dropout on the adapters' input. Only for `objective.name=sft`; other objectives train without dropout."""
     target_modules: Literal["all-linear"] | tuple[str, ...] = "all-linear"
-    """Linear modules to add adapters to. `all-linear`: all but the output layer and routers. In most mixture-of-experts
-    models, feed-forward layers also need `expert_rank`."""
+    """Linear modules to add adapters to, as patterns like those in `training.freeze`: `q_proj`, `layers.10` or
+    `layers.10.mlp`. `all-linear`: all but the output layer and routers. In most mixture-of-experts models, feed-forward
+    layers also need `expert_rank`."""
     expert_rank: Annotated[int, Field(ge=0)] | Literal["auto"] = 0
     """LoRA rank for each expert in a mixture-of-experts model. 0 leaves experts frozen. `auto`: `rank` divided by the
     number of experts per token. An adapter with experts cannot be served, so serve the exported model."""

@@ -21,6 +21,7 @@ from raylm.models.experts.products import find_experts, get_matrix_names
 from raylm.models.sizes import get_experts_per_token
 from raylm.models.structure import get_head
 from raylm.models.vision import build_audio_pattern, build_non_decoder_pattern
+from raylm.optim.build import matches_name_parts
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -58,13 +59,11 @@ def select_targets(model: "PreTrainedModel", config: LoraConfig, *, vision_tower
     outside = build_audio_pattern(model) if vision_tower else build_non_decoder_pattern(model)
     excluded = {get_head(model), *find_indexers(model).modules()}
     linear = [name for name, module in model.named_modules() if _is_linear(module) and module not in excluded]
-    if config.target_modules == "all-linear":
-        entries = _exclude_from_default(model, linear, has_expert_adapters=bool(config.expert_rank))
-    else:
-        entries = list(config.target_modules)
+    entries = _exclude_from_default(model, linear, has_expert_adapters=bool(config.expert_rank))
     linear = [name for name in linear if not (outside and re.match(outside, name))]
     if config.target_modules != "all-linear":
-        _check_entries(model, entries, linear, has_tower=outside is not None and not vision_tower)
+        has_tower = outside is not None and not vision_tower
+        entries = _match_patterns(model, config.target_modules, linear, set(entries), has_tower=has_tower)
     module_entries = [entry for entry in entries if not _is_taken_for_experts(model, entry)]
     modules = [name for name in linear if matches_target(name, module_entries)]
     others = [name for name in linear if matches_target(name, entries) and name not in modules]
@@ -170,14 +169,25 @@ def _list_expert_matrices(model: "PreTrainedModel") -> list[str]:
     return [f"{name}.{matrix}" for name, experts in layers.items() for matrix in get_matrix_names(experts)]
 
 
-def _check_entries(model: "PreTrainedModel", entries: Sequence[str], linear: Sequence[str], *, has_tower: bool) -> None:
-    """Raises ModelError if an entry of `lora.target_modules` matches none of the linear modules."""
-    missing = [entry for entry in entries if not any(matches_target(name, [entry]) for name in linear)]
+def _match_patterns(
+    model: "PreTrainedModel", patterns: Sequence[str], linear: Sequence[str], default: set[str], *, has_tower: bool
+) -> list[str]:
+    """Returns the linear modules that `lora.target_modules` selects. Raises ModelError if a pattern matches none.
+
+    Args:
+        default: The modules of `all-linear`. Others, such as routers, don't come with their layer and must be named.
+    """
+
+    def matches(name: str, pattern: str) -> bool:
+        return matches_name_parts(name, pattern) if name in default else matches_target(name, [pattern])
+
+    missing = [pattern for pattern in patterns if not any(matches(name, pattern) for name in linear)]
     if not missing:
-        return
+        return [name for name in linear if any(matches(name, pattern) for pattern in patterns)]
     remedy = f"Its linear modules are {', '.join(sorted({name.rpartition('.')[2] for name in linear}))}."
+    remedy += " Patterns such as layers.10 or *_proj also work, but regular expressions don't."
     if find_experts(model):
-        remedy += " Remove the others: experts get their adapters from lora.expert_rank=auto."
+        remedy += " Experts get their adapters from lora.expert_rank=auto."
     problem = f"{', '.join(missing)} match no linear module of the {'text decoder' if has_tower else 'model'}."
     raise ModelError("lora.target_modules", problem, remedy)
 

@@ -3,6 +3,7 @@ outputs."""
 
 import copy
 import math
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -134,3 +135,13 @@ def test_a_target_in_the_frozen_vision_tower_is_refused(vision_model_dir: Path) 
         add_lora(_load(vision_model_dir), section, seed=0)
     adapted = add_lora(_load(vision_model_dir), section, seed=0, vision_tower=True)
     assert any("fc1.lora_A" in name for name, _ in adapted.named_parameters())
+
+
+@pytest.mark.parametrize(
+    ("patterns", "modules_by_layer"),
+    [(("layers.10", "layers.11.*"), {10: 7, 11: 7}), (("layers.1",), {1: 7}), (("layers.2.mlp",), {2: 3})],
+)
+def test_targets_can_be_layers(tmp_path: Path, patterns: tuple[str, ...], modules_by_layer: dict[int, int]) -> None:
+    base = _load(build_tiny_model(tmp_path / "base", num_hidden_layers=12))
+    adapted = add_lora(base, LoraConfig(target_modules=patterns), seed=0)
+    assert Counter(int(name.split(".")[2]) for name in adapted.targeted_module_names) == modules_by_layer
