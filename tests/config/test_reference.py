@@ -67,6 +67,7 @@ def test_a_setting_is_explained() -> None:
         ("optimizer.lr", "optimizer.learning_rate"),
         ("training.lr", "optimizer.learning_rate"),
         ("lora.r", "lora.rank"),
+        ("predict_with_generate", "rollout.rewards"),
         ("epochs", "training.num_epochs"),
         ("data.max_length", "data.max_seq_len"),
         ("training.micro_batch_size", "training.micro_batch_tokens"),

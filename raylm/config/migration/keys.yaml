@@ -261,6 +261,7 @@ all:
   eval_strategy, evaluation_strategy: "epoch: `training.evals_per_epoch=1`; steps: `training.eval_interval_steps`"
   eval_steps: "`training.eval_interval_steps`"
   eval_on_start: "`training.eval_on_start`"
+  predict_with_generate: "`rollout.rewards=file.py:name`, which scores answers generated for `data.eval`"
   save_strategy: "epoch: `checkpoint.saves_per_epoch=1`; steps: `checkpoint.interval_steps`"
   save_steps: "`checkpoint.interval_steps`"
   save_total_limit: "`checkpoint.keep_last`"
