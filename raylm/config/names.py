@@ -63,8 +63,8 @@ def suggest_setting(config_class: type[BaseConfig], path: Sequence[str], known: 
     section = ".".join(sections)
     prefix = f"{section}." if find_section(config_class, section) else ""  # a list's items have no dotted keys
     keys = _map_names_to_keys(config_class)
-    if not sections and name in config_class.HINTS:
-        return config_class.HINTS[name]
+    if not sections and (hint := config_class.HINTS.get(name.replace("-", "_"))):
+        return hint
     if not sections and name in SourceConfig.model_fields and "data" in keys:
         return f"It belongs to a dataset, as in 'data={{path: FILE, {name}: …}}'."
     advice = "" if name in keys else find_advice(name)

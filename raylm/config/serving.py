@@ -251,7 +251,10 @@ class ServeConfig(ServeArgs):
         config = raylm.ServeConfig(model="runs/mine", port=8080, limits=raylm.LimitsConfig(max_concurrent=64))
     """
 
-    HINTS = dict.fromkeys(("temperature", "top_p", "max_tokens", "system"), "Clients set that in each request.")
+    HINTS = {
+        **dict.fromkeys(("temperature", "top_p", "max_tokens", "system"), "Clients set that in each request."),
+        **{f"allowed_{kind}": f"Did you mean engine.allowed_{kind}?" for kind in ("origins", "methods", "headers")},
+    }
 
     app_name: str = DEFAULT_APP_NAME
     """Name of the Serve application. Applications with different names and route prefixes run side by side on a

@@ -81,7 +81,6 @@ def build_application(
     routes = [
         EngineRoute(model.deployment, model.names, scales_to_zero=model.args.min_replicas == 0) for model in plan.models
     ]
-    cors = _make_cors_options([model.args.engine for model in plan.models])
     gateway = serve.deployment(
         serve.ingress()(Gateway),
         name=GATEWAY_DEPLOYMENT,
@@ -91,9 +90,9 @@ def build_application(
         **_COMMON_OPTIONS,
         **make_surge_options(),
     )
-    version = compute_version(routes, plan.admission, cors, sorted(engines))
+    version = compute_version(routes, plan.admission, sorted(engines))
     gateway = keep_running_options(set_deployment_options(gateway, version=version))
-    return gateway.bind(routes, engines, plan.admission, cors, plan=plan)
+    return gateway.bind(routes, engines, plan.admission, plan=plan)
 
 
 def make_surge_options() -> dict[str, int]:
@@ -107,25 +106,6 @@ def make_surge_options() -> dict[str, int]:
 
 def _make_logging_config() -> dict[str, Any]:
     return {"enable_access_log": False, "log_level": "DEBUG" if is_verbose() else "INFO"}
-
-
-def _make_cors_options(engines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Returns the arguments of the gateway's CORSMiddleware, which responds to preflight requests.
-
-    A preflight names no model, so the gateway allows what the engine arguments of any model allow.
-    """
-    enabled = [engine for engine in engines if engine.get("allowed_origins")]
-    arguments: dict[str, Any] = {"allow_credentials": any(engine.get("allow_credentials") for engine in enabled)}
-    for kind in ("origins", "methods", "headers"):
-        allowed = set()
-        for engine in enabled:
-            value = engine.get(f"allowed_{kind}", "*")
-            if isinstance(value, str):
-                allowed.add(value)
-            else:
-                allowed.update(value)
-        arguments[f"allow_{kind}"] = sorted(allowed)
-    return arguments
 
 
 def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deployment":

@@ -2,6 +2,8 @@
 
 import asyncio
 
+from starlette.middleware.cors import CORSMiddleware
+
 from raylm.serving.middleware.access_log import open_replica_access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.asgi import App
@@ -20,7 +22,9 @@ async def add_admission(app: App, admission: AdmissionSettings) -> App:
         open_replica_access_log()
     host = await asyncio.to_thread(_find_host)
     warn_if_open(admission, host)
-    return AdmissionMiddleware(app, admission, observe=make_request_counter(), on_all_interfaces=host in ALL_INTERFACES)
+    app = AdmissionMiddleware(app, admission, observe=make_request_counter(), on_all_interfaces=host in ALL_INTERFACES)
+    # Outermost, because preflights have no API key, and a web page must be able to read why it was refused.
+    return CORSMiddleware(app, **admission.cors)
 
 
 def _find_host() -> str:

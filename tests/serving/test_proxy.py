@@ -121,7 +121,7 @@ def deploy_gateway(begun: Path) -> None:
     gateway = serve.deployment(serve.ingress()(reporting), name="gateway", **OPTIONS)
     gateway = set_deployment_options(gateway, version="1")
     routes = [EngineRoute("engine-m", ("m",))]
-    serve.run(gateway.bind(routes, {"engine-m": bound}, AdmissionSettings(), {}), name="raylm", route_prefix="/")
+    serve.run(gateway.bind(routes, {"engine-m": bound}, AdmissionSettings()), name="raylm", route_prefix="/")
 
 
 @pytest.fixture(scope="module")

@@ -151,3 +151,9 @@ def test_speculation_on_a_cpu_sets_the_worker_extension() -> None:
         args, "a/b", on_cpu=True, native_bf16=False
     )
     assert "--worker-extension-cls" not in build_vllm_argv(args, "a/b", on_cpu=False, native_bf16=False)
+
+
+@pytest.mark.parametrize("name", ["allowed_origins", "allowed-origins"])
+def test_vllms_cors_option_is_not_taken_for_allowed_hosts(name: str) -> None:
+    with pytest.raises(ConfigError, match=r"engine\.allowed_origins"):
+        load_config(ServeConfig, {"model": "m", name: "*"})

@@ -11,13 +11,11 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import parse_qs
 
 from pydantic import JsonValue
 from starlette.applications import Starlette
-from starlette.datastructures import Headers
-from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
@@ -35,7 +33,6 @@ from raylm.serving.middleware.asgi import (
     Scope,
     Send,
     get_route,
-    is_preflight,
     make_error_body,
     run_while_connected,
     send_json,
@@ -77,7 +74,6 @@ class Gateway:
 
     Args:
         admission: Its limits apply to all engines together, because there is only one gateway.
-        cors: See `GatewayApp`.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
@@ -85,7 +81,6 @@ class Gateway:
         routes: list[EngineRoute],
         engines: Mapping[str, "DeploymentHandle"],
         admission: AdmissionSettings,
-        cors: Mapping[str, Any],
         plan: ServePlan | None = None,
     ) -> None:
         """Returns when every engine is ready. Until then the previous gateway, if there is one, keeps serving."""
@@ -94,9 +89,7 @@ class Gateway:
         if node_key:
             admission = admission.with_fallback_key(make_single_key(node_key))
         self._admission = admission
-        self._app = GatewayApp(
-            [RoutedEngine(route, engines[route.deployment]) for route in routes], cors
-        ).build_starlette()
+        self._app = GatewayApp([RoutedEngine(route, engines[route.deployment]) for route in routes]).build_starlette()
         while not await are_engines_up(routes):
             await asyncio.sleep(_POLL_S)
 
@@ -125,17 +118,11 @@ async def are_engines_up(routes: Sequence[EngineRoute]) -> bool:
 
 
 class GatewayApp:
-    """Forwards requests to the engines, and responds to requests that concern all of them.
+    """Forwards requests to the engines, and responds to requests that concern all of them."""
 
-    Args:
-        cors: Arguments of Starlette's CORSMiddleware. It handles only preflights; other responses have the headers of
-            their engine.
-    """
-
-    def __init__(self, engines: list[RoutedEngine], cors: Mapping[str, Any]) -> None:
+    def __init__(self, engines: list[RoutedEngine]) -> None:
         self._engines = engines
         self._by_name = {name: engine for engine in engines for name in engine.route.names}
-        self._cors = CORSMiddleware(self, **cors)
         self._are_up = TtlCache(self._check_engines, _HEALTH_TTL_S)
 
     def build_starlette(self) -> Starlette:
@@ -149,9 +136,6 @@ class GatewayApp:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Forwards a request to its model's engine."""
-        if is_preflight(scope):  # has no API key, so it must not get model names or reach an engine
-            await self._cors.preflight_response(Headers(scope=scope))(scope, receive, send)
-            return
         body = await Request(scope, receive).body()
         name = _read_model_from_json(body) or _read_model_from_form(body) or _read_model_from_query(scope)
         engine = self._find_engine(name)

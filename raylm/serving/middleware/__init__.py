@@ -3,7 +3,8 @@
 1. The proxy (../proxy.py): HAProxy, or Serve's Python proxy.
 2. `AdmissionMiddleware` (admission.py): the API key (api_keys.py) or the `Host` header (hosts.py), the size of the
    body, rate limits (rate_limit.py) and the queue (queue.py). It also applies the timeout, serves the chat page
-   (raylm/reports/pages/), and reports each request (access_log.py, metrics.py).
+   (raylm/reports/pages/), and reports each request (access_log.py, metrics.py). Starlette's CORS middleware wraps it
+   (../ingress.py).
 3. Only if the server has a gateway (../gateway/): stage 2 runs there, and the request is forwarded to a replica.
 4. `UsageMiddleware` (usage.py): counts tokens, separates the prefix caches of API keys, hides the client's request id
    from vLLM, and aborts cancelled requests.

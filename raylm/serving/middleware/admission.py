@@ -16,6 +16,7 @@ from typing import Any
 from starlette.datastructures import Headers
 
 from raylm.config.serving import LimitsConfig, ServeArgs
+from raylm.errors import ConfigError
 from raylm.reports.pages.render import render, render_document
 from raylm.serving.middleware.access_log import log_request
 from raylm.serving.middleware.api_keys import ApiKey, authenticate, read_api_keys
@@ -29,7 +30,6 @@ from raylm.serving.middleware.asgi import (
     Scope,
     Send,
     get_route,
-    is_preflight,
     make_error_body,
     send_body,
     send_json,
@@ -56,6 +56,8 @@ class AdmissionSettings:
     access_log: bool = True
     log_prompts: bool = False
     allowed_hosts: tuple[str, ...] = ()
+    cors: dict[str, Any] = field(default_factory=dict)
+    """Arguments of Starlette's CORSMiddleware."""
 
     def with_fallback_key(self, key: ApiKey) -> "AdmissionSettings":
         """Returns the settings, with this key if they have no keys."""
@@ -67,9 +69,22 @@ def load_admission_settings(args: ServeArgs) -> AdmissionSettings:
 
     Raises:
         ServingError: The API key file is unreadable or invalid.
+        ConfigError: The models have different CORS settings.
     """
     keys = read_api_keys(args.api_key_file)
-    return AdmissionSettings(keys, args.limits, args.access_log, args.log_prompts, args.allowed_hosts)
+    cors, *others = (_make_cors_options({**args.engine, **model.engine}) for model in args.models or [args])
+    if any(other != cors for other in others):
+        remedy = "Set engine.allowed_origins and its related options next to models, not in the entries."
+        raise ConfigError("models", "have different CORS settings, but those apply to the whole server.", remedy)
+    return AdmissionSettings(keys, args.limits, args.access_log, args.log_prompts, args.allowed_hosts, cors)
+
+
+def _make_cors_options(engine: Mapping[str, Any]) -> dict[str, Any]:
+    options: dict[str, Any] = {"allow_credentials": bool(engine.get("allow_credentials"))}
+    for kind, default in (("origins", ()), ("methods", "*"), ("headers", "*")):
+        value = engine.get(f"allowed_{kind}", default)
+        options[f"allow_{kind}"] = [value] if isinstance(value, str) else sorted(value or ())
+    return options
 
 
 class AdmissionMiddleware:
@@ -158,7 +173,7 @@ class AdmissionMiddleware:
         """Refuses the request or passes it to the app. Only POST requests count against rate limits and queue."""
         scope = context.scope
         send = context.send
-        if context.is_health_check or is_preflight(scope):  # have no key, so their body is not buffered
+        if context.is_health_check:  # has no key, so its body is not buffered
             await self._app(scope, receive, send)
             return
         if problem := self._describe_host_problem(scope):

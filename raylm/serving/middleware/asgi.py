@@ -60,15 +60,6 @@ async def run_while_connected(work: Awaitable[None], receive: Receive) -> None:
         await asyncio.gather(task, disconnect, return_exceptions=True)
 
 
-def is_preflight(scope: Scope) -> bool:
-    """Returns whether the request is a CORS preflight.
-
-    Browsers send one, without an API key, before a cross-origin request. The CORS middleware answers it before routing.
-    """
-    required_headers = {b"origin", b"access-control-request-method"}
-    return scope["method"] == "OPTIONS" and required_headers <= {name for name, _ in scope["headers"]}
-
-
 def get_route(scope: Scope) -> str:
     """Returns the path without the application's prefix, or an empty string for the prefix itself.
 

@@ -13,6 +13,7 @@ from raylm.config.serving import LimitsConfig
 from raylm.serving.gateway import ingress as gateway_module
 from raylm.serving.gateway.forward import stream_app_messages
 from raylm.serving.gateway.ingress import EngineRoute, GatewayApp, RoutedEngine
+from raylm.serving.ingress import add_admission
 from raylm.serving.middleware import access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
@@ -69,12 +70,12 @@ class Responses:
         self.closing = asyncio.ensure_future(self._messages.aclose())  # type: ignore[attr-defined]
 
 
-def gateway(*engines: tuple[str, Any], **cors: Any) -> Any:
+def gateway(*engines: tuple[str, Any]) -> Any:
     handles = [
         RoutedEngine(EngineRoute(f"engine-{name}", (name,)), app if isinstance(app, Handle) else Handle(app))
         for name, app in engines
     ]
-    return GatewayApp(handles, cors).build_starlette()
+    return GatewayApp(handles).build_starlette()
 
 
 class Visit:
@@ -256,8 +257,9 @@ def test_a_preflight_learns_of_no_model_and_reaches_no_engine(origins: list[str]
     async def never(*_: Any) -> None:
         raise AssertionError("an engine was asked")
 
-    app = gateway(("secret", never), ("other", never), allow_origins=origins, allow_methods=["*"])
-    middleware = AdmissionMiddleware(app, AdmissionSettings((KEY,), access_log=False))
+    app = gateway(("secret", never), ("other", never))
+    settings = AdmissionSettings((KEY,), access_log=False, cors={"allow_origins": origins, "allow_methods": ["*"]})
+    middleware = asyncio.run(add_admission(app, settings))
 
     async def steps() -> Visit:
         visit = Visit("/v1/models", b'{"model": "nobody"}', method="OPTIONS", key="none")

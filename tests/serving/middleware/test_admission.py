@@ -67,16 +67,6 @@ def test_health_is_open_for_reading_only(method: str) -> None:
     assert run_in_virtual_time(ask(app, "/health", method="HEAD")).status == 200
 
 
-def test_only_a_cors_preflight_passes_without_key() -> None:
-    app = behind(echo, keys=KEYS)
-    asked = {"access_control_request_method": "POST", "origin": "https://page.example"}
-    assert run_in_virtual_time(ask(app, method="OPTIONS", **asked)).status == 200
-    for name in asked:  # half of one is handled by a route
-        assert run_in_virtual_time(ask(app, "/metrics", method="OPTIONS", **{name: asked[name]})).status == 401
-    assert run_in_virtual_time(ask(app, method="OPTIONS")).status == 401
-    assert run_in_virtual_time(ask(app, method="GET", **asked)).status == 401
-
-
 def of_websockets(keys: Any, *authorizations: bytes, **limits: Any) -> list[str]:
     """Returns the responses to websockets with these headers."""
     sent: list[str] = []

@@ -11,9 +11,10 @@ from typing import Any
 import httpx
 import pytest
 
-from raylm.config.serving import LimitsConfig
+from raylm.config.serving import LimitsConfig, ServeArgs
 from raylm.engines.versions import NEWER_UNSAFE_ROUTES, has_vllm_0_36
-from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.ingress import add_admission
+from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings, load_admission_settings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from raylm.serving.other_applications import SERVER_ROUTES
 from tests.serving.middleware.vllm_support import MESSAGES, vllm_app
@@ -32,8 +33,9 @@ def ask_renderer(model: Path, test: WithClient, *, limits: LimitsConfig | None =
         app, namespace = vllm_app(model, **engine)
         config = VllmConfig(model_config=AsyncEngineArgs.from_cli_args(namespace).create_model_config())
         await init_render_app_state(config, app.state, namespace)
-        settings = AdmissionSettings(KEYS, limits or LimitsConfig(), access_log=False)
-        app.middleware_stack = AdmissionMiddleware(app.middleware_stack or app.build_middleware_stack(), settings)
+        cors = load_admission_settings(ServeArgs(model=str(model), engine=engine)).cors
+        settings = AdmissionSettings(KEYS, limits or LimitsConfig(), access_log=False, cors=cors)
+        app.middleware_stack = await add_admission(app.middleware_stack or app.build_middleware_stack(), settings)
         headers = {"authorization": "Bearer s3cret"}
         transport = httpx.ASGITransport(app=app)
         async with httpx.AsyncClient(transport=transport, base_url="http://t", headers=headers) as client:
