@@ -103,19 +103,31 @@ class Measurement:
                 progress.add(1, result.completion_tokens if isinstance(result, Completion) else 0)
 
     def _score(self) -> None:
-        batches = []
-        for job, entry in self._scores.items():
-            rows = [row for number, row in zip(job.ids, job.rows, strict=True) if number not in entry.rows]
-            batches += [(job, rows[start : start + BATCH_ROWS]) for start in range(0, len(rows), BATCH_ROWS)]
-        if not batches:
+        # Generating a sample takes far longer than scoring a row, so each gets its own estimate of the time left.
+        phases = {
+            "scoring": self._list_batches(is_sampled=False),
+            "scoring and sampling": self._list_batches(is_sampled=True),
+        }
+        if not any(phases.values()):
             return
-        num_rows = sum(len(rows) for _, rows in batches)
-        logger.info("scoring %s with %s", format_count(num_rows, "row"), self._plan.model or self._candidate.name)
         with self._open_scorer() as score:
-            progress = _RowProgress(num_rows)
-            for (job, _), lines in zip(batches, score([(job.task, rows) for job, rows in batches]), strict=True):
-                self._scores[job].add({line["id"]: line for line in lines})
-                progress.add(len(lines), sum(line.get("tokens", 0) for line in lines))
+            for action, batches in phases.items():
+                num_rows = sum(len(rows) for _, rows in batches)
+                if num_rows:
+                    model = self._plan.model or self._candidate.name
+                    logger.info("%s %s with %s", action, format_count(num_rows, "row"), model)
+                progress = _RowProgress(num_rows)
+                for (job, _), lines in zip(batches, score([(job.task, rows) for job, rows in batches]), strict=True):
+                    self._scores[job].add({line["id"]: line for line in lines})
+                    progress.add(len(lines), sum(line.get("tokens", 0) for line in lines))
+
+    def _list_batches(self, *, is_sampled: bool) -> list[tuple[Job, Sequence[Question | SourceRow]]]:
+        batches: list[tuple[Job, Sequence[Question | SourceRow]]] = []
+        for job, entry in self._scores.items():
+            pending = (row for number, row in zip(job.ids, job.rows, strict=True) if number not in entry.rows)
+            rows = [row for row in pending if (isinstance(row, SourceRow) and row.is_sampled) == is_sampled]
+            batches += [(job, rows[start : start + BATCH_ROWS]) for start in range(0, len(rows), BATCH_ROWS)]
+        return batches
 
     @contextmanager
     def _open_scorer(self) -> Iterator[_ScoreBatches]:
