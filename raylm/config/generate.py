@@ -60,6 +60,17 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
     """Rows to send to an engine and write out at a time. Each engine keeps several batches in flight. For a server,
     set `concurrency` instead."""
 
+    @model_validator(mode="before")
+    @classmethod
+    def read_choices(cls, values: Any) -> Any:
+        """Keeps choices such as `yes` and `1` as text, although a JSON schema needs its booleans and numbers."""
+        match values:
+            case {"structured_outputs": {"choice": choices} as structure}:
+                if not isinstance(choices, list | tuple) or not choices or None in choices:
+                    raise ValueError("structured_outputs.choice needs a list of texts, such as [yes, no, 'null']")
+                return {**values, "structured_outputs": {**structure, "choice": list(map(str, choices))}}
+        return values
+
     @model_validator(mode="after")
     def check_settings(self) -> Self:
         if not self.prompts and not self.data:
