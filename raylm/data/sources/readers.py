@@ -245,7 +245,7 @@ def _skip_space(text: str, offset: int) -> int:
 
 def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     csv.field_size_limit(MAX_ROW_BYTES)
-    separators = "\t" if get_suffix(path) == ".tsv" else ",;\t"
+    separators = "\t" if get_suffix(path) == ".tsv" else ",;\t|"
     with open_bytes(path) as stream:
         if get_suffix(path) in WORKBOOK_SUFFIXES:
             rows = read_sheet(export_sheet(stream.read(), options.sheet), ",")

@@ -23,6 +23,8 @@ def read_sheet(text: TextIO, separators: str) -> Iterator[tuple[int, dict[str, s
         RowProblem: The file can't be parsed.
     """
     first_lines = list(islice(text, _SAMPLE_LINES))
+    if "|" not in "".join(first_lines[:1]):  # cells often have it, as in <|im_start|>
+        separators = separators.replace("|", "")
     separator = max(separators, key=lambda candidate: _rate_sample(_parse_sample(first_lines, candidate)))
     sample = _parse_sample(first_lines, separator)
     num_titles = _count_titles(sample)
