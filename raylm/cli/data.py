@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import raylm
 from raylm.cli.arguments import MODEL_HELP, Commands, add_command, add_group, add_settings, format_override
 from raylm.cluster.ray_jobs import check_outlasts_job
-from raylm.errors import ConfigError, DataError, join_names
+from raylm.errors import ConfigError, join_names
 from raylm.storage.urls import to_local_path
 from raylm.utils.formatting import format_count
 from raylm.utils.silence import log_when_silent
@@ -93,23 +93,16 @@ def _make_prompt_options(config: "TrainConfig") -> "PromptOptions | None":
 
 @log_when_silent()
 def _preview(options: Namespace) -> None:
-    from raylm.data.preview import preview_rows
-    from raylm.data.sources.resolve import list_files
-    from raylm.data.sources.rows import read_first_rows
+    from raylm.data.preview import check_dataset, preview_rows
+    from raylm.data.sources.resolve import NUM_FIRST_ROWS
 
     config = _load_config(options)
     prompts = _make_prompt_options(config)
-    rows = list(preview_rows(config.data, _locate_tokenizer(config), count=options.rows, prompts=prompts))
+    tokenizer = _locate_tokenizer(config)
+    rows = list(preview_rows(config.data, tokenizer, count=options.rows, prompts=prompts))
     if not options.json:
         _print_rows(rows)
-    has_row = False
-    if prompts is None:  # raises the error with which training would stop
-        first_files = reversed({file.source: file for file in reversed(list_files(config.data.train))}.values())
-        has_row = any([first.row for file in first_files for first in read_first_rows(file, config.data.role_map)])
-    if not rows:
-        raise DataError("data.train", "has no rows.", "Check that its files aren't empty.")
-    if all(row.problem for row in rows) and not has_row:
-        raise DataError(rows[0].where, rows[0].problem)
+    check_dataset(config, config.data.train, tokenizer, "data.train", prompts=prompts, max_rows=NUM_FIRST_ROWS)
     if options.json:
         print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
 

@@ -334,7 +334,14 @@ class ObjectiveConfig(BaseConfig):
             return None
         alternatives = " or ".join(name for name, spec in OBJECTIVES.items() if spec.row_kind == kind)
         problem = f"{ROW_KINDS[kind]} cannot be used with objective.name={self.name}, which needs "
-        return f"{problem}{ROW_KINDS[self.spec.row_kind]}.", f"Set objective.name={alternatives}, or use other data."
+        remedy = f"Set objective.name={alternatives}, or use other data."
+        if kind == LABELED and self.spec.row_kind == SUPERVISED:
+            remedy = (
+                f"Set objective.name={alternatives} if `label` marks good and bad completions. To ignore it and train "
+                "on every row, set `columns.response=completion`. For rows with messages, set the dataset's format to "
+                "conversation or prompt_completion instead."
+            )
+        return f"{problem}{ROW_KINDS[self.spec.row_kind]}.", remedy
 
     @model_validator(mode="after")
     def check_settings(self) -> Self:

@@ -6,13 +6,17 @@ from itertools import groupby
 from os.path import commonprefix
 from typing import TYPE_CHECKING
 
-from raylm.config.data import DataConfig
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.objective import PAIRS
+from raylm.config.train import TrainConfig
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position, name_row
 from raylm.data.sources.resolve import list_files
+from raylm.data.sources.rows import check_first_rows
 from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.piece_tokenizer import PromptOptions, choose_row_tokenizer
+from raylm.data.tokenization.report import DataReport, make_table
+from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource
 
 if TYPE_CHECKING:
@@ -74,6 +78,36 @@ def preview_rows(
         count -= min(count, raw.num_rows)
         if not count:
             return
+
+
+def check_dataset(
+    config: TrainConfig,
+    sources: Sequence[SourceConfig],
+    tokenizer: TokenizerSource,
+    where: str,
+    *,
+    prompts: PromptOptions | None = None,
+    max_rows: int | None = None,
+) -> DataReport:
+    """Runs training's checks in this process, on up to `max_rows` rows of each dataset, and returns their counts.
+
+    Raises:
+        DataError: Training on these rows would stop.
+    """
+    data = config.data
+    if max_rows:
+        data = data.model_copy(update={"max_rows": min(max_rows, data.max_rows or max_rows)})
+    files = list_files(sources, by_line=prompts is not None)
+    if prompts is None:
+        check_first_rows(files, data.role_map, config.objective, on_bad_row=data.on_bad_row)
+    row_tokenizer = choose_row_tokenizer(files, data, tokenizer, tokenizer.load(), prompts)
+    tables = map(row_tokenizer.tokenize, read_files(range(len(files)), files, data))
+    _, report = make_table([table.select(METADATA_SCHEMA.names) for table in tables], files, sources)
+    if any(source.rows == max_rows for source in report.sources):
+        where += f" (first {max_rows} rows)"
+    report.check(where, on_bad_row=data.on_bad_row, max_bad_ratio=data.max_bad_ratio)
+    report.check_kind(where, config.objective)
+    return report
 
 
 def mark_trained(texts: Iterable[str], loss_mask: Iterable[bool]) -> str:

@@ -71,7 +71,25 @@ def test_preview_of_a_data_file(tiny_model_dir: Path, tmp_path: Path, capsys: py
 )
 def test_a_preview_needs_a_row(tiny_model_dir: Path, tmp_path: Path, name: str, text: str, fails: bool) -> None:
     (tmp_path / name).write_text(text)
-    assert bool(main(["data", "preview", str(tiny_model_dir), f"data={tmp_path / name}", "--rows=1"])) == fails
+    command = ["data", "preview", str(tiny_model_dir), f"data={tmp_path / name}", "--rows=1"]
+    assert main(command) == 2
+    assert bool(main([*command, "on_bad_row=quarantine", "max_bad_ratio=0.5"])) == fails
+
+
+@pytest.mark.parametrize(
+    ("row", "advice", "setting"),
+    [
+        ({"prompt": "who?", "completion": "no", "label": False}, "columns.response=completion", ""),
+        (chat("who?", "yes " * 30), "max_seq_len", "=128"),
+    ],
+)
+def test_a_preview_ends_as_training_would(
+    tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], row: object, advice: str, setting: str
+) -> None:
+    command = ["data", "preview", str(tiny_model_dir), f"data={_written(tmp_path / 'a.jsonl', row)}", "max_seq_len=32"]
+    assert main(command) == 2
+    assert advice in capsys.readouterr().err
+    assert main([*command, advice + setting]) == 0
 
 
 def test_stats_count_everything(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -6,19 +6,15 @@ request instead. The trade-off is that a large file delays the response and is t
 
 import tempfile
 import threading
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from raylm.config.data import SourceConfig
 from raylm.config.train import TrainConfig
 
 if TYPE_CHECKING:
     from raylm.data.preview import PreviewRow
-    from raylm.data.sources.resolve import SourceFile
     from raylm.data.tokenization.report import DataReport
-    from raylm.training.resolve import ResolvedRun
 
 _NUM_PREVIEW_ROWS = 3
 IMPORT_LOCK = threading.Lock()
@@ -49,31 +45,14 @@ def check_rows(config: TrainConfig) -> CheckedRows:
 def _check_cached(config_json: str) -> CheckedRows:
     config = TrainConfig.model_validate_json(config_json)
     with IMPORT_LOCK, tempfile.TemporaryDirectory(prefix="raylm-check-") as empty_run_dir:
-        from raylm.data.preview import preview_rows
+        from raylm.data.preview import check_dataset, preview_rows
         from raylm.training.checks.run import check_planned_run
 
         run = config.run.model_copy(update={"output": empty_run_dir})
         resolved = check_planned_run(config.model_copy(update={"run": run}))
-    report = _check_files(resolved, resolved.train_files, resolved.config.data.train)
+    report = check_dataset(
+        resolved.config, resolved.config.data.train, resolved.tokenizer, resolved.train_files[0].path
+    )
     if resolved.eval_files:
-        _check_files(resolved, resolved.eval_files, resolved.config.data.eval)
+        check_dataset(resolved.config, resolved.config.data.eval, resolved.tokenizer, resolved.eval_files[0].path)
     return CheckedRows(report, list(preview_rows(resolved.config.data, resolved.tokenizer, count=_NUM_PREVIEW_ROWS)))
-
-
-def _check_files(
-    resolved: "ResolvedRun", files: "Sequence[SourceFile]", sources: Sequence[SourceConfig]
-) -> "DataReport":
-    """Tokenizes the only file of a dataset, and keeps no tokens."""
-    from raylm.data.sources.raw_tables import read_files
-    from raylm.data.tokenization.report import make_table
-    from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA
-    from raylm.data.tokenization.source import build_row_tokenizer
-
-    (file,) = files
-    data = resolved.config.data
-    tokenizer = build_row_tokenizer(files, data, resolved.tokenizer)
-    metadata = [tokenizer.tokenize(raw).select(METADATA_SCHEMA.names) for raw in read_files([0], files, data)]
-    _, report = make_table(metadata, files, sources)
-    report.check(file.path, on_bad_row=data.on_bad_row, max_bad_ratio=data.max_bad_ratio)
-    report.check_kind(file.path, resolved.config.objective)
-    return report
