@@ -14,7 +14,7 @@ from raylm.config.objective import PAIRS
 from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
-from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
+from raylm.data.formats.renaming import find_own_names, rename_columns
 from raylm.data.schema import load_json
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
 from raylm.data.sources.rows import check_unused_content, iterate_file, parse_text
@@ -79,9 +79,9 @@ def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile]) -> str:
     for raw in rows.to_pylist():
         file = files[raw["file"]]
         row = rename_columns(load_json(raw["text"]), file.columns)
-        name = find_own_names(row, file.aliases).get("prompt")
-        if name and fold_name(name) != "text":  # these few rows might not give the same guess
-            row["prompt"] = row[name]
+        own_names = find_own_names(row, file.aliases)  # these few rows might not give the same guess
+        if "prompt" in own_names:
+            row["prompt"] = row[own_names["prompt"]]
         if raw["format"] == LINES and "text" in row:  # `text` alone would no longer be a user message
             row["prompt"] = row["text"]
         lines.append(json.dumps(row) + "\n")

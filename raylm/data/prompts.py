@@ -24,7 +24,6 @@ from raylm.data.formats.renaming import (
     PROMPT_SOURCE_KEYS,
     Columns,
     find_own_names,
-    fold_name,
     name_columns_in,
     rename_columns,
 )
@@ -33,6 +32,7 @@ from raylm.data.sources.advice import add_advice, check_content
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, select_sampled_files
 from raylm.data.templates.resolve import AUTO, PLAIN
+from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.errors import DataError
 
 logger = logging.getLogger(__name__)
@@ -52,6 +52,7 @@ class DatasetPrompt:
         reference: Correct answers for a judge, from the row's key `reference`.
         expected: The row's own last assistant turn, continuation or chosen completion. Empty if there's none, or if
             that turn calls a tool or is excluded from training.
+        ignored_columns: The row's columns that have a value, but are neither in the prompt nor in `expected`.
     """
 
     id: str | int | None
@@ -62,6 +63,7 @@ class DatasetPrompt:
     text: str | None = None
     reference: JsonValue = None
     expected: str = ""
+    ignored_columns: tuple[str, ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,8 +111,6 @@ class PromptParser:
         """
         format_name = self._resolve_format(declared_format)
         aliases = self.file.aliases if self.file else {}
-        if self.use.has_rewards:  # a plain `text` is continued, whatever is next to it
-            aliases = {name: "text" if fold_name(name) == "text" else key for name, key in aliases.items()}
         own_names = find_own_names(row, aliases)
         renamed = rename_columns(row, {}, aliases) if aliases else row
         try:
@@ -135,12 +135,12 @@ class PromptParser:
             RowProblem: The row is malformed.
         """
         turns = "all" if has_turns(row, self._resolve_format(declared_format)) else self.turns
-        reference = row.get("reference")
         parsed = self.parse(row, declared_format)
+        prompt = DatasetPrompt(get_row_id(row), reference=row.get("reference"), ignored_columns=parsed.ignored_columns)
         expected = _get_separate_completion(parsed)
         wants_chat = self.template != AUTO or bool(self.system) or self._resolve_format(declared_format) == LINES
         if self.template == PLAIN or (parsed.kind == "text" and self.use.has_rewards and not wants_chat):
-            return DatasetPrompt(get_row_id(row), text=_get_plain_text(parsed), reference=reference, expected=expected)
+            return replace(prompt, text=_get_plain_text(parsed), expected=expected)
         if parsed.has_images and not self.accepts_images:
             raise RowProblem("has images, which online training does not support.", "Use objective.name=sft or dpo.")
         messages, tools = _get_conversation(parsed)
@@ -155,13 +155,12 @@ class PromptParser:
         template_variables = {}
         if isinstance(parsed.value, dict):
             template_variables = parsed.value.get("chat_template_kwargs", {})
-        return DatasetPrompt(
-            get_row_id(row),
+        return replace(
+            prompt,
             messages=tuple(messages[:last_position]),
             completion_positions=positions,
             tools=tuple(tools or ()),
             chat_template_kwargs=template_variables,
-            reference=reference,
             expected=expected,
         )
 
@@ -199,6 +198,13 @@ def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str
         check_prompt_content(files, role_map, use)
     except DataError as error:
         logger.warning("%s", error)
+
+
+def is_trained_bare(row: ParsedRow, *, has_template: bool) -> bool:
+    """Returns whether a row is a text pair that training doesn't put through the model's chat template."""
+    if row.kind != "text2text":
+        return False
+    return not (has_template and row.may_be_chat) or starts_with_markup(row.text_pair[0])
 
 
 def get_row_id(row: Mapping[str, Any]) -> str | int | None:

@@ -16,12 +16,11 @@ from raylm.data.formats.content import PromptUse
 from raylm.data.formats.images import inspect_image, locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
-from raylm.data.prompts import warn_about_unused_content
+from raylm.data.prompts import is_trained_bare, warn_about_unused_content
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
 from raylm.data.sources.rows import parse_text, read_first_rows
 from raylm.data.templates.resolve import AUTO, PLAIN
-from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.harness import read_task
@@ -122,7 +121,8 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list
             continue
         first = _read_first_row(config, files)
         if config.scores_answers:
-            is_plain = first is not None and _is_trained_bare(first, config.template, folder)
+            has_template = config.template != AUTO or folder is None or not lacks_chat_template(folder, {})
+            is_plain = first is not None and is_trained_bare(first, has_template=has_template)
             answer_config = config.model_copy(update={"template": PLAIN}) if is_plain else config
             job = _build_generative_job(answer_config, source, files, source_rows)
             if not any(question.choices[0] for question in job.rows):
@@ -236,15 +236,6 @@ def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile]) -> Pars
         if first.row:
             return first.row
     return None
-
-
-def _is_trained_bare(row: ParsedRow, template: str, folder: str | None) -> bool:
-    """Returns whether a row is a text pair that training doesn't put through the chat template."""
-    if row.kind != "text2text":
-        return False
-    if not row.may_be_chat or starts_with_markup(row.text_pair[0]):
-        return True
-    return template == AUTO and folder is not None and lacks_chat_template(folder, {})
 
 
 def _build_generative_job(

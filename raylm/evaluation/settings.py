@@ -4,24 +4,18 @@ system prompt."""
 import json
 import logging
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from raylm.cluster.ray_jobs import warn_about_job_files
-from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
+from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.rollout import RewardSources
 from raylm.config.train import TrainConfig
-from raylm.data.formats.parse import FORMATS
-from raylm.data.formats.renaming import get_mapped_columns, respell_columns
-from raylm.data.schema import parse_if_json
-from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import list_files
 from raylm.errors import ConfigError
+from raylm.inference.reading import read_like_run, read_run_config
 from raylm.models.resolved import ResolvedModel
 from raylm.models.template_defaults import read_default_system
-from raylm.runs.run_dir import CONFIG_FILE
-from raylm.runs.storage import open_existing_run
 from raylm.user_code.imports import is_object_name
 
 logger = logging.getLogger(__name__)
@@ -37,12 +31,12 @@ def add_run_defaults(config: EvaluateConfig, model: ResolvedModel | None) -> Eva
     """
     if not config.data and (config.tasks or config.suite):
         return config
-    run = _read_run_config(model, is_needed=not config.data)
+    run = read_run_config(model, is_needed=not config.data)
     if run and run.objective.is_online:
         config = _add_online_settings(config, run)
     if not config.data:
         return _add_validation_set(config, run)
-    return _add_run_columns(config, run.data) if run else config
+    return read_like_run(config, model, as_prompts=bool(config.rewards) and not (config.tasks or config.suite))
 
 
 def add_exported_system(config: EvaluateConfig, tokenizer_folder: str | None) -> EvaluateConfig:
@@ -87,43 +81,3 @@ def _add_validation_set(config: EvaluateConfig, run: TrainConfig | None) -> Eval
         raise ConfigError("raylm evaluate", "has nothing to measure.", remedy)
     warn_about_job_files(source.path for source in run.data.eval)
     return _add_defaults(config, {"data": run.data.eval, **get_row_settings(run.data)})
-
-
-def _add_run_columns(config: EvaluateConfig, data_config: DataConfig) -> EvaluateConfig:
-    """Gives test files with a run's training columns its mapping and prompt settings. Explicit settings win."""
-    sources = []
-    settings: dict[str, Any] = {}
-    for source in config.data:
-        if trained := _find_matching_source(source, data_config.train):
-            settings = data_config.model_dump(include={"system", "role_map", "chat_template_kwargs"})
-            if not source.columns and source.format == "auto":
-                source = source.model_copy(update={"columns": trained.columns, "format": trained.format})
-        sources.append(source)
-    return _add_defaults(config, settings).model_copy(update={"data": tuple(sources)})
-
-
-def _read_run_config(model: ResolvedModel | None, *, is_needed: bool) -> TrainConfig | None:
-    if model is None or model.run is None:
-        return None
-    try:
-        with open_existing_run(model.run, [CONFIG_FILE]) as run:
-            return run.read_config()
-    except ConfigError as error:
-        if is_needed:
-            raise
-        logger.warning("Evaluating without the run's data settings. %s", error)  # the model is still usable
-        return None
-
-
-def _find_matching_source(source: EvalSourceConfig, trained: Sequence[SourceConfig]) -> SourceConfig | None:
-    """Returns the training dataset with the most specific mapping that fits a test file's first row."""
-    file = list_files([source], "the data setting")[0]
-    row = next((parse_if_json(raw.text) for raw in read_rows(file.path, file.options)), None)
-    if not isinstance(row, dict):
-        return None
-    for candidate in sorted(trained, key=lambda candidate: -len(candidate.columns)):
-        keys = FORMATS[candidate.format].keys if candidate.format in FORMATS else ()
-        needed = respell_columns({**{key: key for key in keys}, **candidate.columns}, row)
-        if all(row.keys() & get_mapped_columns({key: names}) for key, names in needed.items()):
-            return candidate
-    return None

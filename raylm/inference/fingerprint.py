@@ -21,7 +21,7 @@ from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerpr
 from raylm.storage.filesystem import format_path
 from raylm.storage.urls import hide_secrets
 
-RULES_VERSION = 8
+RULES_VERSION = 9
 """Part of the fingerprint for all stored completions and scores. Bump it when the same settings start to give different
 results, such as after a change to prompts or scoring."""
 
@@ -111,6 +111,8 @@ def describe_fingerprint_changes(previous: dict[str, Any], current: dict[str, An
                 how = "is new"
             elif name not in now:
                 how = "is missing"
+            elif name in versions and name not in edited:
+                how = "has different settings, such as columns,"
             else:
                 how = "has changed"
             changed.append(f"{name} {how} in the input")

@@ -54,6 +54,7 @@ from raylm.inference.plan import (
     plan_engines,
 )
 from raylm.inference.progress import ProgressLogger
+from raylm.inference.reading import read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.rope import check_lengths
@@ -140,6 +141,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     """
     check_output(config.output)
     check_settings_apply(config)
+    config = read_like_run(config, locate_engine(config).model, as_prompts=True)
     files = list_files(config.data, "the data setting", for_training=False, by_line=True)
     _check_output_is_no_input(config, files)
     log_layouts(files)

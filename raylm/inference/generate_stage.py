@@ -3,6 +3,8 @@
 Several batches can run at the same time, each in its own thread. A row that fails gets an error in the output.
 """
 
+import json
+import re
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -14,6 +16,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.data.drop_reason import DropReason
 from raylm.data.formats.content import NO_REWARDS
 from raylm.data.formats.images import as_content_parts
+from raylm.data.formats.parse import FORMATS
 from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
 from raylm.data.schema import Message, as_row_problem
 from raylm.data.sources.readers import RawRow, format_position
@@ -28,6 +31,12 @@ from raylm.storage.filesystem import format_path, get_basename
 
 PROMPTS = -1
 """A stand-in file number for `config.prompts`, which don't come from a file."""
+_RESERVED = re.compile(
+    "id|file|row|prompt|messages|tools|turns|reference|completions?|full_completion|final_answer|finish_reason"
+    "|(prompt|completion)_tokens|token_ids|logprobs|error|error_kind|label|scores?"
+)
+"""Names that mean something in the output. With a `label`, training would take a line for a rated completion."""
+_METADATA = {name for spec in FORMATS.values() for name in spec.metadata}
 
 
 class GeneratedBatch(ResultBatch):
@@ -48,6 +57,7 @@ class _PendingRow:
         seed_key: The value from which its sampling seed is derived.
         location: Its file and line, for messages.
         source_fields: `file` and `row` in the output.
+        columns: The input columns that the output keeps.
         history: The messages before the next assistant turn.
         turns: The `n` completions of each turn so far.
     """
@@ -56,6 +66,7 @@ class _PendingRow:
     seed_key: str | int
     location: str
     source_fields: dict[str, str | int | None]
+    columns: Line = field(default_factory=dict)
     prompt: DatasetPrompt | None = None
     history: list[Message] = field(default_factory=list)
     turns: list[list[Completion]] = field(default_factory=list)
@@ -164,6 +175,7 @@ class BatchGenerator:
         parser = self._parsers[file]
         try:
             loaded = parser.load(raw.text)
+            row.columns = json.loads(json.dumps(loaded), parse_constant=lambda _: None)  # NaN isn't valid JSON
             id_in_row = get_row_id(loaded)
             if id_in_row is not None:
                 row.id = id_in_row
@@ -174,6 +186,8 @@ class BatchGenerator:
             is_bug = problem.reason == DropReason.INTERNAL_ERROR
             row.error = Refusal("internal_error" if is_bug else "malformed", str(problem))
             return row
+        others = _METADATA.union(row.prompt.ignored_columns)
+        row.columns = {name: value for name, value in row.columns.items() if name in others}
         if row.prompt.completion_positions:
             row.history = list(row.prompt.messages[: row.prompt.completion_positions[0]])
         return row
@@ -212,6 +226,11 @@ class BatchGenerator:
                 line["tools"] = list(prompt.tools)
             if prompt.reference is not None:
                 line["reference"] = prompt.reference
+            elif prompt.expected:
+                line["reference"] = prompt.expected
+        for name, value in row.columns.items():
+            if name not in line or line[name] != value:
+                line[_choose_output_name(name, row.columns)] = value
         if row.error:
             line |= {"completion": None, "error": row.error.problem, "error_kind": row.error.kind}
         else:
@@ -254,6 +273,13 @@ def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> Prom
         file=file,
         use=NO_REWARDS,
     )
+
+
+def _choose_output_name(name: str, columns: Line) -> str:
+    if _RESERVED.fullmatch(name):
+        while name in columns:
+            name = f"input_{name}"
+    return name
 
 
 def _format_logprob(token: TokenLogprob) -> dict[str, str | float]:

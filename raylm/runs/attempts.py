@@ -159,7 +159,7 @@ def describe_code_changes(before: Mapping[str, str], now: Mapping[str, str]) -> 
 
 
 def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
-    """Fills in what the user left open with the values of the attempt that's being resumed or exported."""
+    """Fills in what the user left open with the values of the attempt that's being resumed, exported or evaluated."""
     stored = earlier.settings
     data = config.data.model_copy(update={"chunk_len": config.data.chunk_len or stored["data"]["chunk_len"]})
     optimizer = config.optimizer

@@ -25,7 +25,7 @@ from raylm.data.sources.snapshots import SNAPSHOTS_FOLDER, SnapshotFolder, find_
 from raylm.errors import RunDirError
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.folder import derive_model_name, list_model_files
-from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
+from raylm.runs.attempts import ATTEMPTS_FILE, pin_defaults, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
@@ -155,12 +155,15 @@ class RunDir:
         return config.model_copy(update={"data": config.data.model_copy(update=sources)})
 
     def read_config(self) -> TrainConfig:
-        """Returns the run's settings, with the rows that it held out as `data.eval`.
+        """Returns the run's settings, with the defaults that it chose, and its held-out rows as `data.eval`.
 
         Raises:
             ConfigError: The run's config.yaml is missing, unreadable or invalid.
+            RunDirError: The run has a different format.
         """
         config = self.find_snapshots(load_config(TrainConfig, self.path / CONFIG_FILE, is_stored=True))
+        if attempts := read_attempts(self.store):
+            config = pin_defaults(config, attempts[-1])
         held_out = self.store / HELD_OUT_FILE
         if config.data.eval or not held_out.is_file():
             return config

@@ -92,9 +92,8 @@ def test_every_command_agrees(model: Path, tmp_path: Path, capsys: pytest.Captur
     online = ["objective.name=grpo", f"rollout.rewards={model}", "training.method=lora", f"lora.adapter={run}/adapter"]
     assert choose(model, tmp_path, [PLAIN], *online) == OFF
     generation = [f"model={model}", f"adapter={run}/adapter", f"data={data}", f"output={tmp_path}/out.jsonl"]
-    assert (
-        check_generation(load_config(GenerateConfig, {"max_tokens": 8}, generation)).config.chat_template_kwargs == OFF
-    )
+    checked = check_generation(load_config(GenerateConfig, {"max_tokens": 8}, generation))
+    assert checked.config.chat_template_kwargs.items() >= OFF.items()
     main(["data", "preview", f"model.path={model}", f"data.train={data}"])
     assert "<think></think>⟦4<|im_end|>⟧" in capsys.readouterr().out
 

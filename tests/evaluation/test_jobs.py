@@ -150,14 +150,18 @@ def test_other_columns_and_explicit_settings_are_kept(run: str, tmp_path: Path) 
     other = write_rows(tmp_path / "other.jsonl", [{"question": "?", "answer": "yes"}])
     swapped = {"path": write_rows(tmp_path / "t.jsonl", [{"q": "?", "a": "!"}]), "columns": {"text": "a"}}
     config = EvaluateConfig(model=run, data=[other, swapped], system="Mine.")
-    assert add_run_defaults(config, resolve_model(run)).model_dump() == config.model_dump()
+    dated = {"chat_template_kwargs"}
+    assert add_run_defaults(config, resolve_model(run)).model_dump(exclude=dated) == config.model_dump(exclude=dated)
 
 
 def test_the_base_model_gets_the_runs_template_variables(run: str, tmp_path: Path) -> None:
-    data = "{train: t.json, chat_template_kwargs: {enable_thinking: false}}"
+    data = "{train: t.json, date: 2020-02-03, chat_template_kwargs: {enable_thinking: false}}"
     Path(run, "config.yaml").write_text(f"model: {{path: m}}\ndata: {data}")
     config = EvaluateConfig(model=run, data=write_rows(tmp_path / "test.jsonl", [{"question": "?", "answer": "yes"}]))
-    assert add_run_defaults(config, resolve_model(run)).chat_template_kwargs == {"enable_thinking": False}
+    assert add_run_defaults(config, resolve_model(run)).chat_template_kwargs == {
+        "enable_thinking": False,
+        "strftime_now": "2020-02-03",
+    }
 
 
 def test_a_rendered_prompt_is_not_rendered_again(tmp_path: Path) -> None:

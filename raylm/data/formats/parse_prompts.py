@@ -9,7 +9,7 @@ from raylm.data.formats.parse import ParsedRow, choose_format, detect_format, pa
 from raylm.data.formats.renaming import IMAGE_KEYS, PROMPT_SOURCE_KEYS, Columns
 from raylm.data.schema import RowProblem
 
-_COMPLETION_KEYS = {
+OPTIONAL_KEYS = {
     "alpaca": "output",
     "question_answer": "answer",
     "prompt_response": "response",
@@ -49,7 +49,7 @@ def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping
     if name == "prompt_response" and isinstance(row.get("prompt"), list):
         row["messages"] = row.pop("prompt")
         name = "conversation"
-    completion_key = _COMPLETION_KEYS.get(name)
+    completion_key = OPTIONAL_KEYS.get(name)
     if completion_key and row.get(completion_key) is None:
         row[completion_key] = [] if isinstance(row.get("prompt"), list) else ""
     if format_name == "auto" and detect_format(row) == name:
@@ -74,7 +74,7 @@ def parse_prompt_column(row: Mapping[str, Any], role_map: Mapping[str, str]) -> 
 def choose_prompt_format(setting: str, declared_format: str, columns: Columns) -> str:
     """Like `choose_format`, but for prompts. Renaming the optional completion, say to `reference`, keeps the file's
     declared format, unless the completion becomes the prompt."""
-    completion_key = _COMPLETION_KEYS.get(declared_format)
+    completion_key = OPTIONAL_KEYS.get(declared_format)
     relevant_columns = {
         key: names
         for key, names in columns.items()

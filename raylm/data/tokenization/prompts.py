@@ -96,8 +96,7 @@ class PromptReader:
             ids, reward_arguments = self._encode_prompt(row, prompt)
             system = {"role": "system", "content": parser.system}
             hashes = hash_conversation([turn for turn in _list_messages(prompt) if turn != system], [raw["text"]])
-            ignored = parser.parse(row, raw["format"]).ignored_columns
-            columns["omitted"] = [describe_column(name) for name in ignored if not self._use.uses(name)]
+            columns["omitted"] = [describe_column(name) for name in prompt.ignored_columns if not self._use.uses(name)]
         except Exception as error:
             row_problem = as_row_problem(error)
             reason = row_problem.reason

@@ -1,0 +1,185 @@
+"""Every command gives a run's model the prompts that it was trained on."""
+
+import json
+import shutil
+from collections.abc import Callable
+from contextlib import nullcontext
+from itertools import takewhile
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import raylm
+from raylm.cli import main
+from raylm.config.load import dump_yaml, load_config
+from raylm.data.sources.rows import iterate_rows
+from raylm.errors import ConfigError, DataError, RunDirError
+from raylm.exporting.checkpoint import prepare_export_tokenizer
+from raylm.inference.backends.codec import TextCodec
+from raylm.inference.backends.protocol import Request
+from raylm.inference.plan import EnginePlan
+from raylm.inference.reading import read_like_run, read_run_config
+from raylm.models.tokenizer import load_tokenizer
+from raylm.runs.attempts import Attempt, append_attempt
+from raylm.runs.resolve import resolve_model
+from raylm.runs.run_dir import MARKER
+from raylm.training.data.datasets import prepare_data
+from raylm.training.resolve import resolve, resolve_with_tokenizer
+from tests.data.support import bot, user
+
+Train = Callable[..., list[int]]
+SHOP = "sample_id,product,question,answer,label\ns3,Kettle,who?,yes,1\n"
+JOINED = ["columns.prompt=product,question", "columns.response=answer"]
+REVIEW = "text,label\nThe film was good,positive\n"
+REWARDS = "rewards=reading_rewards.py:one"
+GRPO = ["objective=grpo", REWARDS, "rollout.max_tokens=4"]
+DATED = "{{ strftime_now('%Y') }}{{ mood }}"
+CASES = {
+    "joined columns": ("a.csv", SHOP, JOINED, "user\nKettle\n\nwho?"),
+    "unknown names": ("a.csv", "en,fr\nwho?,qui\n", ["columns={prompt: en, response: fr}"], "user\nwho?"),
+    "pipes": ("a.csv", "question|answer\nwho, me?|yes, you\n", [], "user\nwho, me?<"),
+    "labels": ("a.csv", REVIEW, [], "user\nThe film"),
+    "system": ("a.csv", SHOP, [*JOINED, "system=Be short."], "system\nBe short."),
+    "template": ("a.csv", REVIEW, ["template=Q: {input_text} A:\n"], "Q: The film"),
+    "variables": ("a.csv", REVIEW, ["date=2020-02-03", "chat_template_kwargs={mood: calm}"], "2020calm"),
+    "roles": (
+        "a.jsonl",
+        json.dumps({"messages": [{"role": "guest", "content": "who?"}, bot("yes")]}),
+        ["role_map={guest: user}"],
+        "user\nwho?",
+    ),
+    "bare": ("{path: a.csv, format: text2text}", "input,output\nwho?,yes\n", [], "who?"),
+    "online labels": ("a.csv", REVIEW, GRPO, "user\nThe film"),
+    "online text": ("a.csv", "text\nThe film was\n", GRPO, "The film was"),
+    "online prompt": ("a.csv", "prompt,question,answer\nSay who,who?,yes\n", GRPO, "user\nSay who"),
+}
+
+
+@pytest.fixture
+def train(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
+    """Returns a function that writes the folder `run` without taking a step, and returns its first prompt."""
+    monkeypatch.chdir(tmp_path)
+    Path("reading_rewards.py").write_text("def one(completions, **columns):\n    return [1] * len(completions)")
+    shutil.copytree(tiny_model_dir, "base")
+    tokenizer = load_tokenizer("base")
+    tokenizer.chat_template = DATED + tokenizer.chat_template
+    tokenizer.save_pretrained("base")
+
+    def write_run(*settings: str) -> list[int]:
+        resolved = resolve_with_tokenizer(resolve(load_config(raylm.TrainConfig, "base", ["output=run", *settings])))
+        config = resolved.config
+        run = tmp_path / "run"
+        shutil.copytree("base", run / "export")
+        prepare_export_tokenizer(config)[0].save_pretrained(run / "export")
+        (run / MARKER).touch()
+        (run / "config.yaml").write_text(dump_yaml(config.restore_auto(resolved.requested)))
+        append_attempt(run, Attempt(0, 0, 1, config.model_dump(mode="json"), {}))
+        (row,) = prepare_data(resolved, tmp_path, tmp_path).table.stored.to_pylist()
+        return row["input_ids"][: [*row["loss_mask"], True].index(True)]
+
+    return write_run
+
+
+class Encoded(BaseException):
+    """Ends a command once its first prompt is about to reach the model."""
+
+
+def open_encoder(plan: EnginePlan) -> nullcontext[SimpleNamespace]:
+    """Returns an engine without weights, which encodes a prompt as the backends do."""
+
+    def encode(requests: list[Request]) -> None:
+        raise Encoded(TextCodec(plan.config).encode(requests[0], 128).ids)
+
+    return nullcontext(SimpleNamespace(generate=encode))
+
+
+def generate(*settings: str) -> dict[str, Any]:
+    raylm.generate(
+        load_config(raylm.GenerateConfig, "run", ["data=a.csv", "output=out.jsonl", "max_tokens=1", *settings])
+    )
+    return json.loads(Path("out.jsonl").read_text())
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_all_commands_give_the_trained_prompt(
+    train: Train, case: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, text, settings, expected = CASES[case]
+    file = "a.jsonl" if source == "a.jsonl" else "a.csv"
+    Path(file).write_text(text)
+    trained = train(f"data={source}", *settings)
+    assert expected in load_tokenizer("base").decode(trained)
+
+    capsys.readouterr()
+    assert main(["data", "preview", "run/config.yaml", "--json"]) == 0
+    (row,) = json.loads(capsys.readouterr().out)
+    assert [token[0] for token in takewhile(lambda token: not token[2], row["tokens"])] == trained
+
+    monkeypatch.setattr("raylm.inference.generate.open_engine", open_encoder)
+    monkeypatch.setattr("raylm.evaluation.measure.open_engine", open_encoder)
+    commands = [["generate"], ["evaluate", "against=null", REWARDS]]
+    if settings != GRPO:
+        commands.append(["evaluate", "against=null", "metrics=exact_match"])
+    for command, *options in commands:
+        with pytest.raises(Encoded) as encoded:
+            main([command, "run", f"data={file}", "max_tokens=1", *options])
+        assert encoded.value.args[0] == trained, options
+
+
+def test_columns_joined_into_plain_text_are_no_prompt(train: Train) -> None:
+    Path("a.csv").write_text("question,answer\nwho?,yes\n")
+    train("data=a.csv", "columns.text=question,answer")
+    assert generate()["messages"] == [user("who?")]
+
+
+def test_the_output_keeps_other_columns_and_can_be_trained_on(train: Train) -> None:
+    Path("a.csv").write_text(SHOP)
+    train("data=a.csv", *JOINED)
+    line = generate()
+    assert (line["sample_id"], line["reference"], line["input_label"]) == ("s3", "yes", "1")
+    with pytest.raises(RunDirError, match="columns"):
+        generate("columns.prompt=question")
+    Path("teacher.jsonl").write_text(json.dumps(line | {"completion": "no", "finish_reason": "stop"}))
+    (read,) = iterate_rows([raylm.SourceConfig(path="teacher.jsonl")], {})
+    assert read.row.fields["messages"] == [user("Kettle\n\nwho?"), bot("no")]
+
+
+def test_a_file_may_lack_the_answer_but_no_part_of_the_prompt(train: Train) -> None:
+    Path("a.csv").write_text(SHOP)
+    train("data=a.csv", *JOINED)
+    Path("a.csv").write_text("key,Product,question\nk,Pan,why?\n")
+    line = generate("columns.id=key")
+    assert (line["id"], line["messages"]) == ("k", [user("Pan\n\nwhy?")])
+    Path("a.csv").write_text("question\nwhy?\n")
+    with pytest.raises(DataError, match="product"):
+        generate("overwrite=true")
+    assert generate("overwrite=true", "columns.prompt=question")["messages"] == [user("why?")]
+
+
+def test_scoring_gets_the_runs_columns(train: Train) -> None:
+    Path("a.csv").write_text("q,good,bad\nwho?,yes,no\n")
+    Path("b.csv").write_text("q,prompt,response\n1,who?,yes\n")
+    train("data=a.csv", "objective=dpo", "columns={prompt: q, chosen: good, rejected: bad}")
+    config = read_like_run(raylm.ScoreConfig(model="run", data=["a.csv", "b.csv"]), resolve_model("run"))
+    assert [source.columns for source in config.data] == [{"prompt": "q", "chosen": "good", "rejected": "bad"}, {}]
+
+
+def test_a_runs_settings_have_the_defaults_that_it_chose(train: Train) -> None:
+    Path("a.csv").write_text(REVIEW)
+    train("data=a.csv", "objective=grpo", REWARDS)
+    attempt = json.loads(Path("run/attempts.jsonl").read_text())
+    attempt["settings"]["rollout"]["max_tokens"] = 4096
+    append_attempt(Path("run"), Attempt.from_json(attempt))
+    assert read_run_config(resolve_model("run")).rollout.max_tokens == 4096
+
+
+def test_choices_stay_text() -> None:
+    def load(value: str) -> dict[str, Any]:
+        return load_config(raylm.GenerateConfig, "m", ["prompts=a", f"structured_outputs={value}"]).structured_outputs
+
+    assert load("{choice: [yes, No, 0, 1.50]}") == {"choice": ["yes", "No", "0", "1.50"]}
+    assert load("{json: {enum: [true, 2]}}") == {"json": {"enum": [True, 2]}}
+    with pytest.raises(ConfigError, match="structured_outputs"):
+        load("{choice: yes}")
