@@ -32,7 +32,8 @@ def add(commands: Commands) -> None:
         "--step",
         type=_parse_step,
         metavar="N|best|last",
-        help="checkpoint to export; best goes by checkpoint.metric (default: the run's export.which)",
+        help="checkpoint to export; best goes by checkpoint.metric "
+        "(default: the exported step, or export.which if training went on)",
     )
     export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="data type (default: the run's export.dtype)")
     export.add_argument(
@@ -80,15 +81,14 @@ def _export(options: Namespace) -> None:
     result: dict[str, Any] = {}
     model = options.model
     exports = True
-    step = options.step
-    if publishes and step is None:
+    if publishes and options.step is None:
         from raylm.runs.resolve import resolve_model
 
         with suppress(NotExportedError):
-            step = resolve_model(model, for_publishing=True).step
+            resolve_model(model, for_publishing=True)  # raises if training went on
             exports = options.dtype is not None
     if exports:
-        exported = raylm.export(model, step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
+        exported = raylm.export(model, options.step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
         result = dataclasses.asdict(exported)
         model = result["export_dir"]  # this very step, even if training goes on
     if options.gguf:

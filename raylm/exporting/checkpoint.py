@@ -30,7 +30,7 @@ from raylm.exporting.read_back import (
 from raylm.exporting.save import export_adapter, resolve_export_dtype
 from raylm.exporting.shards import iterate_merged_tensors, iterate_unique_tensors
 from raylm.exporting.weight_change import sample_tensors
-from raylm.models.files.export_record import ExportRecord
+from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_for_sharding, read_stored_dtype
 from raylm.models.prepare import prepare_model
@@ -118,6 +118,8 @@ def export_run(
     run: RunDir, step: int | str | None = None, *, trust_remote_code: bool = False, dtype: str | None = None
 ) -> ExportResult:
     """Exports one of a run's checkpoints, replacing any earlier export. See `raylm.export` for the settings."""
+    if step is None:
+        step = find_step_to_keep(run)
     config, checkpoint = read_export_source(run, step, trust_remote_code=trust_remote_code)
     if step == "best":
         _warn_about_unsaved_best(config, run, read_meta(checkpoint))
@@ -126,6 +128,14 @@ def export_run(
         config = config.model_copy(update={"export": export})
     with watch_export(run.path), log_to_events(run.path, rank=0, is_driver=True):
         return export_checkpoint(config, run, checkpoint)
+
+
+def find_step_to_keep(run: RunDir) -> int | None:
+    """Returns the exported step, or None if the run has no export or has trained further since."""
+    record = read_record(run.store / run.export.name) or read_record(run.store / run.adapter.name)
+    if record is None or record.is_outdated(find_newest_step(run.checkpoints)):
+        return None
+    return record.step
 
 
 def read_export_source(run: RunDir, step: int | str | None, *, trust_remote_code: bool) -> tuple[TrainConfig, AnyPath]:

@@ -162,7 +162,7 @@ def _add_run(model: ResolvedModel, folder: AnyPath, record: ExportRecord | None,
     if folder.name == "export" and adapter_record and adapter_record.step == record.step:
         model = replace(model, adapter=to_location(run / "adapter"))
     last_step = find_newest_step(run / "checkpoints")
-    return replace(model, step=record.step, newer_step=last_step if last_step > record.last_step else None)
+    return replace(model, step=record.step, newer_step=last_step if record.is_outdated(last_step) else None)
 
 
 def _find_parent(run: AnyPath, attempt: Attempt, setting: str, fingerprint: Callable[[str], str | None]) -> str | None:

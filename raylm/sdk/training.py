@@ -312,7 +312,8 @@ def export(
 
     Args:
         run_dir: The run's folder or URI. The run may still be training.
-        step: A number, `last`, or `best` (by `checkpoint.metric`). Default: the run's `export.which`.
+        step: A number, `last`, or `best` (by `checkpoint.metric`). Default: the step that's already exported. If
+            there is none, or training went on, the run's `export.which` decides.
         dtype: Overrides the run's `export.dtype`.
         trust_remote_code: Allows the model's own Python code to run. The run's stored setting isn't enough.
 

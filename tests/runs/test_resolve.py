@@ -113,6 +113,13 @@ def test_a_chosen_step_is_published_even_if_it_is_not_the_last(dpo_copy: Path, t
     assert (copy.step, copy.run, len(copy.ancestors)) == (2, None, 2)
 
 
+def test_exporting_again_keeps_the_step_unless_training_went_on(dpo_copy: Path) -> None:
+    assert raylm.export(dpo_copy).step == 3
+    raylm.export(dpo_copy, 2)
+    assert main(["export", str(dpo_copy), "--dtype", "fp32"]) == 0
+    assert resolve_model(str(dpo_copy)).step == 2
+
+
 def test_a_checkpoint_gets_the_command_that_exports_it(dpo_copy: Path) -> None:
     checkpoint = str(dpo_copy / "checkpoints/step-00000003")
     for command in (raylm.export, raylm.evaluate, lambda name: raylm.chat(name, "Hello")):

@@ -35,7 +35,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     run = train_and_export(base, folder / "right", *SETTINGS)
     raylm.export(run, 3)
     shutil.copytree(run / "adapter", folder / "adapters/earlier")
-    raylm.export(run)
+    raylm.export(run, "last")
     for name in ("other", "right"):
         shutil.copytree(folder / name / "adapter", folder / "adapters" / name)
     (folder / "key").write_text(KEY)

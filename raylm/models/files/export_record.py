@@ -47,6 +47,10 @@ class ExportRecord:
         """Writes the file into the folder of a model or adapter."""
         write_atomically(folder / RECORD_FILE, json.dumps(asdict(self)))
 
+    def is_outdated(self, newest_step: int) -> bool:
+        """Returns whether training went on after the export, given the step of the run's newest checkpoint."""
+        return newest_step > self.last_step
+
     def keep_origin(self) -> "ExportRecord":
         """Returns a record that only names the run and the step, for a changed copy of the model."""
         return ExportRecord(run=self.run, started=self.started, step=self.step, last_step=self.last_step)

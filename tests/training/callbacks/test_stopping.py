@@ -258,7 +258,7 @@ def test_any_checkpoint_can_be_exported_afterwards(tiny_model_dir: Path, tmp_pat
     (tmp_path / "config.yaml").write_text(dump_yaml(config))
     scores = {line["step"]: line["eval/loss"] for line in lines if "eval/loss" in line}
     best = min(scores, key=lambda step: scores[step])
-    for asked, step in ((None, best), ("best", best), ("last", max(scores)), (1, 1)):
+    for asked, step in ((None, best), ("best", best), ("last", max(scores)), (1, 1), (None, 1)):
         result = raylm.export(tmp_path, asked)
         assert (result.step, result.adapter_dir) == (step, None)
         assert _loss(Path(result.export_dir), HELD_OUT) == pytest.approx(scores[step], rel=1e-4)
