@@ -44,7 +44,7 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
     on_error: Literal["keep", "stop"] = "keep"
     """How to handle a failed row. `keep`: count it and write its error to the output. `stop`: stop the run."""
     overwrite: bool = False
-    """Start over if the existing output came from different settings or input."""
+    """Replace a finished output, or one from different settings or input. An interrupted run still resumes."""
 
     n: int = Field(default=1, ge=1)
     """Number of completions per prompt."""

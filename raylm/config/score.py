@@ -48,7 +48,7 @@ class ScoreConfig(ActorPlacementConfig):
     max_rows: int | None = Field(default=None, ge=1)
     """Maximum number of rows to score."""
     overwrite: bool = False
-    """Replace existing output from different settings or input."""
+    """Replace a finished output, or one from different settings or input. An interrupted run still resumes."""
     batch_size: int = Field(default=64, ge=1)
     """Rows to send to a replica at a time."""
     num_replicas: int = Field(default=1, ge=1)

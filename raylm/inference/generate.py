@@ -31,6 +31,7 @@ from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
+from raylm.inference.answers import AnswerReader
 from raylm.inference.backends.client import get_concurrency, identify_served_model, strip_url_secrets
 from raylm.inference.batches import (
     READ_CPUS,
@@ -61,6 +62,7 @@ from raylm.models.rope import check_lengths
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import parse_path, to_location
 from raylm.utils.display import ReadableResult
+from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
     import ray.data
@@ -74,6 +76,10 @@ _WAITING_BYTES = 512 * 2**20
 """Maximum size of the batches between reading and generating. Reading waits if there are more."""
 _DEFAULT_MAX_NUM_SEQS = {"cpu": 256, "gpu": 1024}
 """vLLM's default `max_num_seqs` on a large device. More requests would only wait in the engine."""
+_CUT_OFF_ADVICE = {
+    "max_tokens": "Run the command again with a higher max_tokens.",
+    "max_model_len": "The context was full: shorten the prompts, or raise max_model_len if the model allows it.",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +95,7 @@ class GenerateResult(ReadableResult):
         resumed: Number of rows finished by earlier attempts.
         tokens_per_second: This attempt's throughput since its first request, or None if it generated nothing.
         completions: The replies to `prompts` in order, `n` per prompt. Empty with `data`.
+        cut_off: The setting to raise (`max_tokens` or `max_model_len`) -> number of rows with a cut-off answer.
 
     Example:
         result = raylm.generate("generate.yaml")
@@ -103,6 +110,7 @@ class GenerateResult(ReadableResult):
     resumed: int = 0
     tokens_per_second: float | None = None
     completions: list[str] = field(default_factory=list)
+    cut_off: dict[str, int] = field(default_factory=dict)
 
     def __str__(self) -> str:
         replies = "\n\n".join(self.completions)
@@ -110,7 +118,8 @@ class GenerateResult(ReadableResult):
             return replies
         rate = f" ({self.tokens_per_second:.0f} tokens/s)" if self.tokens_per_second else ""
         count = self.prompts - sum(self.failed.values())
-        return f"{replies}\n\n{count} completions, {self.completion_tokens} tokens{rate}: {self.output}".lstrip()
+        summary = f"{replies}\n\n{count} completions, {self.completion_tokens} tokens{rate}: {self.output}".lstrip()
+        return "\n".join([summary, *_describe_cut_off(self)])
 
     def to_dataset(self) -> "ray.data.Dataset":
         """Returns `output` as a lazy Dataset, in input order. Connects to Ray if necessary."""
@@ -166,7 +175,9 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
     file_numbers = list(range(len(files)))
     if config.prompts:
         file_numbers.insert(0, PROMPTS)
-    with ResultLog(config.output, _fingerprint(config, job), overwrite=config.overwrite) as result_log:
+    fingerprint = _fingerprint(config, job)
+    reuse = AnswerReader(job.config)
+    with ResultLog(config.output, fingerprint, overwrite=config.overwrite, reuse=reuse) as result_log:
         if result_log.is_finished and config.is_server:  # they may have cost money, and the model may have changed
             remedy = "Set overwrite=true to ask it again, or choose another output."
             raise RunDirError(format_path(config.output), "already has this server's completions.", remedy)
@@ -181,7 +192,15 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
             result_log.finish(file_numbers)
     completions = [] if config.data else _read_completions(config.output)
     return GenerateResult(
-        config.output, totals.rows, totals.tokens, totals.prompt_tokens, totals.failed, resumed, rate, completions
+        output=config.output,
+        prompts=totals.rows,
+        completion_tokens=totals.tokens,
+        prompt_tokens=totals.prompt_tokens,
+        failed=totals.failed,
+        resumed=resumed,
+        tokens_per_second=rate,
+        completions=completions,
+        cut_off=totals.cut_off,
     )
 
 
@@ -190,7 +209,17 @@ def reply_to_prompts(config: GenerateConfig) -> GenerateResult:
     with tempfile.TemporaryDirectory(prefix="raylm-replies-") as folder:
         on_error = config.on_error if "on_error" in config.model_fields_set else "stop"
         changes = {"output": f"{folder}/replies.jsonl", "on_error": on_error}
-        return replace(run_generation(config.model_copy(update=changes)), output=None)
+        result = run_generation(config.model_copy(update=changes))
+    for note in _describe_cut_off(result):  # the result prints only the replies, so that they can be piped
+        logger.warning("%s", note)
+    return replace(result, output=None)
+
+
+def _describe_cut_off(result: GenerateResult) -> list[str]:
+    return [
+        f"Cut off: {count:,} of {format_count(result.prompts, 'row')}. {_CUT_OFF_ADVICE[setting]}"
+        for setting, count in result.cut_off.items()
+    ]
 
 
 def _read_completions(output: str) -> list[str]:
@@ -240,7 +269,6 @@ def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.tokens)
     threading.Thread(target=_count_rows, args=(config, job.files, progress), daemon=True).start()
     generate_batches = _generate_on_ray_data if job.uses_ray_data else _generate_from_driver
-    has_warned = False
     with closing(generate_batches(job, result_log)) as batches:
         for batch in batches:
             if batch["fault"] and config.on_error == "stop":
@@ -249,10 +277,6 @@ def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:
                     location, problem, "Fix the row or set on_error=keep, and run the same command again to resume."
                 )
             result_log.add(batch)
-            if batch["cut_at"] and not has_warned:
-                has_warned = True
-                problem = "Some completions end before max_tokens=%d: prompt plus completion is limited to %d tokens."
-                logger.warning(problem, config.max_tokens, batch["cut_at"])
             if batch["rows"]:
                 progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), batch["seconds"])
     return progress.tokens_per_second(totals.tokens)
@@ -295,6 +319,7 @@ def _generate_on_ray_data(job: CheckedGeneration, result_log: ResultLog) -> Gene
         log_loading(job.plan)
         options = make_actor_options(config)
         options["num_cpus"] -= READ_CPUS
+        num_gaps = sum(len(result_log.list_finished_ranges(file)) for file in range(PROMPTS, len(job.files)))
         with warnings.catch_warnings():
             # Ray 2.61 warns that `max_restarts` will move. Remove this filter once there's a new place for it. Without
             # a limit, a row that kills its engine would do so forever.
@@ -304,7 +329,7 @@ def _generate_on_ray_data(job: CheckedGeneration, result_log: ResultLog) -> Gene
                 fn_constructor_args=(config, job.files),
                 batch_size=1,
                 batch_format="pyarrow",
-                compute=_make_actor_pool(config),
+                compute=_make_actor_pool(config, num_gaps),
                 max_restarts=_MAX_ENGINE_RESTARTS,
                 **options,
             )
@@ -319,14 +344,18 @@ def _generate_on_ray_data(job: CheckedGeneration, result_log: ResultLog) -> Gene
             raise ModelError(config.model, f"its engine died {1 + _MAX_ENGINE_RESTARTS} times.", remedy) from None
 
 
-def _make_actor_pool(config: GenerateConfig) -> "ActorPoolStrategy":
-    """Returns the pool of actors. Each works on enough batches to keep its engine busy between two of them."""
+def _make_actor_pool(config: GenerateConfig, num_gaps: int) -> "ActorPoolStrategy":
+    """Returns the pool of actors. Each works on enough batches to keep its engine busy between two of them.
+
+    Args:
+        num_gaps: Number of gaps between finished rows. Each is a batch of its own, often with a single cut-off row.
+    """
     import ray.data
 
     if config.backend != "vllm":
         return ray.data.ActorPoolStrategy(size=config.num_replicas)
     max_num_seqs = int(config.engine.get("max_num_seqs") or _DEFAULT_MAX_NUM_SEQS["gpu" if config.use_gpu else "cpu"])
-    calls = min(_MAX_CALLS, 1 + math.ceil(1.5 * max_num_seqs / config.batch_size))
+    calls = min(_MAX_CALLS, 1 + num_gaps + math.ceil(1.5 * max_num_seqs / config.batch_size))
     return ray.data.ActorPoolStrategy(
         size=config.num_replicas,
         max_tasks_in_flight_per_actor=calls,

@@ -6,7 +6,6 @@ Several batches can run at the same time, each in its own thread. A row that fai
 import json
 import re
 import time
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -23,6 +22,7 @@ from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import build_completion_fields
 from raylm.errors import RaylmError
+from raylm.inference.answers import AnswerReader
 from raylm.inference.backends.protocol import Completion, Engine, Refusal, Request, TokenLogprob, make_row_sampling
 from raylm.inference.batches import RowBatch, decode_batches, encode_batches, make_stopped_batch
 from raylm.inference.launch import load_backend
@@ -44,8 +44,6 @@ class GeneratedBatch(ResultBatch):
 
     fault: tuple[str, str] | None
     """The location and the problem of the first failed row."""
-    cut_at: int | None
-    """The context length, if it has ended a completion before `max_tokens`."""
 
 
 @dataclass(slots=True)
@@ -135,27 +133,11 @@ class BatchGenerator:
         rows = [self._parse_row(file, start + offset, RawRow(*raw)) for offset, raw in enumerate(batch["rows"])]
         while waiting := [row for row in rows if row.needs_turn]:
             self._generate_turn(waiting, file)
-        turns = [turn for row in rows for turn in row.turns]
-        completions = [completion for turn in turns for completion in turn]
-        cut_lengths = (
-            completion.prompt_tokens + completion.completion_tokens
-            for completion in completions
-            if completion.finish_reason == "length" and 0 < completion.completion_tokens < self._config.max_tokens
-        )
-        return GeneratedBatch(
-            file=file,
-            start=start,
-            stop=start + len(rows),
-            num_rows=batch["num_rows"],
-            rows=[self._format_row(row) for row in rows],
-            failed=Counter(row.error.kind for row in rows if row.error),
-            fault=next(((row.location, row.error.problem) for row in rows if row.error), None),
-            cut_at=next(cut_lengths, None),
-            completions=sum(len(turn) for row in rows if not row.error for turn in row.turns),
-            prompt_tokens=sum(turn[0].prompt_tokens for turn in turns),
-            tokens=sum(completion.completion_tokens for completion in completions),
-            seconds=time.monotonic() - start_time,
-        )
+        lines = [self._format_row(row) for row in rows]
+        results = AnswerReader(self._config).build_batch(file, start, lines, batch["num_rows"])
+        results["seconds"] = time.monotonic() - start_time
+        fault = next(((row.location, row.error.problem) for row in rows if row.error), None)
+        return {**results, "fault": fault}
 
     def _parse_row(self, file: int, position: int, raw: RawRow) -> _PendingRow:
         if file == PROMPTS:

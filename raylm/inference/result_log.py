@@ -7,6 +7,7 @@ the output in input order, which briefly takes twice the disk space.
 Objects can't be appended to, so for an output in object storage, the batches and the lock are in this machine's cache.
 """
 
+import itertools
 import json
 import logging
 import os
@@ -15,15 +16,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import IO, Any, TypedDict
+from typing import IO, Any, Protocol, TypedDict
 
 from raylm.data.cache import compute_key
 from raylm.errors import DataError, RunDirError
 from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_changes
-from raylm.inference.output import check_output, locate_output, upload_output, write_output
+from raylm.inference.output import check_output, locate_output, read_output_rows, upload_output, write_output
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file
-from raylm.storage.remote_path import read_file_size
+from raylm.storage.remote_path import read_file_size, to_location
 from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
@@ -43,6 +44,8 @@ class ResultBatch(TypedDict):
     rows: Sequence[Line]
     failed: Mapping[str, int]
     """Kind of error -> number of rows."""
+    cut_off: Mapping[str, int]
+    """Setting -> number of rows with an answer that it cut off."""
     completions: int
     prompt_tokens: int
     tokens: int
@@ -51,13 +54,34 @@ class ResultBatch(TypedDict):
 
 @dataclass(slots=True)
 class Totals:
-    """Totals for the finished rows. `failed` counts the rows with each kind of error."""
+    """Totals for the finished rows. See `ResultBatch` for `failed` and `cut_off`."""
 
     rows: int = 0
     completions: int = 0
     prompt_tokens: int = 0
     tokens: int = 0
     failed: dict[str, int] = field(default_factory=dict)
+    cut_off: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredRow:
+    """An earlier attempt's result for one row of an input file. `num_rows` is the same as in `ResultBatch`."""
+
+    file: int
+    position: int
+    num_rows: int
+    line: Line
+
+
+class RowReuse(Protocol):
+    """Decides what happens to stored rows when `max_tokens` changes."""
+
+    def fits(self, row: StoredRow) -> bool:
+        """Returns whether a row ended within the new limit."""
+
+    def keep(self, row: StoredRow) -> ResultBatch | None:
+        """Returns a row as a batch, or None if it must be computed again."""
 
 
 class ResultLog:
@@ -68,13 +92,16 @@ class ResultLog:
         DataError: It cannot be written.
     """
 
-    def __init__(self, output: str, fingerprint: dict[str, Any], *, overwrite: bool = False) -> None:
+    def __init__(
+        self, output: str, fingerprint: dict[str, Any], *, overwrite: bool = False, reuse: RowReuse | None = None
+    ) -> None:
         """Opens the log, and reads the results of earlier attempts.
 
         Args:
             fingerprint: The fingerprint of the run, as `fingerprint_inference` returns it.
-            overwrite: Whether to replace an existing output. A finished output is also replaced if the version of a
-                model or file is unknown.
+            overwrite: Whether to replace finished results, or another run's. The same unfinished run always resumes.
+                A finished output is also replaced if the version of a model or file is unknown.
+            reuse: Lets the run continue from results that differ only in `max_tokens`, even with `overwrite`.
         """
         check_output(output)
         self._path = locate_output(output)
@@ -83,11 +110,9 @@ class ResultLog:
         self._state_file = state_dir / "run.json"
         if isinstance(state_dir, Path):
             self.work_dir = state_dir
-            self._log_file = state_dir / "batches.jsonl"
         else:
             self.work_dir = get_user_cache("outputs") / compute_key(output)
-            # Another machine can replace run.json, so the log's name says which run it belongs to.
-            self._log_file = self.work_dir / f"batches-{compute_key(self._fingerprint)}.jsonl"
+        self._log_file = self._locate_log(self._fingerprint)
         self.totals = Totals()
         self.is_finished = False
         self._log: IO[bytes] | None = None
@@ -98,7 +123,7 @@ class ResultLog:
             raise RunDirError(str(self._path), problem, "Set overwrite=true to replace it, or choose another output.")
         self._lock = lock_file(self.work_dir / "lock")
         try:
-            self._open(overwrite)
+            self._open(overwrite, reuse)
         except BaseException:
             self._lock.close()
             raise
@@ -174,6 +199,7 @@ class ResultLog:
             num_rows=num_rows,
             rows=lines,
             failed=failed,
+            cut_off={},
             completions=len(lines) - failed.total(),
             prompt_tokens=0,
             tokens=sum(line.get("tokens", 0) for line in lines),
@@ -195,41 +221,83 @@ class ResultLog:
             staged = self.work_dir / f"output-{self._path.name}"
             write_output(staged, self._iterate_rows())
             upload_output(staged, self._path)
-        self._write_state({**asdict(self.totals), "num_bytes": self._get_output_size()})
+        num_rows = sorted(self._num_rows.items())
+        self._write_state({"totals": asdict(self.totals), "num_rows": num_rows, "num_bytes": self._get_output_size()})
         self._log_file.unlink()
 
-    def _open(self, overwrite: bool) -> None:
+    def _locate_log(self, fingerprint: dict[str, Any]) -> Path:
+        if isinstance(self._path, Path):
+            return self.work_dir / "batches.jsonl"
+        # Another machine can replace run.json, so the log's name says which run it belongs to.
+        return self.work_dir / f"batches-{compute_key(fingerprint)}.jsonl"
+
+    def _open(self, overwrite: bool, reuse: RowReuse | None) -> None:
         """Sets `is_finished`, or opens the log and reads the results of earlier attempts."""
         state = self._read_state(overwrite)
         log = self._log_file
         num_bytes = self._get_output_size()
         result = state.get("result")
-        if result and num_bytes not in (0, result.pop("num_bytes")) and not overwrite:
+        was_edited = result and num_bytes not in (0, result["num_bytes"])
+        if was_edited and not overwrite:
             raise RunDirError(
                 str(self._path), "was changed after it was written.", "Set overwrite=true, or choose another output."
             )
-        has_results = state and (num_bytes or (not result and log.is_file() and log.stat().st_size))
-        # Completions of prompts from the command line are always replaced.
-        if overwrite or not has_results or list(state["run"]["input"]) == ["prompts"]:
+        previous = state.get("run", self._fingerprint)
+        previous_log = self._locate_log(previous)
+        has_results = state and (num_bytes or (not result and previous_log.is_file() and previous_log.stat().st_size))
+        changed = describe_fingerprint_changes(previous, self._fingerprint)
+        unknown = result and (self._fingerprint.get("unknown") or previous.get("unknown"))
+        if was_edited or not has_results:
             log.unlink(missing_ok=True)
-        elif changed := describe_fingerprint_changes(state["run"], self._fingerprint):
+        elif not result and not changed:
+            self._fingerprint = previous  # it may know other versions, and describes the results that are stored
+        elif changed and not unknown and reuse and self._can_reuse(state, reuse):
+            logger.info("%s: %s, so only missing and cut-off rows are generated", self._path, changed[0])
+            # The log is replaced atomically and before the state, and the output stays, so a kill loses nothing.
+            write_output(log, (dict(batch) for row in self._read_stored_rows(state) if (batch := reuse.keep(row))))
+        elif overwrite or list(previous["input"]) == ["prompts"]:  # replies to typed prompts need no overwrite
+            log.unlink(missing_ok=True)
+        elif changed:
             raise RunDirError(
                 str(self._path),
                 f"has results from a different run: {'; '.join(changed[:5])}.",
                 "Set overwrite=true to replace them, or choose another output.",
             )
-        elif result and (unknown := self._fingerprint.get("unknown") or state["run"].get("unknown")):
+        elif unknown:
             logger.info("recomputing %s because %s may have changed", self._path, unknown[0])
             log.unlink(missing_ok=True)
-        elif result:
-            self.totals = Totals(**result)
+        else:
+            self.totals = Totals(**state["result"]["totals"])
             self.is_finished = True
             return
-        else:
-            self._fingerprint = state["run"]  # it may know other versions, and describes the results that are stored
         self._write_state(None)
+        if changed and previous_log != log:
+            previous_log.unlink(missing_ok=True)
+        for batch, offset in _recover_batches(log):
+            self._index_batch(batch, offset)
         self._log = log.open("ab+")
-        self._log.truncate(self._read_batches())
+
+    def _can_reuse(self, state: dict[str, Any], reuse: RowReuse) -> bool:
+        """Returns whether only `max_tokens` has changed. It may drop as long as that shortens no stored answer, which
+        is the way back from a limit that was too high for the engine."""
+        previous = state["run"]
+        max_tokens = self._fingerprint["settings"]["max_tokens"]
+        with_new_limit = {**previous, "settings": {**previous["settings"], "max_tokens": max_tokens}}
+        if describe_fingerprint_changes(with_new_limit, self._fingerprint):
+            return False
+        return max_tokens > previous["settings"]["max_tokens"] or all(map(reuse.fits, self._read_stored_rows(state)))
+
+    def _read_stored_rows(self, state: dict[str, Any]) -> Iterator[StoredRow]:
+        """Yields the previous run's rows, from its output if it finished, and otherwise from its log."""
+        if state["result"]:
+            lines = read_output_rows(to_location(self._path))
+            for file, num_rows in state["result"]["num_rows"]:
+                for position, line in enumerate(itertools.islice(lines, num_rows)):
+                    yield StoredRow(file, position, num_rows, line)
+        else:
+            for batch, _ in _recover_batches(self._locate_log(state["run"])):
+                for position, line in enumerate(batch["rows"], batch["start"]):
+                    yield StoredRow(batch["file"], position, batch["num_rows"], line)
 
     def _read_state(self, overwrite: bool) -> dict[str, Any]:
         path = self._state_file
@@ -247,23 +315,6 @@ class ResultLog:
         else:
             self._state_file.write_bytes(state.encode())
 
-    def _read_batches(self) -> int:
-        """Reads the batches of earlier attempts. Returns the size of the complete lines."""
-        assert self._log is not None
-        self._log.seek(0)
-        offset = 0
-        for line in self._log:
-            if not line.endswith(b"\n"):
-                break  # the process was killed while it wrote this line
-            try:
-                self._index_batch(json.loads(line), offset)
-            except ValueError:
-                logger.warning(
-                    "%s: the line at byte %d is damaged. Its rows will be recomputed.", self._log.name, offset
-                )
-            offset += len(line)
-        return offset
-
     def _index_batch(self, batch: ResultBatch, offset: int) -> None:
         if batch["num_rows"] >= 0:
             self._num_rows[batch["file"]] = batch["num_rows"]
@@ -276,6 +327,8 @@ class ResultLog:
         self.totals.tokens += batch["tokens"]
         for kind, rows in batch["failed"].items():
             self.totals.failed[kind] = self.totals.failed.get(kind, 0) + rows
+        for setting, rows in batch["cut_off"].items():
+            self.totals.cut_off[setting] = self.totals.cut_off.get(setting, 0) + rows
 
     def _iterate_rows(self) -> Iterator[Line]:
         """Yields all results in the order of the input."""
@@ -288,3 +341,18 @@ class ResultLog:
     def _get_output_size(self) -> int:
         """Returns the size of the output, 0 if it does not exist."""
         return read_file_size(self._path) if self._path.is_file() else 0
+
+
+def _recover_batches(path: Path) -> Iterator[tuple[ResultBatch, int]]:
+    """Yields a log's batches with their offsets, and removes a last line that a killed process left incomplete."""
+    with path.open("ab+") as log:
+        offset = log.seek(0)
+        for line in log:
+            if not line.endswith(b"\n"):
+                break
+            try:
+                yield json.loads(line), offset
+            except ValueError:
+                logger.warning("%s: the line at byte %d is damaged. Its rows will be recomputed.", path, offset)
+            offset += len(line)
+        log.truncate(offset)

@@ -210,6 +210,7 @@ class ScoreStage:
             "stop": batch["start"] + len(rows),
             "rows": lines,
             "failed": failed,
+            "cut_off": {},
             "completions": len(sequences),
             "prompt_tokens": sum(map(len, sequences)),
             "tokens": 0,

@@ -61,7 +61,7 @@ def generate(
         n: Completions per prompt.
         max_rows: Use only this many rows.
         num_replicas: Number of model copies, one per GPU. Default: 1.
-        overwrite: Replace results from other settings or input.
+        overwrite: Replace finished results, or results from other settings or input.
         settings: Any other setting (docs/configuration.md#raylm-generate).
 
     Returns:
@@ -139,7 +139,7 @@ def score(
         output: JSON Lines file. Default: scores.jsonl.
         max_rows: Use only this many rows.
         num_replicas: Number of model copies, one per GPU. Default: 1.
-        overwrite: Replace results from other settings or input.
+        overwrite: Replace finished results, or results from other settings or input.
         settings: Any other setting (docs/configuration.md#raylm-score).
 
     Returns:

@@ -135,16 +135,13 @@ def test_on_error_stop_ends_at_the_first_bad_row_and_can_resume(tmp_path: Path, 
     assert (result.resumed, result.prompts, result.failed) == (2, 4, {"malformed": 1})
 
 
-def test_completions_that_the_context_cuts_off_are_one_warning(
-    tmp_path: Path, tiny_model_dir: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_summary_names_the_limit_that_cut_completions_off(tmp_path: Path, tiny_model_dir: Path) -> None:
     (tmp_path / "a.jsonl").write_text(row() * 3)
     given = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl"), "max_model_len": 24}
-    for max_tokens, warnings in ((1, 0), (23, 1)):
-        caplog.clear()
-        raylm.generate({**given, "max_tokens": max_tokens, "output": str(tmp_path / f"{max_tokens}.jsonl")})
-        said = f"end before max_tokens={max_tokens}: prompt plus completion is limited to 24 tokens"
-        assert caplog.text.count(said) == warnings
+    for max_tokens, setting in ((1, "max_tokens"), (23, "max_model_len")):
+        result = raylm.generate({**given, "max_tokens": max_tokens, "output": str(tmp_path / "out.jsonl")})
+        assert result.cut_off == {setting: 3}
+        assert setting in str(result)
 
 
 def test_replies_to_prompts_are_printed_and_leave_no_file(

@@ -188,7 +188,7 @@ def snapshot_for_results(
     snapshot with the one behind its stored results. If the block succeeds, other snapshots are deleted.
 
     Args:
-        overwrite: Whether the command starts from scratch.
+        overwrite: Whether the command replaces finished results, so that their snapshot is no reason to keep an order.
         is_shared: Whether calls with other data have the same output, so that their snapshots are kept.
 
     Raises:
@@ -199,14 +199,12 @@ def snapshot_for_results(
         return
     path = Path(output).expanduser().absolute()
     folder = SnapshotFolder(path.with_name(f".{path.name}.{SNAPSHOTS_FOLDER}"))
-    if overwrite and not is_shared:
-        for marker in list(folder.path.glob("*.unfinished")):
-            marker.unlink(missing_ok=True)
     snapshots: dict[DataObject, Path] = {}
     for data_object in loaded.objects:
         saved = folder.save_object(data_object, max_rows=max_rows)
         snapshots[data_object] = Path(saved.path)
-        if data_object.is_lazy and saved.is_new and not overwrite and (earlier := _find_unfinished(Path(saved.path))):
+        may_reorder = saved.is_new or (overwrite and not _locate_marker(Path(saved.path)).exists())
+        if data_object.is_lazy and may_reorder and (earlier := _find_unfinished(Path(saved.path))):
             logger.info("%s: continuing with the same rows in their earlier order, %s", data_object.where, earlier.name)
             folder.delete(get_basename(saved.path))
             snapshots[data_object] = earlier

@@ -77,14 +77,15 @@ def test_only_an_interrupted_call_continues_with_the_earlier_order(tmp_path: Pat
     assert read_texts(call(output, stream("cab"))) == "abc"
     assert read_texts(call(output, stream("cab"), is_interrupted=True)) == "cab"
     assert read_texts(call(output, [{"text": text} for text in "bca"], is_interrupted=True)) == "bca"
-    assert read_texts(call(output, stream("cba"), overwrite=True)) == "cba"
 
 
 def test_an_interrupted_overwrite_continues_with_its_own_order(tmp_path: Path) -> None:
     for first, second in (("abc", "cba"), ("cba", "abc")):
         output = tmp_path / f"{first}.jsonl"
-        call(output, stream(first), is_interrupted=True)
+        call(output, stream(first))
         call(output, stream(second), is_interrupted=True, overwrite=True)
+        for order in (first, second, "acb"):
+            assert read_texts(call(output, stream(order), is_interrupted=True, overwrite=True)) == second
         assert read_texts(call(output, stream("bac"))) == second
 
 

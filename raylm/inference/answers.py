@@ -1,0 +1,66 @@
+"""Counts the answers in `generate`'s output lines, and decides which ones survive a change of `max_tokens`."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from raylm.config.generate import GenerateConfig
+from raylm.inference.result_log import Line, ResultBatch, StoredRow
+
+
+@dataclass(frozen=True, slots=True)
+class AnswerReader:
+    """Reads output lines, whose fields depend on the `n` and `turns` settings. Implements `RowReuse`."""
+
+    config: GenerateConfig
+
+    def build_batch(self, file: int, start: int, lines: Sequence[Line], num_rows: int) -> ResultBatch:
+        """Returns consecutive lines with their totals."""
+        answered = [line for line in lines if not _get_error_kind(line)]
+        answers = [answer for line in answered for answer in self._list_answers(line)]
+        prompts = answers if self.config.turns == "all" else answered
+        return ResultBatch(
+            file=file,
+            start=start,
+            stop=start + len(lines),
+            num_rows=num_rows,
+            rows=lines,
+            failed=Counter(filter(None, map(_get_error_kind, lines))),
+            cut_off=Counter(filter(None, map(self._find_limit, lines))),
+            completions=len(answers),
+            prompt_tokens=sum(prompt["prompt_tokens"] for prompt in prompts),
+            tokens=sum(answer["completion_tokens"] for answer in answers),
+            seconds=0.0,
+        )
+
+    def fits(self, row: StoredRow) -> bool:
+        """Returns whether all of a row's answers ended within `max_tokens`."""
+        return all(
+            answer["finish_reason"] == "stop" and answer["completion_tokens"] <= self.config.max_tokens
+            for answer in self._list_answers(row.line)
+        )
+
+    def keep(self, row: StoredRow) -> ResultBatch | None:
+        """Returns a row as a batch, or None if it must be generated again."""
+        # A server may have refused the row because the earlier max_tokens left no room for its prompt.
+        if self._find_limit(row.line) or _get_error_kind(row.line) == "too_long":
+            return None
+        return self.build_batch(row.file, row.position, [row.line], row.num_rows)
+
+    def _find_limit(self, line: Line) -> str | None:
+        """Returns the setting that cut off one of a row's answers, if any."""
+        for answer in self._list_answers(line):
+            if answer["finish_reason"] == "length":
+                return "max_model_len" if 0 < answer["completion_tokens"] < self.config.max_tokens else "max_tokens"
+        return None
+
+    def _list_answers(self, line: Line) -> list[Line]:
+        if _get_error_kind(line):
+            return []
+        if self.config.turns == "all":
+            return list(line["turns"])
+        return list(line["completions"]) if self.config.n > 1 else [line]
+
+
+def _get_error_kind(line: Line) -> str | None:
+    return line.get("error_kind") if line.get("completion") is None else None
