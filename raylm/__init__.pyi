@@ -4,7 +4,6 @@ from .config.data import DataConfig as DataConfig
 from .config.data import EvalSourceConfig as EvalSourceConfig
 from .config.data import SourceConfig as SourceConfig
 from .config.evaluation import EvaluateConfig as EvaluateConfig
-from .config.evaluation import JudgeConfig as JudgeConfig
 from .config.evaluation import PeriodicEvaluationConfig as PeriodicEvaluationConfig
 from .config.generate import GenerateConfig as GenerateConfig
 from .config.inference import ChatConfig as ChatConfig
@@ -52,7 +51,6 @@ from .errors import RaylmError as RaylmError
 from .errors import RunDirError as RunDirError
 from .errors import ServingError as ServingError
 from .errors import TrainingError as TrainingError
-from .evaluation.judge import JudgeResult as JudgeResult
 from .evaluation.run import EvaluationResult as EvaluationResult
 from .exporting.checkpoint import ExportResult as ExportResult
 from .exporting.gguf_export import GgufResult as GgufResult
@@ -65,7 +63,6 @@ from .sdk.chat import chat as chat
 from .sdk.inference import compare as compare
 from .sdk.inference import evaluate as evaluate
 from .sdk.inference import generate as generate
-from .sdk.inference import judge as judge
 from .sdk.inference import score as score
 from .sdk.serving import deploy as deploy
 from .sdk.serving import serve as serve

@@ -235,16 +235,12 @@ def _take_setting_value(config_class: "type[BaseConfig]", name: str, remaining: 
 def _assign_arguments(options: argparse.Namespace, arguments: deque[str]) -> None:
     from raylm.config.load import is_yaml_file
 
-    names = find_class(options.config_class).ARGUMENTS
     has_file = bool(arguments) and is_yaml_file(arguments[0])
     has_named_model = any(override.startswith("model=") for override in options.overrides)
     starts_with_prompt = options.takes_prompts and has_named_model and not has_file
     options.config = arguments.popleft() if arguments and not starts_with_prompt else None
     if options.config == "":
         raise ConfigError(options.first[0], "is empty.", "Check for an unset shell variable.")
-    for name in () if has_file else names[1:]:
-        if arguments:
-            options.overrides.insert(0, format_override(name, arguments.popleft()))
     options.prompts = list(arguments)
     if arguments and not options.takes_prompts:
         remedy = f"Write settings as key=value, and lists as 'key=[a, b]', for example: {options.example}"

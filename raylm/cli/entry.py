@@ -36,7 +36,7 @@ _GROUPS = {
     "before training": ("data", "plan", "config", "optim"),
     "runs": ("ui", "runs", "report", "explain"),
     "models": ("export", "adapter", "vocab", "deploy"),
-    "batch inference": ("generate", "score", "judge"),
+    "batch inference": ("generate", "score"),
 }
 """How `raylm --help` lists the commands."""
 _COMMANDS = (

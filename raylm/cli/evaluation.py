@@ -1,24 +1,20 @@
-"""`raylm evaluate` and `raylm judge`."""
+"""`raylm evaluate`."""
 
 import contextlib
 import dataclasses
 import json
 import sys
 from argparse import Namespace
-from typing import TYPE_CHECKING
 
 import raylm
 from raylm.cli.arguments import Commands, StoreOnce, add_command, add_settings
 from raylm.errors import ConfigError
 
-if TYPE_CHECKING:
-    from raylm.evaluation.verdicts import Check
-
 _FAIL_IF_HELP = "exit with code 3 if the new model is worse, or 4 if the comparison is inconclusive"
 
 
 def add(commands: Commands) -> None:
-    """Declares evaluate and judge."""
+    """Declares evaluate."""
     summary = "evaluate a model on tasks or datasets, or compare two models"
     evaluate = add_command(commands, "evaluate", _evaluate, summary, "runs/mine data=test.jsonl metrics=exact_match")
     evaluate.add_argument(
@@ -26,11 +22,6 @@ def add(commands: Commands) -> None:
     )
     evaluate.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
     add_settings(evaluate, "raylm.config.evaluation:EvaluateConfig", raylm.evaluate)
-    summary = "compare two models' completions with an LLM judge"
-    judge = add_command(commands, "judge", _judge, summary, "old.jsonl new.jsonl model=Qwen/Qwen3-8B")
-    judge.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
-    first = ("OLD NEW", "two models' completions for the same data, from raylm generate; or a YAML file with settings")
-    add_settings(judge, "raylm.config.evaluation:JudgeConfig", raylm.judge, first=first)
 
 
 def _evaluate(options: Namespace) -> int:
@@ -50,21 +41,8 @@ def _evaluate(options: Namespace) -> int:
                 raise ConfigError("--fail-if worse", "needs a model to compare with.", "Add --against MODEL.")
             result = raylm.evaluate(config)
     print(json.dumps(dataclasses.asdict(result)) if options.json else result)
-    if options.fail_if:
-        return _report_check(result.check, options)
-    return 3 if any(task.skipped for task in result.results) else 0
-
-
-def _judge(options: Namespace) -> int:
-    result = raylm.judge(options.config, options.overrides)
-    print(json.dumps(dataclasses.asdict(result)) if options.json else result)
-    if options.fail_if:
-        return _report_check(result.check, options)
-    return 3 if result.failed else 0
-
-
-def _report_check(check: "Check", options: Namespace) -> int:
-    """Prints the result of `--fail-if`, which the JSON already has. Returns the exit code."""
+    if not options.fail_if:
+        return 3 if any(task.skipped for task in result.results) else 0
     if not options.json:
-        print(f"--fail-if {options.fail_if}: {check}")
-    return {"passes": 0, "fails": 3, "cannot tell": 4}[check.outcome]
+        print(f"--fail-if {options.fail_if}: {result.check}")
+    return {"passes": 0, "fails": 3, "cannot tell": 4}[result.check.outcome]

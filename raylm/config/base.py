@@ -193,8 +193,8 @@ class BaseConfig(BaseModel):
         validate_default=True,
         allow_inf_nan=False,
     )
-    ARGUMENTS: ClassVar[tuple[str, ...]] = ("model",)
-    """The settings that a command also takes by position."""
+    ARGUMENT: ClassVar[str] = "model"
+    """The setting that a command also takes by position."""
     MAIN_SETTING: ClassVar[str | None] = None
     """The setting that gets a plain value given to this section, as in `optimizer=lion`."""
     SHORT_NAMES: ClassVar[Mapping[str, str]] = {}

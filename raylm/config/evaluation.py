@@ -1,4 +1,4 @@
-"""Configuration for `raylm evaluate`, its tasks, and `raylm judge`."""
+"""Configuration for `raylm evaluate` and its tasks."""
 
 from typing import Annotated, Literal, Self
 
@@ -12,8 +12,18 @@ from raylm.storage.urls import is_server_url
 
 HARNESS = "lm_eval:"
 """Name prefix for lm-evaluation-harness tasks."""
+WHOLE_ANSWER = r"(?s)\S.*\S|\S"
 MetricName = Literal[
-    "accuracy", "nll", "perplexity", "nll_per_byte", "nll_per_completion", "reward", "exact_match", "chrf", "finished"
+    "accuracy",
+    "nll",
+    "perplexity",
+    "nll_per_byte",
+    "nll_per_completion",
+    "reward",
+    "exact_match",
+    "chrf",
+    "finished",
+    "win_rate",
 ]
 ANSWER_METRICS = ("exact_match", "chrf", "finished")
 """Metrics for which the model generates an answer to each row of a dataset."""
@@ -43,10 +53,10 @@ class TaskConfig(BaseConfig):
     """Rank choices by log-likelihood per character, so that long answers aren't penalized."""
     chat: bool = False
     """Ask in the model's chat format: the prompt is a user message, and the choice is the assistant turn after it."""
-    pattern: str = r"(?s)\S.*\S|\S"
+    pattern: str = WHOLE_ANSWER
     """Regular expression that extracts the answer; the last match wins. Default: the whole completion."""
-    max_tokens: int = Field(default=256, ge=1)
-    """Maximum tokens per completion."""
+    max_tokens: int | None = Field(default=None, ge=1)
+    """Maximum tokens per completion, unless the command sets `max_tokens` or a model needs more to think."""
     stop: tuple[str, ...] = ()
     """Strings that end a completion."""
     rewards: RewardSources = ()
@@ -89,6 +99,15 @@ class PeriodicEvaluationConfig(BaseConfig):
     """Maximum number of questions per task."""
 
 
+class JudgeConfig(BatchSamplingConfig, InferenceConfig):
+    """An LLM judge, which has its own model and sampling settings."""
+
+    MAIN_SETTING = "model"
+
+    criteria: str = "Judge whether it is correct, helpful and clear, not its length."
+    """Tells the judge what makes an answer better."""
+
+
 class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Configuration for `raylm evaluate`: a model, tasks or datasets, and a model to compare with.
 
@@ -119,8 +138,9 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     rewards: RewardSources = ()
     """Reward functions (`file.py:name`) or reward models. If set, the model generates completions for `data` and is
     scored by mean reward instead of loss. In Python, you can pass the functions directly."""
-    max_tokens: int = Field(default=256, ge=1)
-    """Maximum tokens per completion generated for `data`. An online run defaults to its `rollout.max_tokens`."""
+    judge: JudgeConfig | None = None
+    """A model or a server's URL that picks the better of the two models' answers to `data`, as in `judge=MODEL`. The
+    result is `win_rate` instead of the loss."""
     system: str | None = None
     """System prompt for conversations and chat tasks that don't have one, applied to both models. Default: the
     `data.system` exported with `model`. For a server, that's only known for losses and multiple-choice tasks."""
@@ -135,9 +155,8 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Maximum rows per task or dataset, sampled evenly across the file."""
     output: LocalPath = "runs/evals"
     """Folder for the reports, each model's results, and the cache."""
-    resume: bool | Literal["auto"] = False
-    """Resume an interrupted evaluation of a server. Set it only if the URL still serves the same model. Other models
-    always resume."""
+    resume: bool | Literal["auto"] = True
+    """Reuse a server's answers from an unfinished evaluation. Turn it off if the URL now serves a different model."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"
@@ -157,6 +176,8 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     def check_tasks(self) -> Self:
         if self.rewards and not self.data and (self.tasks or self.suite):
             raise ValueError("rewards need a dataset to generate completions for. Set data")
+        if self.judge and not self.data and (self.tasks or self.suite):
+            raise ValueError("a judge needs a dataset whose answers it can compare. Set data")
         return self
 
     @model_validator(mode="after")
@@ -166,8 +187,8 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
         return self
 
     def for_model(self, planned: InferenceConfig) -> Self:
-        """Returns the settings for scoring one model, without the other's URL, which may hold secrets."""
-        return self.model_copy(update={**dict(planned), "against": None})
+        """Returns the settings for scoring one model, without the others' URLs, which may hold secrets."""
+        return self.model_copy(update={**dict(planned), "against": None, "judge": None})
 
     @property
     def has_server(self) -> bool:
@@ -182,28 +203,6 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     @property
     def scores_rows(self) -> bool:
         """Whether the text in `data` is itself scored, for a loss or a preference."""
-        has_row_metric = not self.metrics or any(name not in ANSWER_METRICS for name in self.metrics)
+        is_default = not self.metrics and not self.judge
+        has_row_metric = is_default or any(name not in (*ANSWER_METRICS, "win_rate") for name in self.metrics)
         return bool(self.data) and not self.rewards and has_row_metric
-
-
-class JudgeConfig(BatchSamplingConfig, InferenceConfig):
-    """Configuration for `raylm judge`: two files of completions for the same prompts, and the LLM judge.
-
-    Example:
-        config = raylm.JudgeConfig(old="old.jsonl", new="new.jsonl", model="Qwen/Qwen3-8B")
-    """
-
-    ARGUMENTS = ("old", "new")
-
-    old: Location = Field(min_length=1)
-    """The old model's completions, written by `raylm generate`."""
-    new: Location = Field(min_length=1)
-    """The new model's completions for the same data."""
-    criteria: str = "Judge whether it is correct, helpful and clear, not its length."
-    """Tells the judge what makes a completion better."""
-    max_tokens: int = Field(default=2048, ge=1)
-    """Maximum tokens per verdict, including the judge's thinking."""
-    output: LocalPath = Field(default="verdicts.jsonl", pattern=r"\.jsonl$")
-    """JSON Lines file for the verdicts and the judge's reasoning."""
-    overwrite: bool = False
-    """Replace existing verdicts from different completions or a different judge."""

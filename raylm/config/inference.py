@@ -1,4 +1,4 @@
-"""The settings that chat, generate, evaluate and judge share: how a model is run, and how it's sampled."""
+"""The settings that chat, generate and evaluate share: how a model is run, and how it's sampled."""
 
 from typing import Annotated, Any, Literal, Self
 
@@ -50,8 +50,9 @@ class SamplingConfig(BaseConfig):
 class BatchSamplingConfig(SamplingConfig):
     """Sampling for commands whose results are stored, with defaults that make them repeatable."""
 
-    max_tokens: _Count = 256
-    """Maximum tokens per completion, including any thinking."""
+    max_tokens: _Count | None = None
+    """Maximum tokens per completion, including any thinking. Default: a task's own limit, a run's `rollout.max_tokens`
+    for `data`, or 1,024. Thinking models and servers get 4,096 (docs/evaluation.md#answer-length)."""
     temperature: Annotated[float, Field(ge=0)] | None = 0.0
     """Sampling temperature; 0 is greedy. Use null for a server that doesn't support it."""
     seed: _Seed = 0

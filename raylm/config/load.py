@@ -179,7 +179,7 @@ def read_yaml(path: Path) -> dict[str, Any]:
 
 def _name_first_argument(config_class: type[BaseConfig], path: str, overrides: Sequence[Overrides]) -> dict[str, str]:
     """Returns the setting that a first argument stands for. Raises ConfigError if an override would replace it."""
-    name = config_class.ARGUMENTS[0]
+    name = config_class.ARGUMENT
     key = qualify_name(config_class, name, path)
     shown = hide_secrets(path)
     if name == "model" and DATA_FILE.search(path):

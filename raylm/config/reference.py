@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel
 
 from raylm.config.base import BaseConfig
-from raylm.config.evaluation import EvaluateConfig, JudgeConfig
+from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.inference import ChatConfig
 from raylm.config.names import find_section_class
@@ -36,7 +36,6 @@ COMMAND_CONFIGS: dict[str, type[BaseConfig]] = {
     "generate": GenerateConfig,
     "score": ScoreConfig,
     "evaluate": EvaluateConfig,
-    "judge": JudgeConfig,
     "vocab extend": VocabularyConfig,
 }
 """Command -> its configuration."""

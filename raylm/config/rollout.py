@@ -15,6 +15,7 @@ from raylm.errors import ConfigError
 from raylm.user_code.imports import remove_fingerprint
 
 AUTO_MAX_TOKENS = 1024
+THINKING_MAX_TOKENS = 4096
 _RESERVED_ENGINE_ARGS = {
     "model": "model.path",
     "revision": "model.revision",

@@ -25,7 +25,7 @@ class UiConfig(BaseConfig):
         config = raylm.UiConfig(folder="runs", read_only=True)
     """
 
-    ARGUMENTS = ("folder",)
+    ARGUMENT = "folder"
 
     folder: AbsolutePath = Field(default="runs", validate_default=True)
     """The runs folder, where uploads and new runs are written. On a cluster, all nodes must share it."""

@@ -6,7 +6,7 @@ and the rows, so previews, sweep trials and resumed runs all make the same one.
 
 import logging
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING
 
@@ -82,18 +82,20 @@ def resolve_thinking(
     return config.model_copy(update={"data": _set_switch(data, switch, value)})
 
 
-def template_thinks(data: DataConfig, source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase") -> bool:
-    """Returns whether the chat template, with the run's variables, has the model think before it answers."""
-    markers = find_reasoning_markers(data.template, tokenizer, source.name, data.template_options)
-    if data.template != AUTO:  # presets have no variables
+def template_thinks(
+    setting: str, tokenizer: "PreTrainedTokenizerBase", name: str, variables: Mapping[str, TemplateValue]
+) -> bool:
+    """Returns whether the chat template, with these variables, has the model think before it answers."""
+    markers = find_reasoning_markers(setting, tokenizer, name, variables)
+    if setting != AUTO:  # presets have no variables
         return bool(markers)
     template = _get_default_template(tokenizer)
-    prompt = render_trial_prompt(template, data.chat_template_kwargs).rstrip()
+    prompt = render_trial_prompt(template, variables).rstrip()
     for each in markers:  # variables other than the switch can open or close the thinking: DeepSeek V3.1, Hunyuan 3
         if each.opening and prompt.endswith((each.opening, each.closing)):
             return not prompt.endswith(each.closing)
     if switch := find_switch(template):
-        return bool(data.chat_template_kwargs.get(switch.name, find_switch_default(template, switch)) != switch.off)
+        return bool(variables.get(switch.name, find_switch_default(template, switch)) != switch.off)
     return bool(markers)
 
 

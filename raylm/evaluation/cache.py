@@ -5,12 +5,13 @@ resumes, and concurrent evaluations need no lock. At worst, they compute the sam
 """
 
 import json
+import logging
 import time
 import uuid
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from pydantic import TypeAdapter
 
@@ -20,7 +21,10 @@ from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.fingerprint import RULES_VERSION
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
 from raylm.storage.filesystem import as_data_error
+from raylm.utils.display import warn_once
 from raylm.version import __version__
+
+logger = logging.getLogger(__name__)
 
 ValueT = TypeVar("ValueT")
 
@@ -62,6 +66,32 @@ class CacheEntry(Generic[ValueT]):
         self.rows.clear()
         for file in self.folder.glob("*.jsonl"):
             file.unlink(missing_ok=True)
+
+
+class Cache:
+    """One evaluation's entries. A server's model can change unseen, so its entries last only until `finish`."""
+
+    def __init__(self, output: str, *, resume: bool) -> None:
+        self._output = output
+        self._resume = resume
+        self._entries: dict[Path, CacheEntry[Any]] = {}
+        self._served: list[CacheEntry[Any]] = []
+
+    def open(self, value_type: TypeAdapter[ValueT], *key: object, served_name: str | None) -> CacheEntry[ValueT]:
+        """Returns the entry for a key. Jobs with the same requests share one, so they're only answered once."""
+        entry = CacheEntry(self._output, value_type, served_name, *key)
+        if served_name is not None:
+            self._served.append(entry)
+            if not self._resume:
+                entry.clear()
+            if entry.rows:
+                warn_once(logger, f"Reusing earlier answers from {served_name}. If it has changed, set resume=false.")
+        return self._entries.setdefault(entry.folder, entry)
+
+    def finish(self) -> None:
+        """Deletes what servers have answered."""
+        for entry in self._served:
+            entry.clear()
 
 
 def compute_model_key(config: InferenceConfig, *, generates: bool, is_chat: bool) -> str:

@@ -16,9 +16,11 @@ from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_ser
 from raylm.inference.backends.client import ApiClient, parse_server_address
 from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.inference.backends.server_backend import ServerBackend
+from raylm.inference.lengths import choose_max_tokens
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, complete_plans, locate_engine
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.models.template_defaults import read_default_system, read_default_variables
+from raylm.runs.parents import PARENT_FOLDERS
 from raylm.runs.resolve import resolve_starting_model
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.filesystem import format_path
@@ -67,6 +69,8 @@ def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) 
     if plan.model:
         parts = re.split(r"[/\\]", format_path(plan.model.name))
         name = next((part for part in reversed(parts) if part not in _GENERIC_NAMES), "model")
+        if parts[-1] in PARENT_FOLDERS.values() and parts[:-1]:  # the original's name now means another model
+            name = f"parent-of-{parts[-2]}"
         files = locate_tokenizer_files(plan.config)
         return Candidate(name, plan, find_tokenizer_folder(files, plan.config.engine_arguments))
     key_setting = "api_key_env" if plan.config.model == config.model else "against_api_key_env"
@@ -76,25 +80,43 @@ def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) 
     return Candidate(client.model.rpartition("/")[2], plan, folder, key_setting, client.is_vllm, served)
 
 
-def plan_candidates(
-    config: EvaluateConfig, explicit: EvaluateConfig, candidates: Sequence[Candidate], jobs: Sequence[Job]
-) -> list[Candidate]:
-    """Gives the models the same prompts and backend, and checks that each one can do the jobs.
+def share_prompts(config: EvaluateConfig, explicit: EvaluateConfig, candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Gives the models the same prompts.
 
     Args:
         config: The settings, including the defaults from the new model.
         explicit: The settings as the user gave them.
+    """
+    *others, new = candidates
+    shared = [replace(old, plan=_share_prompt(config, explicit, old, new)) for old in others]
+    return [*shared, replace(new, plan=_use_prompt(new.plan, config))]
+
+
+def limit_answers(config: EvaluateConfig, job: Job, candidates: Sequence[Candidate]) -> Job:
+    """Returns a job whose task has the `max_tokens` that all models get."""
+    task = job.task
+    if task is None or not job.is_generative:
+        return job
+    plans = [candidate.plan for candidate in candidates]
+    max_tokens = choose_max_tokens(
+        config.max_tokens, plans, task_limit=task.max_tokens, is_dataset=bool(job.source_rows), is_chat=task.chat
+    )
+    logger.info("%s: answers get max_tokens=%d", job.name, max_tokens)
+    return replace(job, task=task.model_copy(update={"max_tokens": max_tokens}))
+
+
+def plan_candidates(
+    config: EvaluateConfig, explicit: EvaluateConfig, candidates: Sequence[Candidate], jobs: Sequence[Job]
+) -> list[Candidate]:
+    """Gives the models the same backend, and checks that each one can do the jobs.
 
     Raises:
         RaylmError: A model or a setting doesn't suit the jobs, or a server fails a trial request.
     """
-    limits = [job.task.max_tokens for job in jobs if job.task and job.is_generative for _ in job.rows]
+    limits = [job.task.max_tokens or 0 for job in jobs if job.task and job.is_generative for _ in job.rows]
     _check_settings(explicit, candidates, generates=bool(limits))
-    *others, new = candidates
-    plans = [_share_prompt(config, explicit, old, new) for old in others]
-    plans.append(_use_prompt(new.plan, config))
     load = GenerationLoad(len(limits), sum(limits), is_scored=not all(job.is_generative for job in jobs))
-    plans = complete_plans(plans, load)
+    plans = complete_plans([candidate.plan for candidate in candidates], load)
     return [_check(config, replace(each, plan=plan), jobs) for each, plan in zip(candidates, plans, strict=True)]
 
 

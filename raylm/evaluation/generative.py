@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from raylm.cluster.connection import require_ray
 from raylm.cluster.placement import find_shortage, list_nodes, raise_or_wait
 from raylm.config.base import Mark
-from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.config.evaluation import WHOLE_ANSWER, EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig
 from raylm.config.names import map_marked
 from raylm.config.rollout import RolloutConfig, name_reward_sources
@@ -28,6 +28,7 @@ from raylm.evaluation.cache import CacheEntry
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.results import RowResult
 from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages
+from raylm.evaluation.truncation import TRUNCATED, is_unfinished, may_become
 from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.inference.backends.protocol import Completion, Refusal, Request, make_row_sampling
 from raylm.rollouts.scores import Status, find_most_common_problem
@@ -71,23 +72,29 @@ def grade_job(
     assert task is not None
     lines: list[RowResult] = []
     answered = []
+    thinks = any(isinstance(result, Completion) and result.parsed.reasoning for result in generated.rows.values())
     for question in job.rows:
         result = generated.rows[question.id]
         if isinstance(result, Refusal):
             lines.append({"id": question.id, "error": result.problem, "error_kind": result.kind})
+        elif model.is_server and thinks and result.finish_reason == "length" and result.parsed.reasoning is None:
+            # If the server's prompt opens the thinking, only its end has a marker.
+            answered.append((question, replace(result, parsed=replace(result.parsed, answer=""))))
         else:
             answered.append((question, _apply_stop_strings(result, task.stop + config.stop)))
     if not answered:
         return lines
-    if task.rewards:
+    if job.is_judged:
+        lines += [_prepare_for_judge(*pair) for pair in answered]
+    elif task.rewards:
         scores = _score_with_rewards(config, model, task, answered)
         lines += [_grade_reward(task, question, completion, scores[question.id]) for question, completion in answered]
     elif task.prompt == DATASET_PROMPT:
         lines += [grade_answer(task, *pair) for pair in answered]
     else:
         lines += [grade_completion(task, *pair) for pair in answered]
-        if all(line.get("answer") is None for line in lines):
-            remedy = "Read the completions, then change pattern, prompt or max_tokens."
+        if all(line.get("answer") is None and TRUNCATED not in line.get("notes", ()) for line in lines):
+            remedy = "Read the completions, then change pattern or prompt."
             raise DataError(str(generated.folder), f"no completion matches the pattern for task {job.name}.", remedy)
     return sorted(lines, key=lambda line: line["id"])
 
@@ -113,13 +120,16 @@ def grade_completion(task: TaskConfig, question: Question, completion: Completio
     if answer is None:
         notes.append("without an answer")
     if is_truncated:
-        notes.append("truncated")
+        notes.append(TRUNCATED)
+    is_compared_whole = task.pattern == WHOLE_ANSWER and not question.is_correct
+    may_match = is_unfinished(completion) and (not is_compared_whole or may_become(text, expected))
     return {
         "id": question.id,
         "question": question.text,
         "expected": expected,
         "answer": answer,
         "correct": is_correct,
+        "best_case": {"correct": True} if may_match else {},
         "notes": notes,
         "text": completion.parsed.text,
     }
@@ -134,9 +144,32 @@ def grade_answer(task: TaskConfig, question: Question, completion: Completion) -
         return {"id": question.id, "error": "has no text answer to compare with.", "error_kind": "empty"}
     line = grade_completion(task, replace(question, choices=(reference,)), completion)
     line["exact_match"] = line.pop("correct")
-    line["chrf"] = sentence_chrf(str(line["answer"] or ""), [reference]).score
+    line["best_case"] = {"exact_match": True} if line["best_case"] else {}
+    answer = str(line["answer"] or "")
+    line["chrf"] = sentence_chrf(answer, [reference]).score
+    if is_unfinished(completion) and len(answer) < len(reference):
+        line["best_case"]["chrf"] = sentence_chrf(answer + reference[len(answer) :], [reference]).score
     line["finished"] = completion.finish_reason != "length"
     return line
+
+
+def _prepare_for_judge(question: Question, completion: Completion) -> RowResult:
+    """Returns what the judge will see, which includes no thinking."""
+    turns = []
+    for message in build_messages(question.prompts[0], None):
+        content = str(message["content"])
+        turns.append(
+            f"{message['role']}: {split_reasoning(content).answer if message['role'] == 'assistant' else content}"
+        )
+    reference = json.loads(question.row)["columns"].get("reference") or split_reasoning(question.choices[0]).answer
+    return {
+        "id": question.id,
+        "question": "\n\n".join(turns),
+        "expected": "\n\n".join(map(str, reference)) if isinstance(reference, list) else str(reference),
+        "answer": completion.parsed.answer,
+        "best_case": {"wins": True} if is_unfinished(completion) else {},
+        "notes": [TRUNCATED] if completion.finish_reason == "length" else [],
+    }
 
 
 def _apply_stop_strings(completion: Completion, stop: Sequence[str]) -> Completion:
@@ -196,8 +229,9 @@ def _grade_reward(task: TaskConfig, question: Question, completion: Completion, 
         "expected": question.choices[0],
         "answer": completion.parsed.text,
         "reward": score.reward,
+        "best_case": {"reward": None} if is_unfinished(completion) else {},
         "rewards": {name: reward for name, reward in by_source if len(task.rewards) > 1 and not math.isnan(reward)},
-        "notes": ["truncated"] if completion.finish_reason == "length" else [],
+        "notes": [TRUNCATED] if completion.finish_reason == "length" else [],
     }
 
 

@@ -70,7 +70,7 @@ def read_task(
     stop = options.get("until") or ()
     changes = {
         "stop": (stop,) if isinstance(stop, str) else tuple(stop),
-        "max_tokens": options.get("max_gen_toks", 256),
+        "max_tokens": task.max_tokens or options.get("max_gen_toks", 256),
     }
     return task.model_copy(update=changes), [], questions
 

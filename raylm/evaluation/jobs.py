@@ -48,6 +48,7 @@ class Job:
     task: TaskConfig | None = None
     source_rows: Sequence[SourceRow] = ()
     digests: Mapping[int, str] = field(default_factory=dict)
+    is_judged: bool = False
 
     @property
     def ids(self) -> list[int]:
@@ -67,6 +68,8 @@ class Job:
     @property
     def metrics(self) -> Sequence[str]:
         """The metrics that its results will have."""
+        if self.is_judged:
+            return ["win_rate"]
         if self.task and self.task.rewards:
             return ["reward"]
         if self.is_generative:
@@ -113,18 +116,21 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list
     """
     jobs = []
     num_files = 0
+    has_only_prompts = bool(config.rewards) or not (config.scores_rows or config.scores_answers)
     for source in config.data:
-        files = list_files([source], "the data setting", by_line=bool(config.rewards))
+        files = list_files([source], "the data setting", by_line=has_only_prompts)
         log_layouts(files)
         source_rows = read_source_rows(files, config.max_rows)
-        if config.rewards:
-            jobs.append(_build_generative_job(config, source, files, source_rows))
-            continue
-        first = _read_first_row(config, files)
-        if config.scores_answers:
+        first = None if config.rewards else _read_first_row(config, files, is_needed=not has_only_prompts)
+        if config.rewards or config.scores_answers or config.judge:
             is_plain = first is not None and _is_trained_bare(first, config.template, folder)
             answer_config = config.model_copy(update={"template": PLAIN}) if is_plain else config
             job = _build_generative_job(answer_config, source, files, source_rows)
+        if config.judge:
+            jobs.append(replace(job, name=f"{job.name}-judged", is_judged=True))
+        if config.rewards:
+            jobs.append(job)
+        elif config.scores_answers:
             if not any(question.choices[0] for question in job.rows):
                 raise DataError(job.name, "has no answers to compare with.", "Add them, or remove metrics.")
             jobs.append(replace(job, name=f"{job.name}-answers"))  # stored next to the same file's loss
@@ -221,16 +227,16 @@ def _check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -
     return find_prompt_use(rollout_config)
 
 
-def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile]) -> ParsedRow | None:
+def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile], *, is_needed: bool) -> ParsedRow | None:
     """Returns the first usable row, which decides how a dataset is scored.
 
     Raises:
-        DataError: The row is a labeled completion, or a malformed row comes before it.
+        DataError: It `is_needed`, but it's a labeled completion, or a malformed row comes before it.
     """
     for first in read_first_rows(files[0], config.role_map):
-        if first.reason in ERROR_REASONS:
+        if is_needed and first.reason in ERROR_REASONS:
             raise DataError(first.where, first.problem)
-        if first.row and classify_row(first.row) == LABELED:
+        if is_needed and first.row and classify_row(first.row) == LABELED:
             remedy = "Set data to preference pairs or conversations."
             raise DataError(first.where, "is a labeled completion, which can't be scored.", remedy)
         if first.row:

@@ -3,7 +3,7 @@
 import itertools
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
@@ -13,14 +13,14 @@ from pydantic import TypeAdapter
 from raylm.cluster.connection import require_ray
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.errors import DataError, RaylmError
-from raylm.evaluation.cache import CacheEntry, ValueT, compute_model_key
+from raylm.evaluation.cache import Cache, CacheEntry, ValueT, compute_model_key
 from raylm.evaluation.candidates import Candidate
 from raylm.evaluation.generative import build_requests, grade_job
 from raylm.evaluation.jobs import Job, has_chat_task, list_dataset_files
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.tasks import Question, SourceRow
-from raylm.inference.backends.protocol import Completion, Refusal
+from raylm.inference.backends.protocol import Completion, Refusal, Request
 from raylm.inference.launch import make_actor_options, open_engine
 from raylm.inference.progress import ProgressLogger
 from raylm.utils.formatting import format_count
@@ -33,21 +33,20 @@ _ScoreBatches = Callable[
     [Iterable[tuple[TaskConfig | None, Sequence[Question | SourceRow]]]], Iterable[list[RowResult]]
 ]
 _SCORE: TypeAdapter[RowResult] = TypeAdapter[Any](dict)  # pydantic needs Python 3.12 for typing.TypedDict
-_COMPLETION: TypeAdapter[Completion | Refusal] = TypeAdapter(Completion | Refusal)
+COMPLETION: TypeAdapter[Completion | Refusal] = TypeAdapter(Completion | Refusal)
 
 
 class Measurement:
     """Computes the results that the cache doesn't have for a model."""
 
-    def __init__(self, config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job]) -> None:
+    def __init__(self, config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job], cache: Cache) -> None:
+        self._cache = cache
         self._config = config
         self._candidate = candidate
         self._plan = candidate.plan
         self._jobs = jobs
-        self._completions = {job: self._open_cache(job, _COMPLETION) for job in jobs if job.is_generative}
+        self._completions = {job: self._open_cache(job, COMPLETION) for job in jobs if job.is_generative}
         self._scores = {job: self._open_cache(job, _SCORE) for job in jobs if not job.is_generative}
-        if not config.resume:
-            self.forget_server()
 
     def run(self) -> Results:
         """Returns each job's results. The engine, reward models and the scorer are never in memory together.
@@ -55,7 +54,8 @@ class Measurement:
         Raises:
             RaylmError: The model fails, or a job has no row that it can score.
         """
-        self._generate()
+        requests = {entry: build_requests(self._config, job) for job, entry in self._completions.items()}
+        generate_missing(self._candidate, requests)
         results = {}
         for job, completions in self._completions.items():
             results[job] = self._finish(job, grade_job(self._config, self._plan.config, job, completions))
@@ -63,12 +63,6 @@ class Measurement:
         for job, scores in self._scores.items():
             results[job] = self._finish(job, [scores.rows[row] for row in job.ids])
         return {job.name: results[job] for job in self._jobs}
-
-    def forget_server(self) -> None:
-        """Removes a server's answers from the cache, since its model can change unseen."""
-        if self._plan.config.is_server:
-            for job in self._jobs:
-                (self._completions if job.is_generative else self._scores)[job].clear()
 
     def _finish(self, job: Job, lines: Sequence[RowResult]) -> list[RowResult]:
         if all("error" in line for line in lines):
@@ -81,26 +75,7 @@ class Measurement:
         model = compute_model_key(self._plan.config, generates=job.is_generative, is_chat=is_chat)
         rows = build_requests(self._config, job) if job.is_generative else job.compute_scoring_key(self._config)
         served_name = self._candidate.name if self._plan.config.is_server else None  # the URL may not have it
-        return CacheEntry(self._config.output, value_type, model, served_name, rows)
-
-    def _generate(self) -> None:
-        pending = [
-            (entry, row, request)
-            for job, entry in self._completions.items()
-            for row, request in build_requests(self._config, job).items()
-            if row not in entry.rows
-        ]
-        if not pending:
-            return
-        if not self._plan.in_process:
-            require_ray()
-        with open_engine(self._plan) as engine:
-            logger.info("generating %s with %s", format_count(len(pending), "answer"), self._candidate.name)
-            progress = _RowProgress(len(pending))
-            for index, result in engine.generate([request for _, _, request in pending]):
-                entry, row, _ = pending[index]
-                entry.add({row: result})
-                progress.add(1, result.completion_tokens if isinstance(result, Completion) else 0)
+        return self._cache.open(value_type, model, rows, served_name=served_name)
 
     def _score(self) -> None:
         batches = []
@@ -144,6 +119,24 @@ class Measurement:
         finally:
             for actor in actors:
                 ray.kill(actor)
+
+
+def generate_missing(
+    model: Candidate, requests: Mapping[CacheEntry[Completion | Refusal], Mapping[int, Request]]
+) -> None:
+    """Adds the completions that each cache entry lacks. The model is loaded only if there are any, and then freed."""
+    pending = [(entry, row) for entry, rows in requests.items() for row in rows if row not in entry.rows]
+    if not pending:
+        return
+    if not model.plan.in_process:
+        require_ray()
+    with open_engine(model.plan) as engine:
+        logger.info("generating %s with %s", format_count(len(pending), "answer"), model.name)
+        progress = _RowProgress(len(pending))
+        for index, result in engine.generate([requests[entry][row] for entry, row in pending]):
+            entry, row = pending[index]
+            entry.add({row: result})
+            progress.add(1, result.completion_tokens if isinstance(result, Completion) else 0)
 
 
 class _RowProgress:

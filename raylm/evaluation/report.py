@@ -1,5 +1,6 @@
 """Reads evaluation results, compares two models and formats the results table."""
 
+import itertools
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -19,7 +20,8 @@ from raylm.evaluation.statistics import (
     correct_p_values,
     estimate_metric,
 )
-from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
+from raylm.evaluation.truncation import finish_in_favor
+from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_verdict, group_unused
 from raylm.utils.formatting import align_columns, format_count
 
 Unused = dict[str, dict[str, list[UnusedRows]]]
@@ -81,6 +83,25 @@ def summarize_results(
     Raises:
         DataError: The results can't be summarized or compared.
     """
+    results = _summarize_tasks(models, metrics, trained_ids)
+    unfinished = {
+        task for each in models.values() for task in each if any(line.get("best_case") for line in each[task])
+    }
+    if len(models) == 1 or not unfinished:
+        return results
+    for favored, other in itertools.permutations(models):
+        finished = dict(models)
+        finished[favored], finished[other] = finish_in_favor(models[favored], models[other])
+        for index, possible in enumerate(_summarize_tasks(finished, metrics, trained_ids)):
+            if possible.task in unfinished and possible.verdict != results[index].verdict:
+                problem = "finishing the truncated answers could change the verdict. Raise max_tokens"
+                results[index] = replace(results[index], verdict="cannot tell", problem=problem)
+    return results
+
+
+def _summarize_tasks(
+    models: Mapping[str, Results], metrics: Sequence[str], trained_ids: Mapping[str, Collection[int]]
+) -> list[TaskResult]:
     first, *others = models.values()
     tasks = [task for task in first if all(task in results for results in others)]
     if not tasks:
@@ -126,7 +147,8 @@ def check_results(results: Sequence[TaskResult], unused: Unused) -> Check:
     doubts = [f"{task}: not all rows were compared" for task in unused]
     if len(results[0].scores) == 1:
         doubts = ["there is no model to compare with"]
-    return decide_check(failures, [*_explain_verdicts(results), *doubts])
+    doubts = [*_explain_verdicts(results), *doubts]
+    return Check("fails", failures) if failures else Check("cannot tell" if doubts else "passes", doubts)
 
 
 def _explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
@@ -156,6 +178,8 @@ def _summarize_task(
     new = aligned[-1]
     if not _have_same(old, new, "question", "row_digest"):
         remedy = "Evaluate both models on the same data. Pretokenized rows also need the same tokenizer."
+        if "wins" in new[0]:
+            remedy = "A judge's results only hold for the two models that it compared. Evaluate with --against."
         raise DataError(f"task {task}", "has different questions in the two results.", remedy)
     names = _select_metrics(old, new, metrics)
     if not names:
@@ -214,6 +238,8 @@ def _share_byte_counts(aligned: list[list[RowResult]]) -> list[list[RowResult]]:
 
 def _find_problem(metric: str, old: Sequence[RowResult], new: Sequence[RowResult]) -> str:
     """Returns `TaskResult.problem` for two models' results on the same rows."""
+    if sum(line.get("follows_order", False) for line in new) > len(new) / 2:  # as ties, they'd let every model pass
+        return "the judge chose by position in most pairs. Use a stronger judge"
     if not _have_same(old, new, "drops_thinking"):
         return "only one model's chat template keeps the thinking. Remove it from the rows, or compare with rewards"
     if _have_same_tokens(old, new):
@@ -248,7 +274,7 @@ def _select_metrics(old: Sequence[RowResult], new: Sequence[RowResult], names: S
         return chosen
     if "exact_match" in available:
         return ANSWER_METRICS
-    for name in ("accuracy", "reward"):
+    for name in ("accuracy", "reward", "win_rate"):
         if name in available:
             return [name]
     if not available:
@@ -305,7 +331,7 @@ def build_results_table(results: Sequence[TaskResult]) -> list[list[str]]:
             last_cells = [
                 format_metric(result.metric, change.value, sign="+"),
                 _format_interval(result.metric, change, sign="+"),
-                f"{result.verdict} ({p_value})" if result.verdict else "",
+                result.verdict if result.verdict in ("", "cannot tell") else f"{result.verdict} ({p_value})",
             ]
         else:
             (score,) = result.scores.values()
@@ -340,7 +366,7 @@ def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
             if texts := [f"{count} {note}" for note, count in counts.items() if note not in listed_below]:
                 lines.append(f"{task}, {model}: {join_names(texts)}")
     for task, models in unused.items():
-        lines += [f"{task}, {model}: {rows.describe('row')}" for model, groups in models.items() for rows in groups]
+        lines += [f"{task}, {model}: {rows}" for model, groups in models.items() for rows in groups]
     for task, count in {result.task: result.trained for result in results if result.trained}.items():
         lines.append(f"{task}: left out {format_count(count, 'row')} that one of the models was trained on")
     return lines + _explain_verdicts(results)
@@ -395,18 +421,20 @@ def _shorten(text: str) -> str:
 
 
 def _rank_answer(line: RowResult, change: float) -> tuple[bool, float, float]:
-    return line.get("correct", line.get("exact_match", False)), -abs(change), _get_score(line)
+    return line.get("correct", line.get("exact_match", line.get("wins", False))), -abs(change), _get_score(line)
 
 
 def _get_score(line: RowResult) -> float:
     """Returns how good a row's result is. Higher is better."""
-    scores = (line.get("reward"), line.get("chrf"), line.get("correct"))
+    scores = (line.get("reward"), line.get("chrf"), line.get("correct"), line.get("wins"))
     return next((float(score) for score in scores if score is not None), -line.get("nats", 0.0))
 
 
 def _describe_change(line: RowResult, change: float) -> str:
     if "reward" in line:
         return f"reward {change:+.4g}"
+    if "wins" in line:
+        return {1.0: "judged better", -1.0: "judged worse"}.get(change, "no winner")
     if "chrf" in line:
         return f"chrF {change:+.4g}"
     if "correct" in line:

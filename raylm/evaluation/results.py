@@ -27,16 +27,20 @@ class RowResult(TypedDict, total=False):
     expected: str | int
     answer: str | int | None
     text: str
+    judgments: list[str]  # with the new answer as A, and then as B
     # Scores
     correct: bool
     exact_match: bool
     finished: bool
+    wins: bool
     chrf: float
     reward: float
     rewards: dict[str, float]  # unweighted, by source, if there are several
+    follows_order: bool  # the judge chose the same position in both orders
     margin: float
     nats: float
     log_likelihoods: Sequence[float]
+    best_case: dict[str, float | None]  # the scores that finishing a truncated answer could reach; None if unknown
     # What a loss covers
     tokens: int
     bytes: int
@@ -90,7 +94,7 @@ def _read_lines(file: Path) -> list[RowResult]:
     for number, text in enumerate(texts, 1):
         try:
             line = json.loads(text)
-            if "error" not in line and not line.keys() & {"correct", "nats", "reward", "chrf"}:
+            if "error" not in line and not line.keys() & {"correct", "nats", "reward", "chrf", "wins"}:
                 raise ValueError
             if not all(math.isfinite(line.get(key, 0)) for key in ("nats", "reward", "margin")):
                 line = {"id": line["id"], "error": "its score is NaN or infinite.", "error_kind": "not finite"}

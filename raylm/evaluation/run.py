@@ -4,8 +4,7 @@ Each model's results and each report get a folder that's named after its content
 """
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,8 +12,16 @@ from typing import TYPE_CHECKING
 from raylm.cluster.connection import connect_when_needed
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
-from raylm.errors import RaylmError
-from raylm.evaluation.candidates import Candidate, inspect_model, locate_models, plan_candidates
+from raylm.errors import ConfigError
+from raylm.evaluation.cache import Cache
+from raylm.evaluation.candidates import (
+    Candidate,
+    inspect_model,
+    limit_answers,
+    locate_models,
+    plan_candidates,
+    share_prompts,
+)
 from raylm.evaluation.duplicates import (
     DuplicateReport,
     collect_trained_ids,
@@ -23,6 +30,7 @@ from raylm.evaluation.duplicates import (
     summarize_without_duplicates,
 )
 from raylm.evaluation.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
+from raylm.evaluation.judge import Judge
 from raylm.evaluation.measure import Measurement
 from raylm.evaluation.page import write_evaluation_report
 from raylm.evaluation.report import (
@@ -111,6 +119,8 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     """Scores the models and compares them. Raises RaylmError, before loading a model where possible."""
     # Resolve the models, and take what the user left out from the new model's run.
     plans = locate_models(explicit)
+    if explicit.judge and len(plans) < 2:
+        raise ConfigError("judge", "needs a model to compare with.", "Add --against MODEL.")
     names = [str(plan.model or strip_url_secrets(plan.config.model)) for plan in reversed(plans)]
     logger.info("preparing to evaluate %s", " against ".join(names))
     config = add_run_defaults(resolve_models(explicit), plans[-1].model)
@@ -125,22 +135,28 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     check_jobs(config, jobs)
     jobs = [add_digests(config, job, tokenizer_folders) for job in jobs]
 
-    # Choose the backend, and check both models before either one loads.
+    # Choose the answers' length and the backend, and check every model before any of them loads.
+    candidates = share_prompts(config, explicit, candidates)
+    jobs = [limit_answers(config, job, candidates) for job in jobs]
     candidates = plan_candidates(config, explicit, candidates, jobs)
+    judge = Judge(config, jobs) if config.judge else None
     with as_data_error(config.output, "written"):
         Path(config.output).expanduser().mkdir(parents=True, exist_ok=True)
 
     # Compute what isn't cached, one model at a time.
-    measurements = [Measurement(config, candidate, jobs) for candidate in candidates]
-    folders = []
-    with connect_when_needed(config.cluster_address, num_cpus=count_local_cpus(config)), _advise_resume(config):
-        for candidate, measurement in zip(candidates, measurements, strict=True):
-            folders.append(_save_results(config, candidate, jobs, measurement.run()))
-    for measurement in measurements:
-        measurement.forget_server()
+    cache = Cache(config.output, resume=bool(config.resume))
+    measurements = [Measurement(config, candidate, jobs, cache) for candidate in candidates]
+    num_cpus = max(count_local_cpus(config), count_local_cpus(config.judge or config))
+    with connect_when_needed(config.cluster_address, num_cpus=num_cpus):
+        results = [measurement.run() for measurement in measurements]
+        if judge:
+            judge.add_wins(results[0], results[1], cache)
+        folders = [_save_results(config, model, jobs, rows) for model, rows in zip(candidates, results, strict=True)]
 
     tasks = [job.name for job in jobs]
-    return compare_folders(folders, config.metrics, tasks, uses_near_duplicates=config.find_near_duplicates)
+    comparison = compare_folders(folders, config.metrics, tasks, uses_near_duplicates=config.find_near_duplicates)
+    cache.finish()
+    return comparison
 
 
 def check_evaluation(config: EvaluateConfig) -> None:
@@ -174,17 +190,6 @@ def compare_folders(
     unused = find_unused(models)
     check = check_results(results, unused)
     return EvaluationResult(results, locations, str(report), collect_answers(models), unused, check, duplicates)
-
-
-@contextmanager
-def _advise_resume(config: EvaluateConfig) -> Iterator[None]:
-    """Warns after a failure that simply repeating the command would discard a server's answers."""
-    try:
-        yield
-    except (RaylmError, KeyboardInterrupt):
-        if config.has_server and not config.resume:
-            logger.warning("To keep any answers that the server has given, add resume=true when you run this again.")
-        raise
 
 
 def _save_results(config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job], results: Results) -> Path:

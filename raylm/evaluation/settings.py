@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 
 def add_run_defaults(config: EvaluateConfig, model: ResolvedModel | None) -> EvaluateConfig:
-    """Adds the run's data settings and completion length, and its validation set if there's nothing else to evaluate.
+    """Adds the run's data settings, and its validation set if there's nothing else to evaluate.
 
     Its rewards are never added, because a run directory may come from anyone and they can name any code.
 
@@ -64,11 +64,11 @@ def _add_defaults(config: EvaluateConfig, defaults: Mapping[str, object]) -> Eva
 
 def _add_online_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateConfig:
     assert run.rollout is not None
-    if not config.rewards and not config.metrics:
+    if not (config.rewards or config.metrics or config.judge):
         raise ConfigError("rewards", "must be set to evaluate an online run.", _suggest_rewards(run.rollout.rewards))
     if run.rollout.is_multi_turn:
         logger.warning("Evaluating single replies, without the run's agent or environment.")
-    return _add_defaults(config, {"max_tokens": run.rollout.completion_tokens, **get_row_settings(run.data)})
+    return _add_defaults(config, get_row_settings(run.data))
 
 
 def _suggest_rewards(sources: RewardSources) -> str:

@@ -4,7 +4,6 @@ Both models answer the same questions, so the difference is measured for each qu
 would ignore that most questions are easy or difficult for both models, and would miss small improvements.
 """
 
-import itertools
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -20,7 +19,7 @@ Z = 1.959964
 SIGNIFICANCE = 0.05
 """A difference with a p-value below this counts as better or worse. Anything else is within noise."""
 MIN_ROWS = 10
-"""Minimum number of rows for the verdict `within noise`. Fewer rows get an exact test."""
+"""Minimum number of rows for a verdict."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,7 +34,7 @@ class Metric:
         high: The largest possible value.
     """
 
-    value: Literal["correct", "nats", "reward", "exact_match", "chrf", "finished"]
+    value: Literal["correct", "nats", "reward", "exact_match", "chrf", "finished", "wins"]
     size: Literal["tokens", "bytes"] | None = None
     exp: bool = False
     low: float = 0.0
@@ -44,7 +43,7 @@ class Metric:
     @property
     def is_accuracy(self) -> bool:
         """Whether rows are right or wrong."""
-        return self.value in ("correct", "exact_match", "finished")
+        return self.value in ("correct", "exact_match", "finished", "wins")
 
     @property
     def higher_is_better(self) -> bool:
@@ -62,6 +61,7 @@ METRICS = {
     "exact_match": Metric(value="exact_match"),
     "chrf": Metric(value="chrf", high=100.0),
     "finished": Metric(value="finished"),
+    "win_rate": Metric(value="wins"),
 }
 
 
@@ -112,7 +112,7 @@ def compare_paired(metric: Metric, old: Sequence[RowResult], new: Sequence[RowRe
     """Compares two models on the same rows, given in the same order.
 
     Accuracy: exact McNemar test, and the interval of Agresti and Min (doi:10.1002/sim.1781). Other metrics: a paired
-    t-test and its interval; below MIN_ROWS, the p-value comes from an exact permutation test.
+    t-test and its interval; that test is unreliable below MIN_ROWS, where the p-value is 1.
     """
     before, old_influence = _compute_ratio(metric, old)
     after, new_influence = _compute_ratio(metric, new)
@@ -129,7 +129,7 @@ def compare_paired(metric: Metric, old: Sequence[RowResult], new: Sequence[RowRe
             change, max(-1.0, center - margin), min(1.0, center + margin), compute_mcnemar_p_value(gained, lost)
         )
     influence = new_influence - old_influence
-    p_value = _run_permutation_test(metric, old, new) if len(new) < MIN_ROWS else _run_t_test(change, influence)
+    p_value = 1.0 if len(new) < MIN_ROWS else _run_t_test(change, influence)
     margin = _compute_t_margin(influence)
     span = metric.high - metric.low
     return Difference(change, max(-span, change - margin), min(span, change + margin), p_value)
@@ -188,19 +188,6 @@ def _run_t_test(change: float, influence: np.ndarray) -> float:
 
     error = _compute_standard_error(influence)
     return 2 * float(stats.t.sf(abs(change) / error, len(influence) - 1)) if error else float(change == 0)
-
-
-def _run_permutation_test(metric: Metric, old: Sequence[RowResult], new: Sequence[RowResult]) -> float:
-    """Returns the fraction of all ways to swap the results of rows between the models that give a difference at least
-    as large as the observed one."""
-    differences = []
-    for pairs in itertools.product(
-        *([(before, after), (after, before)] for before, after in zip(old, new, strict=True))
-    ):
-        first, second = zip(*pairs, strict=True)
-        differences.append(abs(_compute_ratio(metric, second)[0] - _compute_ratio(metric, first)[0]))
-    observed = differences[0]
-    return sum(size >= observed or math.isclose(size, observed) for size in differences) / len(differences)
 
 
 def _compute_ratio(metric: Metric, lines: Sequence[RowResult]) -> tuple[float, np.ndarray]:

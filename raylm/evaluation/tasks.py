@@ -247,6 +247,8 @@ def build_dataset_questions(
             if any(message.get("images") for message in dataset_prompt.messages):
                 remedy = "Remove rewards and metrics to measure the loss of a local model, or use raylm generate."
                 raise RowProblem("has images, which an evaluation of generated answers does not support.", remedy)
+            if config.judge and len(dataset_prompt.completion_positions) > 1:
+                raise RowProblem("has several turns to answer, but a judge compares single answers.", "Keep the first.")
             if any(starts_with_markup(message["content"]) for message in dataset_prompt.messages[-1:]):
                 raise RowProblem("has a prompt with the chat template already applied.", "Write it as messages.")
         except Exception as error:

@@ -4,7 +4,7 @@ A check passes only if the comparison could have detected a regression. Otherwis
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -40,34 +40,19 @@ class UnusedRows:
     ids: list[int]
     problem: str
 
-    def describe(self, noun: str) -> str:
-        """Returns a one-line summary for the terminal, using `noun` as the word for a row."""
+    def __str__(self) -> str:
         ids = join_names([str(row) for row in self.ids])
-        return f"{format_count(len(self.ids), noun)} not used, {self.kind} (id {ids}): {self.problem}"
+        return f"{format_count(len(self.ids), 'row')} not used, {self.kind} (id {ids}): {self.problem}"
 
 
 def decide_verdict(p_value: float, *, is_better: bool, num_rows: int, num_tests: int = 1) -> Verdict:
     """Returns the verdict on a difference. `p_value` must already be corrected for `num_tests` comparisons."""
+    if num_rows < MIN_ROWS:
+        return "cannot tell"
     if p_value < SIGNIFICANCE:
         return "better" if is_better else "worse"
     smallest_p_value = compute_mcnemar_p_value(0, num_rows) * num_tests  # if all rows had become worse
-    if num_rows >= MIN_ROWS and smallest_p_value < SIGNIFICANCE:
-        return "within noise"
-    return "cannot tell"
-
-
-def decide_check(failures: Sequence[str], doubts: Sequence[str]) -> Check:
-    """Returns the result of `--fail-if worse`.
-
-    Args:
-        failures: A sentence for each result that is significantly worse.
-        doubts: A sentence for each result or row that was not compared.
-    """
-    if failures:
-        return Check("fails", list(failures))
-    if doubts:
-        return Check("cannot tell", list(doubts))
-    return Check("passes", [])
+    return "within noise" if smallest_p_value < SIGNIFICANCE else "cannot tell"
 
 
 def group_unused(lines: Iterable[Mapping[str, Any]]) -> list[UnusedRows]:

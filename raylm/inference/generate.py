@@ -44,14 +44,15 @@ from raylm.inference.batches import (
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.generate_stage import PROMPTS, BatchGenerator, GeneratedBatch, GenerateStage
 from raylm.inference.launch import count_local_cpus, log_loading, make_actor_options, open_engine
+from raylm.inference.lengths import choose_max_tokens
 from raylm.inference.output import check_output, locate_output, read_output_dataset, read_output_rows
 from raylm.inference.plan import (
     MAX_SMALL_REQUESTS,
     EnginePlan,
     GenerationLoad,
     check_settings_apply,
+    complete_plans,
     locate_engine,
-    plan_engines,
 )
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
@@ -144,15 +145,18 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     _check_output_is_no_input(config, files)
     log_layouts(files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)
-    load = _measure_load(config, files)
-    (plan,) = plan_engines([config], load)
+    located = locate_engine(config)
+    max_tokens = choose_max_tokens(config.max_tokens, [located], is_dataset=bool(config.data))
+    load = _measure_load(config, files, max_tokens)
+    (plan,) = complete_plans([located], load)
     config = config.model_copy(update=dict(plan.config))
     if config.is_server:  # each answer is saved as it arrives, since it may have cost money
         config = config.model_copy(update={"batch_size": 1})
     else:
         folder = resolve_model_folder(config.model)
         rope_overrides = load_rope_overrides(folder, config.rope, config.engine_arguments)
-        check_lengths(folder, config.max_model_len, config.engine, rope_overrides, max_tokens=config.max_tokens)
+        check_lengths(folder, config.max_model_len, config.engine, rope_overrides, max_tokens=config.max_tokens or 0)
+    config = config.model_copy(update={"max_tokens": max_tokens})
     return CheckedGeneration(config, plan, files, uses_ray_data=not (config.is_server or load.is_small))
 
 
@@ -208,17 +212,18 @@ def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile
             raise ConfigError("output", f"{config.output} is inside the input {source.path}.", "Choose another path.")
 
 
-def _measure_load(config: GenerateConfig, files: Sequence[SourceFile]) -> GenerationLoad:
+def _measure_load(config: GenerateConfig, files: Sequence[SourceFile], max_tokens: int) -> GenerationLoad:
     """Reads only as many rows as it takes to tell a small job from a large one."""
     rows = itertools.chain.from_iterable(read_rows(file.path, file.options) for file in files)
     num_rows = len(config.prompts) + sum(1 for _ in itertools.islice(rows, MAX_SMALL_REQUESTS + 1))
     num_requests = config.n * max(1, min(num_rows, config.max_rows or num_rows))
     vllm_settings = config.model_dump(include={"logprobs", "structured_outputs"}, exclude_defaults=True)
-    return GenerationLoad(num_requests, num_requests * config.max_tokens, next(iter(vllm_settings), ""))
+    return GenerationLoad(num_requests, num_requests * max_tokens, next(iter(vllm_settings), ""))
 
 
 def _fingerprint(config: GenerateConfig, job: CheckedGeneration) -> dict[str, Any]:
     """Covers the model as the user named it, since the job may resume on hardware that fits another form of it."""
+    config = config.model_copy(update={"max_tokens": job.config.max_tokens})
     if config.is_server:
         fingerprint = fingerprint_inference(config, [], job.files, config.prompts)
         fingerprint["settings"]["model"] = identify_served_model(config)

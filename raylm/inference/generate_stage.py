@@ -129,7 +129,8 @@ class BatchGenerator:
         cut_lengths = (
             completion.prompt_tokens + completion.completion_tokens
             for completion in completions
-            if completion.finish_reason == "length" and 0 < completion.completion_tokens < self._config.max_tokens
+            if completion.finish_reason == "length"
+            and 0 < completion.completion_tokens < (self._config.max_tokens or 0)
         )
         return GeneratedBatch(
             file=file,

@@ -10,6 +10,7 @@ from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import should_use_gpus
 from raylm.config.engine import check_engine_keys, make_engine_paths_absolute
 from raylm.config.inference import InferenceConfig
+from raylm.config.rollout import AUTO_MAX_TOKENS
 from raylm.data.templates.resolve import PLAIN
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.speculative import make_draft_path_absolute
@@ -26,7 +27,7 @@ from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.remote_path import to_location
 
 MAX_SMALL_REQUESTS = 64
-MAX_SMALL_TOKENS = 64 * 512
+MAX_SMALL_TOKENS = MAX_SMALL_REQUESTS * AUTO_MAX_TOKENS
 """Up to these sizes, Transformers usually finishes before vLLM would have started."""
 _SERVER_ONLY = ("api_key_env", "concurrency", "request_options")
 _FOR_SERVERS = (*_SERVER_ONLY, "model", "system", "chat_template_kwargs", "cluster_address")

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raylm.config.data import AUTO_SEQ_LEN, DataConfig
-from raylm.config.rollout import AUTO_MAX_TOKENS
+from raylm.config.rollout import AUTO_MAX_TOKENS, THINKING_MAX_TOKENS
 from raylm.config.train import TrainConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.raw_tables import build_raw_table
@@ -23,7 +23,6 @@ from raylm.errors import ConfigError
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-_THINKING_TOKENS = 4096
 _MIN_PROMPT_TOKENS = 512
 _ROUNDING_TOKENS = 128
 _NUM_MEASURED_ROWS = 1000
@@ -64,7 +63,8 @@ def choose_rollout_lengths(
     if rollout.is_multi_turn:  # earlier turns become part of the prompt
         needed += AUTO_SEQ_LEN
     if is_auto:
-        wanted = _THINKING_TOKENS if template_thinks(data, source, tokenizer) else AUTO_MAX_TOKENS
+        thinks = template_thinks(data.template, tokenizer, source.name, data.chat_template_kwargs)
+        wanted = THINKING_MAX_TOKENS if thinks else AUTO_MAX_TOKENS
         max_tokens = min(wanted, limit - min(needed, max_prompt_tokens))
     if data.max_seq_len == "auto":
         prompt_tokens = max(needed, 2 * longest, _MIN_PROMPT_TOKENS)

@@ -14,11 +14,10 @@ from raylm.sdk.keywords import DEFAULT, Data, Model, Reward, Source, drop_defaul
 from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
-    from raylm.config.evaluation import EvaluateConfig, JudgeConfig
+    from raylm.config.evaluation import EvaluateConfig
     from raylm.config.generate import GenerateConfig
     from raylm.config.load import Overrides
     from raylm.config.score import ScoreConfig
-    from raylm.evaluation.judge import JudgeResult
     from raylm.evaluation.run import EvaluationResult
     from raylm.inference.generate import GenerateResult
     from raylm.inference.score import ScoreResult
@@ -34,7 +33,7 @@ def generate(
     output: str | Path = DEFAULT,
     adapter: str | Path | None = DEFAULT,
     system: str | None = DEFAULT,
-    max_tokens: int = DEFAULT,
+    max_tokens: int | None = DEFAULT,
     temperature: float = DEFAULT,
     top_p: float = DEFAULT,
     n: int = DEFAULT,
@@ -55,7 +54,7 @@ def generate(
         output: JSON Lines file. Default: generations.jsonl with `data`, and no file for `prompts` alone.
         adapter: Folder of a LoRA adapter to apply.
         system: System prompt for conversations that have none. Default: the one from training.
-        max_tokens: Maximum tokens per completion. Default: 256.
+        max_tokens: Maximum tokens per completion. Default: an online run's own limit, or 1,024 (4,096 with thinking).
         temperature: Sampling temperature. Default: 0, which is greedy.
         top_p: Sample from the most likely tokens that add up to this probability.
         n: Completions per prompt.
@@ -187,9 +186,10 @@ def evaluate(
     tasks: str | Sequence[str] = DEFAULT,
     metrics: str | Sequence[str] = DEFAULT,
     rewards: Reward | Sequence[Reward] = DEFAULT,
+    judge: Model | Mapping[str, Any] | None = DEFAULT,
     output: str | Path = DEFAULT,
     system: str | None = DEFAULT,
-    max_tokens: int = DEFAULT,
+    max_tokens: int | None = DEFAULT,
     max_rows: int | None = DEFAULT,
     num_replicas: int = DEFAULT,
     **settings: Any,
@@ -207,9 +207,10 @@ def evaluate(
         tasks: Built-in tasks, YAML files, or `lm_eval:NAME`.
         metrics: Such as `exact_match` or `chrf`. Default: accuracy for tasks, and the loss for data.
         rewards: Functions or reward models that score generated answers to `data`, as in `train`.
+        judge: A model or a server's URL that picks the better answer to each row of `data`, or its settings.
         output: Folder for the results. Default: runs/evals.
         system: System prompt for conversations that have none. Default: the one from training.
-        max_tokens: Maximum tokens per generated answer. Default: an online run's own limit, otherwise 256.
+        max_tokens: Maximum tokens per generated answer. Default: a task's own limit, otherwise as in `generate`.
         max_rows: Maximum rows per task or dataset.
         num_replicas: Number of model copies, one per GPU. Default: 1.
         settings: Any other setting (docs/configuration.md#raylm-evaluate).
@@ -239,6 +240,7 @@ def evaluate(
         tasks=tasks,
         metrics=metrics,
         rewards=rewards,
+        judge=judge,
         output=output,
         system=system,
         max_tokens=max_tokens,
@@ -276,53 +278,6 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> Ev
     from raylm.evaluation.run import compare_folders
 
     return compare_folders([to_local_path(old), to_local_path(new)], metrics)
-
-
-@api_function
-def judge(
-    config: Source | JudgeConfig = None,
-    overrides: Overrides = (),
-    *,
-    old: str | Path = DEFAULT,
-    new: str | Path = DEFAULT,
-    model: str | Path = DEFAULT,
-    criteria: str = DEFAULT,
-    output: str | Path = DEFAULT,
-    **settings: Any,
-) -> JudgeResult:
-    """Compares two models' completions with an LLM judge (docs/evaluation.md).
-
-    If it's interrupted, call it again to resume.
-
-    Args:
-        config: A YAML file, a mapping or a `JudgeConfig`.
-        overrides: More settings, as in `train`.
-        old: The old model's completions, from `generate`.
-        new: The new model's completions for the same data.
-        model: The judge, as for `generate`: a model to load, or a server's `URL#NAME`.
-        criteria: What makes a completion better.
-        output: JSON Lines file. Default: verdicts.jsonl.
-        settings: Any other setting (docs/configuration.md#raylm-judge).
-
-    Returns:
-        Win, tie and loss counts, and the verdict.
-
-    Raises:
-        DataError: The two files do not have completions for the same prompts.
-        ServingError: The judge does not respond.
-
-    Example:
-        print(raylm.judge(old="old.jsonl", new="new.jsonl", model="Qwen/Qwen3-8B").verdict)
-    """
-    from raylm.config.evaluation import JudgeConfig
-    from raylm.config.load import load_config
-
-    keywords = drop_defaults(old=old, new=new, model=model, criteria=criteria, output=output, **settings)
-    resolved = load_config(JudgeConfig, config, overrides, keywords)
-    check_outlasts_job(resolved.output, "output", is_default="output" not in resolved.model_fields_set)
-    from raylm.evaluation.judge import run_judge
-
-    return run_judge(resolved)
 
 
 def _refuse_overrides_as_prompts(prompts: object) -> None:

@@ -189,9 +189,10 @@ def test_files_take_the_same_names(tmp_path: Path) -> None:
         load(f"train {file}")
 
 
-def test_the_judge_takes_two_files() -> None:
-    config = load("judge a.jsonl --model j b.jsonl")
-    assert (config.old, config.new, config.model) == ("a.jsonl", "b.jsonl", "j")
+def test_the_judge_has_its_own_settings() -> None:
+    config = load("evaluate m --judge j criteria=Brief judge.max_tokens=9")
+    assert (config.judge.model, config.judge.criteria, config.judge.max_tokens) == ("j", "Brief", 9)
+    assert (config.model, config.max_tokens) == ("m", None)
 
 
 @pytest.mark.parametrize(

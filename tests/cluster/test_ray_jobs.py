@@ -99,7 +99,6 @@ def test_the_files_of_a_job_are_named_before_they_are_used(caplog: pytest.LogCap
         "generate m data=rows.json",
         "score m data=rows.json",
         "evaluate m data=rows.json output=evals",
-        "judge old.jsonl new.jsonl model=m output=verdicts.jsonl",
         "adapter merge a --output merged",
         "data convert rows.json rows.jsonl",
     ],

@@ -64,7 +64,6 @@ def test_version_and_help(run_here: Run) -> None:
         ["chat"],
         ["generate"],
         ["evaluate"],
-        ["judge"],
         ["data", "preview"],
         ["config", "show"],
         ["vocab", "extend"],
@@ -75,7 +74,7 @@ def test_version_and_help(run_here: Run) -> None:
         done = run_here(*command, "--help")
         assert done.returncode == 0
         assert done.stdout.startswith("example: raylm")
-    assert re.search(r"common settings.* criteria ", run_here("judge", "--help").stdout, re.DOTALL)
+    assert re.search(r"common settings.* judge ", run_here("evaluate", "--help").stdout, re.DOTALL)
 
 
 def test_config_show_resolves_and_is_json_on_request(config: Path, run_here: Run) -> None:

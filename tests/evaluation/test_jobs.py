@@ -16,6 +16,7 @@ from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
+from raylm.evaluation.candidates import inspect_model, locate_models
 from raylm.evaluation.generative import grade_answer
 from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.report import build_results_table, summarize_results
@@ -213,3 +214,8 @@ def test_a_reward_model_is_compared_with_chance_on_unseen_pairs(num_correct: int
     results = summarize_results({"mine": {"pairs": lines}}, trained_ids={"pairs": range(100, 110)})
     cells = dict(zip(*build_results_table(results), strict=True))
     assert (cells["chance"], cells["mine"], results[0].verdict) == ("50.0%", f"{num_correct}.0%", verdict)
+
+
+def test_a_replaced_parent_is_named_after_the_run_that_kept_it(tiny_model_dir: Path, tmp_path: Path) -> None:
+    config = EvaluateConfig(model=shutil.copytree(tiny_model_dir, tmp_path / "dpo/parent-export"))
+    assert inspect_model(config, locate_models(config)[-1], is_scored=True).name == "parent-of-dpo"

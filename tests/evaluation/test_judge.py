@@ -1,9 +1,9 @@
-"""`raylm judge` with a small endpoint that prefers longer answers."""
+"""`raylm evaluate judge=MODEL`, with a scripted judge that prefers longer answers."""
 
 import json
 import re
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -11,77 +11,75 @@ import pytest
 
 import raylm
 from raylm.cli import main
-from raylm.errors import ConfigError, DataError, RunDirError, ServingError
-from tests.support.http_server import serve_http
+from raylm.errors import ConfigError, DataError, ServingError
+from raylm.evaluation.judge import _apply_replies
+from raylm.evaluation.results import RowResult
+from tests.data.support import write_rows
+from tests.evaluation.support import make_completion
+from tests.inference.backends.scripted_server import Reply, Script, answer, error, listing, serve_script
 
 
-class Endpoint(BaseHTTPRequestHandler):
-    """Prefers the longer answer. If both have the same length, the first one, as many judges do."""
+@dataclass
+class Contest:
+    """A server with the models old, new and judge."""
 
-    requests: list[dict[str, Any]] = []
-    fails_after = 1000
+    script: Script
+    folder: Path
+    max_requests: int = 1000
 
-    @staticmethod
-    def verdict(first: str, second: str) -> str:
-        """Returns the last line of the answer."""
-        return "no idea" if "?" in (first, second) else "**A**" if len(first) >= len(second) else "**B**"
+    def prepare(self, old: list[Any], new: list[Any]) -> dict[str, Any]:
+        """Returns the settings for models that give these answers, which are texts or whole responses."""
 
-    def do_POST(self) -> None:
-        """Answers a chat completion."""
-        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        self.requests.append(body)
-        is_down = len(self.requests) > type(self).fails_after
-        first, second = re.findall(r"Answer [AB]:\n(.*)\n", body["messages"][0]["content"])
-        text = f"A reason.\n{self.verdict(first, second)}"
-        answer = {"choices": [{"index": 0, "message": {"role": "assistant", "content": text}}]}
-        content = json.dumps(answer).encode()
-        self.send_response(400 if is_down else 200)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(content)))
-        self.end_headers()
-        self.wfile.write(content)
+        def reply(text: str) -> Reply:
+            if len(self.script.requests) > self.max_requests:
+                return error(429, "Rate limit reached.")
+            body = json.loads(text)
+            prompt = body["messages"][-1]["content"]
+            if body["model"] != "judge":
+                given = {"old": old, "new": new}[body["model"]][int(prompt[1:])]
+                return answer(given) if isinstance(given, str) else given
+            first, second = re.findall(r"Answer [AB]:\n(.*)\n", prompt)
+            return answer("no idea" if "?" in (first, second) else "**A**" if len(first) >= len(second) else "**B**")
 
-    def log_message(self, *_: Any) -> None:
-        """Prints nothing."""
+        self.script.reply = reply
+        data = write_rows(self.folder / "test.jsonl", [{"prompt": f"q{row}"} for row in range(len(old))])
+        url = self.script.url
+        models = {"model": f"{url}#new", "against": f"{url}#old", "judge": f"{url}#judge"}
+        return {**models, "data": data, "output": self.folder / "evals", "concurrency": 1, "judge.concurrency": 1}
+
+    def count_requests(self) -> list[int]:
+        """Returns how often old, new and judge were asked since the last call, apart from one trial each."""
+        models = [request["model"] for request in self.script.requests]
+        self.script.requests.clear()
+        return [models.count(name) - 1 for name in ("old", "new", "judge")]
 
 
 @pytest.fixture
-def url() -> Iterator[str]:
-    Endpoint.requests = []
-    Endpoint.fails_after = 1000
-    with serve_http(Endpoint) as address:
-        yield f"{address}#judge"
+def contest(tmp_path: Path) -> Iterator[Contest]:
+    with serve_script() as script:
+        script.models = listing("old", "new", "judge")
+        yield Contest(script, tmp_path)
 
 
-def _answers(path: Path, answers: list[str | None]) -> str:
-    rows = [
-        {"id": n, "messages": [{"role": "user", "content": f"q{n}"}], "completion": a} for n, a in enumerate(answers)
-    ]
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    return str(path)
-
-
-def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp_path: Path) -> None:
-    old = _answers(tmp_path / "old.jsonl", ["yes"] * 20 + ["no", "longer", None, "?"])
-    new = _answers(tmp_path / "new.jsonl", ["much longer"] * 20 + ["ok", "short", "yes", "yes"])
-    config = {"old": old, "new": new, "model": url, "output": str(tmp_path / "verdicts.jsonl")}
-    Endpoint.fails_after = 40
-    with pytest.raises(ServingError, match=r"127.0.0.1:\d+/v1/?: rejected the request .* run the same command again"):
-        raylm.judge(config, concurrency=1)
-    with pytest.raises(RunDirError):
-        raylm.judge(config, model=url.replace("#", "#other/"))
-    Endpoint.requests = []
-    Endpoint.fails_after = 1000
-    result = raylm.judge(config)
-    assert len(Endpoint.requests) == 2 * (24 - 20 - 1)  # without the finished pairs, and the pair without an answer
-    assert (result.wins, result.ties, result.losses, result.failed) == (20, 1, 1, 2)
-    assert "better in 20 pairs, equal in 1 and worse in 1\nresult: better (p = 2.1e-05)" in str(result)
-    assert "1 pair not used, no completion (id 22)" in str(result)
-    assert "1 pair not used, no verdict (id 23)" in str(result)
-    assert len((tmp_path / "verdicts.jsonl").read_text().splitlines()) == 24
-    Endpoint.requests = []
-    raylm.judge(config)
-    assert len(Endpoint.requests) == 2 * (24 - 1), "another judge may answer at the address now"
+def test_pairs_are_judged_in_both_orders_and_a_rate_limit_loses_nothing(contest: Contest) -> None:
+    old = ["yes"] * 20 + ["no", "longer", error(413, "Too long."), "?"]
+    config = contest.prepare(old, ["much longer"] * 20 + ["ok", "short", "yes", "yes"])
+    contest.script.models = listing("old", "new", "judge", owner="anyone")
+    contest.max_requests = 3 + 2 * 24 + 40
+    with pytest.raises(ServingError):
+        raylm.evaluate(config)
+    contest.count_requests()
+    contest.max_requests = 1000
+    result = raylm.evaluate(config)
+    distinct = {str(request) for request in contest.script.requests}  # the failed call's last one may arrive late
+    assert len(distinct) == 3 + 2 * 23 - 40
+    assert contest.count_requests()[:2] == [0, 0]
+    (judged,) = result.results
+    assert (judged.metric, judged.rows, len(judged.gained), judged.lost) == ("win_rate", 22, 20, [21])
+    assert (judged.verdict, judged.difference.p_value) == ("better", pytest.approx(2.1e-5, rel=0.01))
+    assert [rows.ids for (rows,) in result.unused["test-judged"].values()] == [[22], [23]]
+    raylm.evaluate(config)
+    assert contest.count_requests() == [24, 24, 2 * 23], "other models may answer at the address now"
 
 
 @pytest.mark.parametrize(
@@ -110,79 +108,83 @@ def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp
         ("**Answer B**\nIt is wrong. Final verdict:\nA", "Answer A is wrong. Verdict: B", 1.0),
     ],
 )
-def test_a_sentence_is_understood_or_no_verdict(
-    of_first: str, of_second: str, points: float | None, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_sentence_is_understood_or_no_verdict(of_first: str, of_second: str, points: float | None) -> None:
     """The new answer is A in the first request and B in the second."""
-    verdicts = {"new": of_first, "old": of_second}
-    monkeypatch.setattr(Endpoint, "verdict", staticmethod(lambda first, second: verdicts[first]))
-    old = _answers(tmp_path / "old.jsonl", ["old"])
-    new = _answers(tmp_path / "new.jsonl", ["new"])
-    raylm.judge({"old": old, "new": new, "model": url, "output": str(tmp_path / "verdicts.jsonl")})
-    assert json.loads((tmp_path / "verdicts.jsonl").read_text()).get("points") == points
+    old: RowResult = {}
+    new: RowResult = {}
+    _apply_replies(old, new, [make_completion(of_first), make_completion(of_second)])
+    assert (None if "error" in new else (1 + new["wins"] - old["wins"]) / 2) == points
 
 
-def test_the_judge_sees_no_thinking(url: str, tmp_path: Path) -> None:
-    history = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "<think>secret</think>b"}]
-    messages = [*history, {"role": "user", "content": "c"}]
-    answers = {
-        "old": {"completion": "<mm:think>a long secret</mm:think>no"},
-        "new": {"completion": "secretyes", "final_answer": "yes"},  # the markers are control tokens
-    }
-    for name, fields in answers.items():
-        (tmp_path / f"{name}.jsonl").write_text(json.dumps({"messages": messages, **fields}) + "\n")
-    files = {name: str(tmp_path / f"{name}.jsonl") for name in answers}
-    assert raylm.judge({**files, "model": url, "output": str(tmp_path / "verdicts.jsonl")}).wins == 1
-    assert "secret" not in json.dumps(Endpoint.requests)
-
-
-def test_conversations_are_judged_with_their_reference_answers(url: str, tmp_path: Path) -> None:
-    for name, texts in {"old": ["4", "8"], "new": ["four", "it is eight"]}.items():
-        history = [{"role": role, "content": text} for role, text in
-                   (("user", "2 + 2?"), ("assistant", texts[0]), ("user", "Double it."))]  # fmt: skip
-        line = {"id": 81, "messages": history, "reference": ["It is 4.", "It is 8."], "completion": texts[1]}
-        (tmp_path / f"{name}.jsonl").write_text(json.dumps(line) + "\n")
-    files = {name: str(tmp_path / f"{name}.jsonl") for name in ("old", "new")}
-    raylm.judge({**files, "model": url, "output": str(tmp_path / "verdicts.jsonl")})
-    first = "".join(request["messages"][0]["content"] for request in Endpoint.requests)
-    assert (
-        "Request:\nuser: 2 + 2?\n\nuser: Double it.\n\nCorrect answer, for comparison:\nIt is 4.\n\nIt is 8.\n" in first
+@pytest.mark.parametrize(("columns", "reference"), [({}, "yes"), ({"reference": ["Yes.", "Sure."]}, "Yes.\n\nSure.")])
+def test_the_judge_sees_the_history_and_the_reference_but_no_thinking(
+    contest: Contest, columns: dict[str, Any], reference: str
+) -> None:
+    config = contest.prepare(["<mm:think>a long secret</mm:think>no"], [answer("yes", reasoning="secret")])
+    turns = zip(
+        ["user", "assistant"] * 2, ["a", "<think>secret</think>b", "q0", "<think>secret</think>yes"], strict=True
     )
-    assert "assistant: four\n\nuser: Double it.\n\nassistant: it is eight\n\nAnswer B:" in first
+    write_rows(
+        Path(config["data"]), [{"messages": [{"role": role, "content": text} for role, text in turns], **columns}]
+    )
+    results = raylm.evaluate(config, metrics="exact_match").results
+    assert [(result.metric, result.gained) for result in results] == [("win_rate", [0]), ("exact_match", [0])]
+    prompt = contest.script.requests[-1]["messages"][0]["content"]
+    assert f"user: a\n\nassistant: b\n\nuser: q0\n\nCorrect answer, for comparison:\n{reference}\n" in prompt
+    assert "secret" not in prompt
+    assert contest.count_requests() == [2, 2, 2], "each metric has a trial, but they share the answer"
 
 
-def test_a_local_model_can_judge(tiny_model_dir: Path, tmp_path: Path) -> None:
-    old = _answers(tmp_path / "old.jsonl", ["no"])
-    new = _answers(tmp_path / "new.jsonl", ["yes"])
-    result = raylm.judge(old=old, new=new, model=tiny_model_dir, max_tokens=2, output=tmp_path / "verdicts.jsonl")
-    line = json.loads(Path(result.output).read_text())
-    assert (line["error_kind"], len(line["reasons"])) == ("no verdict", 2)
+def test_a_local_judge_that_fails_costs_no_served_answers(contest: Contest, tiny_model_dir: Path) -> None:
+    config = contest.prepare(["no"], ["yes"]) | {"judge": tiny_model_dir, "judge.concurrency": None}
+    for max_tokens, num_answers in ((1, 1), (2, 0)):
+        with pytest.raises(DataError, match=r"judge\.max_tokens"):
+            raylm.evaluate(config, {"judge.max_tokens": max_tokens})
+        assert contest.count_requests()[:2] == [num_answers] * 2
 
 
-def test_completions_of_other_prompts_are_refused(url: str, tmp_path: Path) -> None:
-    old = _answers(tmp_path / "old.jsonl", ["yes"])
-    new = _answers(tmp_path / "new.jsonl", ["yes", "no"])
-    with pytest.raises(DataError, match="has different prompts from"):
-        raylm.judge({"old": old, "new": new, "model": url})
-    with pytest.raises(ConfigError, match=r"output='folder' is not valid"):
-        raylm.judge({"old": old, "new": new, "model": "judge", "output": "folder"})
+@pytest.mark.parametrize(
+    ("settings", "where"),
+    [
+        ({"against": None}, "judge"),
+        ({"judge.dtype": "float32"}, "judge.dtype"),
+        ({"judge.api_key_env": "UNSET"}, "judge.api_key_env"),
+    ],
+)
+def test_mistakes_are_found_before_the_models_answer(contest: Contest, settings: dict[str, Any], where: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        raylm.evaluate(contest.prepare(["no"], ["yes"]), settings)
+    assert caught.value.where == where
+    assert max(contest.count_requests()) <= 0
+
+
+def test_wins_against_different_opponents_are_not_compared(contest: Contest) -> None:
+    first = raylm.evaluate(contest.prepare(["longest"], ["long"])).folders
+    second = raylm.evaluate(contest.prepare(["a"], ["no"])).folders
+    assert raylm.compare(first["old"], first["new"]).results[0].lost == [0]
+    with pytest.raises(DataError):
+        raylm.compare(first["new"], second["new"])
 
 
 @pytest.mark.parametrize(
     ("old", "new", "code", "text"),
     [
         (["no"] * 10, ["no"] * 10, 0, "passes"),
-        (["no"] * 9, ["no"] * 9, 4, "too few pairs"),
-        (["yes"] * 6, ["no"] * 6, 3, "fails"),
-        (["no"] * 11, ["yes"] * 10 + ["?"], 4, "no verdict for 1 pair"),
+        (["no"] * 9, ["yes"] * 9, 4, "too few rows"),
+        (["yes"] * 10, ["no"] * 10, 3, "fails"),
+        (["no"] * 11, ["yes"] * 10 + ["?"], 4, "no verdict (id 10)"),
         (["no"] * 10, ["ok"] * 10, 4, "by position"),  # the judge always prefers the first
+        ([answer("So", "length")] * 10, ["yes"] * 10, 4, "Raise max_tokens"),
+        (["yes"] * 10, [answer("So", "length")] * 10, 4, "new: 10 truncated"),
+        ([answer("and so on " * 30, "length")] * 10, ["yes"] * 10, 0, "better (p"),
+        (["yes"] * 10, [answer("and so on " * 30, "length")] * 10, 3, "fails"),
     ],
 )
 def test_fail_if_has_three_results(
-    url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], old: list[Any], new: list[Any], code: int, text: str
+    contest: Contest, capsys: pytest.CaptureFixture[str], old: list[Any], new: list[Any], code: int, text: str
 ) -> None:
-    files = [_answers(tmp_path / "old.jsonl", old), _answers(tmp_path / "new.jsonl", new)]
-    settings = [f"model={url.replace('//', '//jo:CANARY@')}", f"output={tmp_path}/verdicts.jsonl"]
-    assert main(["judge", *files, *settings, "--fail-if", "worse"]) == code
+    config = contest.prepare(old, new)
+    config["judge"] = config["judge"].replace("//", "//jo:CANARY@")
+    assert main(["evaluate", *(f"{key}={value}" for key, value in config.items()), "--fail-if", "worse"]) == code
     assert text in capsys.readouterr().out
-    assert not any(b"CANARY" in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())
+    assert not any(b"CANARY" in file.read_bytes() for file in contest.folder.rglob("*") if file.is_file())

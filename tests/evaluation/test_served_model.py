@@ -192,7 +192,7 @@ def test_stop_strings_end_the_answer_and_not_the_thinking(
     assert (line["text"], line["correct"]) == (f"{thinking}4", True)
 
 
-@pytest.mark.parametrize("overrides", [{}, {"resume": True}, {"request_options": {"temperature": 1}}])
+@pytest.mark.parametrize("overrides", [{}, {"resume": False}, {"request_options": {"temperature": 1}}])
 def test_the_results_of_a_server_are_those_of_the_model_that_it_has_now(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any]
 ) -> None:
@@ -203,11 +203,10 @@ def test_the_results_of_a_server_are_those_of_the_model_that_it_has_now(
     assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == 0
 
 
-@pytest.mark.parametrize(("overrides", "accuracy"), [({}, 0), ({"resume": True}, 0.05)])
-def test_an_interrupted_evaluation_of_a_server_resumes_only_on_request(
+@pytest.mark.parametrize(("overrides", "accuracy"), [({"resume": False}, 0), ({}, 0.05)])
+def test_an_interrupted_evaluation_of_a_server_resumes_by_default(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any], accuracy: float
 ) -> None:
-    """A server that stops answering is often being replaced."""
     config = sums(url, tmp_path)
     (tmp_path / "sums.jsonl").write_text('{"q": "2 + 2?", "a": "4"}\n' * 20)
     add = CacheEntry.add

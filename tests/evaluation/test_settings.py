@@ -54,7 +54,7 @@ def test_the_runs_rewards_are_suggested_but_not_used(run: TrainConfig, tmp_path:
     assert caught.value.where == "rewards"
     remedy = caught.value.remedy
     advised = configure(tmp_path, data, shlex.split(remedy[remedy.index("rewards=") :])[0])
-    assert (advised.rewards, advised.max_tokens) == (run.rollout.rewards, 7)
+    assert advised.rewards == run.rollout.rewards
     explicit = configure(tmp_path, data, "metrics=exact_match", "max_tokens=256")
     assert (explicit.rewards, explicit.max_tokens) == ((), 256)
     assert configure(tmp_path, "tasks=arc_easy").system is None

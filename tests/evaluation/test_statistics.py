@@ -93,8 +93,8 @@ def test_equal_results_are_no_difference() -> None:
         assert (found.value, found.p_value) == (0.0, 1.0)
 
 
-@pytest.mark.parametrize(("changes", "expected"), [([1, 1, 1], 2 / 8), ([0.1] * 9, 2 / 512), ([3, 2, -1], 4 / 8)])
-def test_few_rows_have_an_exact_test(changes: list[float], expected: float) -> None:
+@pytest.mark.parametrize(("changes", "expected"), [([1] * 9, 1), ([1] * 10, 0)])
+def test_the_t_test_needs_ten_rows(changes: list[float], expected: float) -> None:
     old = [{"nats": 2.0, "tokens": 1} for _ in changes]
     new = [{"nats": 2.0 + change, "tokens": 1} for change in changes]
     assert compare_paired(NLL, old, new).p_value == expected

@@ -39,8 +39,9 @@ MANY_TASKS: Results = {f"t{number}": rows("correct", [True] * 10) for number in 
 CASES = {
     "ten equal rows": (TEN, TEN, 0, "passes"),
     "nine equal rows": (rewards(*[1.0] * 9), rewards(*[1.0] * 9), 4, "t: too few rows for a verdict (9)"),
-    "nine worse rows": (rewards(*[1.0] * 9), rewards(*[0.0] * 9), 3, "t: reward is worse"),
-    "six better rows": (rewards(*[0.0] * 6), rewards(*[1.0] * 6), 0, "passes"),
+    "nine worse rows": (rewards(*[1.0] * 9), rewards(*[0.0] * 9), 4, "too few rows"),
+    "ten worse rows": (TEN, rewards(*[0.0] * 10), 3, "t: reward is worse"),
+    "nine better rows": ({"t": rows("correct", [False] * 9)}, {"t": rows("correct", [True] * 9)}, 4, "too few rows"),
     "five worse rows": (rewards(*[1.0] * 5), rewards(*[0.0] * 5), 4, "too few rows"),
     "five wrong answers": ({"t": rows("correct", [True] * 5)}, {"t": rows("correct", [False] * 5)}, 4, "too few"),
     "too few rows for so many tasks": (MANY_TASKS, MANY_TASKS | {"t0": rows("correct", [False] * 10)}, 4, "too few"),

@@ -36,8 +36,8 @@ TAKE_URIS = {
     "chat": "model adapter speculation.model",
     "generate": "model adapter speculation.model data.path output",
     "score": "model data.path output",
-    "evaluate": "model adapter speculation.model against tokenizer data.path rewards.path",
-    "judge": "old new model adapter speculation.model",
+    "evaluate": "model adapter speculation.model against tokenizer data.path rewards.path "
+    "judge.model judge.adapter judge.speculation.model",
     "ui": "models",
     "vocab extend": "model corpus.path",
 }
@@ -61,7 +61,6 @@ REFUSED = [
     "generate model hello engine.tokenizer=s3://b/a",
     "evaluate model output=s3://b/a",
     "evaluate --compare s3://b/a s3://b/c",
-    "judge a.jsonl b.jsonl model=judge output=s3://b/a.jsonl",
     "export model --gguf s3://b/a.gguf",
     "adapter merge adapter --output s3://b/a",
     "vocab extend model --special x --output s3://b/a",

@@ -25,7 +25,6 @@ NAMES = [
     "evaluate",
     "generate",
     "score",
-    "judge",
     "serve",
     "deploy",
     "serve_ui",

@@ -1,4 +1,4 @@
-"""What chat, generate, evaluate and judge ask of a model, whichever backend runs it.
+"""What chat, generate and evaluate ask of a model, whichever backend runs it.
 
 `plan_engines` and `open_engine` in inference/ choose and start the backend. Requests hold messages instead of tokens,
 because a server applies its own chat template.

@@ -1,0 +1,108 @@
+"""Truncated answers never decide a verdict, but rambling loses."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+import raylm
+from raylm.config.evaluation import TaskConfig
+from raylm.evaluation.generative import grade_answer
+from raylm.evaluation.report import summarize_results
+from raylm.evaluation.tasks import Question
+from tests.data.support import write_rows
+from tests.evaluation.support import make_completion
+from tests.inference.backends.scripted_server import Reply, answer, listing, serve_script
+
+REVERSED = {"better": "worse", "cannot tell": "cannot tell"}
+
+
+def solve(text: str) -> Reply:
+    """`careful` is always right and usually needs 700 tokens, `hasty` is right half the time, and `base` loops."""
+    body = json.loads(text)
+    number = int(body["messages"][0]["content"].split()[0])
+    words = {
+        "careful": [*map(str, range(1000, 1700 if number % 6 else 1001)), "####", str(number)],
+        "hasty": ["####", str(number + number % 2)],
+        "base": ["She", "has", str(number), "eggs."] * 2000,
+    }[body["model"]]
+    limit = body["max_tokens"]
+    return answer(" ".join(words[:limit]), "length" if len(words) > limit else "stop")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "max_tokens", "scores", "verdict", "note"),
+    [
+        ("careful", "hasty", 800, [1, 0.5], "worse", ""),
+        ("careful", "hasty", None, [1, 0.5], "worse", ""),
+        ("careful", "hasty", 512, [1 / 6, 0.5], "cannot tell", "careful: 20 truncated"),
+        ("hasty", "careful", 512, [0.5, 1 / 6], "cannot tell", "Raise max_tokens"),
+        ("base", "hasty", 512, [0, 0.5], "better", "base: 24 truncated"),
+        ("hasty", "base", 512, [0.5, 0], "worse", "base: 24 truncated"),
+    ],
+)
+def test_gsm8k(
+    tmp_path: Path, old: str, new: str, max_tokens: int | None, scores: list[float], verdict: str, note: str
+) -> None:
+    write_rows(tmp_path / "gsm8k.jsonl", [{"question": f"{n} eggs?", "answer": f"Count.\n#### {n}"} for n in range(24)])
+    settings = {"tasks": "gsm8k", "task_data": tmp_path, "output": tmp_path / "evals", "concurrency": 4}
+    with serve_script() as script:
+        script.models = listing(old, new)
+        script.reply = solve
+        result = raylm.evaluate(f"{script.url}#{new}", against=f"{script.url}#{old}", max_tokens=max_tokens, **settings)
+    assert {request["max_tokens"] for request in script.requests} == {max_tokens or 4096}
+    assert [score.value for score in result.results[0].scores.values()] == scores
+    assert result.verdict == verdict
+    assert note in str(result)
+
+
+@pytest.mark.parametrize(
+    ("metric", "reference", "stump", "verdict"),
+    [
+        ("exact_match", "card_arrival", "Card_arr", "cannot tell"),
+        ("exact_match", "card_arrival", "", "cannot tell"),  # an API that hides the thinking
+        ("exact_match", "card_arrival", "<think>It could be", "cannot tell"),
+        ("exact_match", "card_arrival", "<think>" + "Or is it? " * 20, "better"),
+        ("exact_match", "card_arrival", "I'm sorry to hear", "better"),
+        ("exact_match", "card_arrival", "card_arrival\nuser: And", "better"),
+        ("exact_match", "12000", "12,0", "cannot tell"),
+        ("exact_match", '{"a": 1, "b": 2}', '{"b": 2, "a', "cannot tell"),
+        ("exact_match", '{"a": 1}', '{"a": 1} This means', "better"),
+        ("chrf", "A pub by the river.", "A pub by", "cannot tell"),
+        ("chrf", "A pub by the river.", "A pub by the river. In other news, the", "better"),
+        ("finished", "A pub by the river.", "A pub by", "better"),
+    ],
+)
+def test_only_an_answer_that_could_still_match_casts_doubt(
+    metric: str, reference: str, stump: str, verdict: str
+) -> None:
+    task = TaskConfig(data="d", prompt="p")
+    questions = [Question(row, ("?",), (), (reference,), 0) for row in range(10)]
+    cut = {"t": [grade_answer(task, question, make_completion(stump, is_truncated=True)) for question in questions]}
+    right = {"t": [grade_answer(task, question, make_completion(reference)) for question in questions]}
+    assert summarize_results({"old": cut, "new": right}, [metric])[0].verdict == verdict
+    assert summarize_results({"old": right, "new": cut}, [metric])[0].verdict == REVERSED[verdict]
+
+
+@pytest.mark.parametrize(
+    ("num_unfinished", "new_reward", "verdict"),
+    [(2, 5, "better"), (18, 5, "cannot tell"), (2, 0, "within noise"), (18, 0, "cannot tell"), (18, -5, "cannot tell")],
+)
+def test_a_few_unfinished_answers_leave_a_verdict_standing(
+    num_unfinished: int, new_reward: float, verdict: str
+) -> None:
+    old = [{"id": row, "reward": 0, "best_case": {"reward": None} if row < num_unfinished else {}} for row in range(20)]
+    new = [{"id": row, "reward": new_reward} for row in range(20)]
+    assert summarize_results({"old": {"t": old}, "new": {"t": new}})[0].verdict == verdict
+
+
+def test_a_servers_thinking_without_an_opening_marker_is_not_a_wrong_answer(tmp_path: Path) -> None:
+    def reply(text: str) -> Reply:
+        return answer("Hm.</think>4") if '"new"' in text or "q0" in text else answer("Let me see", "length")
+
+    data = write_rows(tmp_path / "t.jsonl", [{"question": f"q{row}", "answer": "4"} for row in range(10)])
+    with serve_script() as script:
+        script.models = listing("old", "new")
+        script.reply = reply
+        settings = {"against": f"{script.url}#old", "data": data, "metrics": "exact_match", "output": tmp_path}
+        assert raylm.evaluate(f"{script.url}#new", **settings).verdict == "cannot tell"
