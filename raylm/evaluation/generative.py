@@ -222,6 +222,7 @@ def _grade_reward(task: TaskConfig, question: Question, completion: Completion, 
     if score.status != Status.SCORED:
         return {"id": question.id, "error": f"{score.problem}.", "error_kind": _UNSCORED[score.status]}
     prompt = question.prompts[0]
+    has_no_end = task.chat and isinstance(prompt, str) and task.prompt == DATASET_PROMPT  # a `text` row is continued
     by_source = zip(name_reward_sources(task.rewards), rating.by_source, strict=True)
     return {
         "id": question.id,
@@ -229,7 +230,7 @@ def _grade_reward(task: TaskConfig, question: Question, completion: Completion, 
         "expected": question.choices[0],
         "answer": completion.parsed.text,
         "reward": score.reward,
-        "best_case": {"reward": None} if is_unfinished(completion) else {},
+        "best_case": {"reward": None} if is_unfinished(completion) and not has_no_end else {},
         "rewards": {name: reward for name, reward in by_source if len(task.rewards) > 1 and not math.isnan(reward)},
         "notes": [TRUNCATED] if completion.finish_reason == "length" else [],
     }

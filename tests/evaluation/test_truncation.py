@@ -2,14 +2,17 @@
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import raylm
-from raylm.config.evaluation import TaskConfig
-from raylm.evaluation.generative import grade_answer
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.evaluation.generative import _grade_reward, grade_answer
+from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.report import summarize_results
 from raylm.evaluation.tasks import Question
+from raylm.rollouts.scores import Status
 from tests.data.support import write_rows
 from tests.evaluation.support import make_completion
 from tests.inference.backends.scripted_server import Reply, answer, listing, serve_script
@@ -106,3 +109,12 @@ def test_a_servers_thinking_without_an_opening_marker_is_not_a_wrong_answer(tmp_
         script.reply = reply
         settings = {"against": f"{script.url}#old", "data": data, "metrics": "exact_match", "output": tmp_path}
         assert raylm.evaluate(f"{script.url}#new", **settings).verdict == "cannot tell"
+
+
+@pytest.mark.parametrize(("column", "is_unfinished"), [("prompt", True), ("text", False)])
+def test_continued_text_has_no_end_to_reach(tmp_path: Path, column: str, is_unfinished: bool) -> None:
+    data = write_rows(tmp_path / "t.jsonl", [{column: "The film was"}])
+    (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=data, rewards="score.py:one"))
+    rating = SimpleNamespace(score=SimpleNamespace(status=Status.SCORED, reward=1.0), by_source=[1.0])
+    line = _grade_reward(job.task, job.rows[0], make_completion("great, and", is_truncated=True), rating)
+    assert (bool(line["best_case"]), line["notes"]) == (is_unfinished, ["truncated"])

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -79,6 +80,7 @@ HELPER = "identity_helper.py"
 FUNCTION = "identity_code.py:run"
 HUB = "hub/models--org--tiny/refs/main"
 GRPO = {"objective.name": "grpo", "rollout.rewards": "second"}
+JUDGED = {"against": "second", "judge.model": "model"}
 ROWS = [
     Row("train", "model.path", "model", WEIGHTS, {"training.method": "lora"}),
     Row("train", "model.path", "org/tiny", HUB, {"training.method": "lora"}),
@@ -129,12 +131,10 @@ ROWS = [
     Row("evaluate", "task_data", ".", "rows.jsonl", {"data": [], "tasks": "folder.yaml"}),
     Row("evaluate", "adapter", "adapters/polite", ADAPTER, {"against": None}),
     Row("evaluate", "engine", {"tokenizer": "second"}, "second/tokenizer_config.json", {"metrics": "chrf"}),
-    Row("judge", "model", "model", WEIGHTS),
-    Row("judge", "adapter", "adapters/polite", ADAPTER),
-    Row("judge", "template", "template.yaml", "template.yaml"),
-    Row("judge", "engine", {"tokenizer": "second"}, "second/tokenizer_config.json"),
-    Row("judge", "old", "answers.jsonl", "answers.jsonl"),
-    Row("judge", "new", "newer.jsonl", "newer.jsonl"),
+    Row("evaluate", "judge.model", "model", WEIGHTS, JUDGED),
+    Row("evaluate", "judge.adapter", "adapters/polite", ADAPTER, JUDGED),
+    Row("evaluate", "judge.template", "template.yaml", "template.yaml", JUDGED),
+    Row("evaluate", "judge.engine", {"tokenizer": "second"}, "second/tokenizer_config.json", JUDGED),
 ]
 WITHOUT_ROW = {
     "is written": "output run.output run.storage_path data.cache metrics.mlflow.tracking_uri",
@@ -156,7 +156,6 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "generate": {"model": "model", "data": "rows.jsonl", "max_tokens": 4},
     "score": {"model": "second", "data": "rows.jsonl"},
     "evaluate": {"model": "model", "data": "rows.jsonl"},
-    "judge": {"old": "answers.jsonl", "new": "newer.jsonl", "model": "model"},
 }
 
 
@@ -167,8 +166,7 @@ def originals(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) ->
     for name in ("model", "second", *(f"hub/models--org--tiny/snapshots/{c}" for c in (COMMIT, "b" * 40))):
         shutil.copytree(tiny_model_dir, folder / name)
     build_adapter(folder / "adapters/polite", tiny_model_dir, seed=1)
-    answer = json.dumps({"id": 0, "messages": [{"role": "user", "content": "a"}], "completion": "b 1"})
-    for name, text in {**FILES, HUB: COMMIT, "answers.jsonl": answer, "newer.jsonl": answer}.items():
+    for name, text in {**FILES, HUB: COMMIT}.items():
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(text)
     return folder
@@ -189,6 +187,10 @@ def fingerprint_results(command: str, settings: dict[str, Any], monkeypatch: pyt
 
     monkeypatch.setattr(ResultLog, "__init__", stop)
     monkeypatch.setattr(CacheEntry, "__init__", stop_evaluation)
+    if "judge.model" in settings:  # without any answers, the judge's entry is the first
+        monkeypatch.setattr(
+            "raylm.evaluation.run.Measurement", lambda *_: SimpleNamespace(run=lambda: {"rows-judged": []})
+        )
     run: Callable[..., Any] = getattr(raylm, command)
     with pytest.raises(_Opened) as opened:
         run(load_config(COMMAND_CONFIGS[command], settings))
@@ -345,6 +347,7 @@ def settings_that_name_content(section: type[BaseModel], prefix: str = "") -> It
 def test_each_setting_that_names_content_has_a_row(command: str) -> None:
     known = {row.setting for row in ROWS if row.command == command}
     known |= {setting for settings in WITHOUT_ROW.values() for setting in settings.split()}
+    known |= {f"judge.{setting}" for settings in WITHOUT_ROW.values() for setting in settings.split()}
     missing = set(settings_that_name_content(COMMAND_CONFIGS[command])) - known
     assert not missing, (
         "Pass them to raylm.runs.fingerprint.fingerprint_content, and add them to ROWS. Or add them to WITHOUT_ROW."

@@ -259,10 +259,9 @@ def check_evaluate(cell: Cell) -> None:
         rows = [{"question": prompt, "solution": completion} for prompt, completion in completions.items()]
         data.write_text("".join(json.dumps(row) + "\n" for row in rows))
         tasks[run] = {"data": str(data), "prompt": "{{ question }}", "answer": "solution", "chat": True}
-        tasks[run]["max_tokens"] = 16
     (cell.output / "tasks.yaml").write_text(yaml.safe_dump({"tasks": tasks}))
     config = {"model": cell.address, "tasks": str(cell.output / "tasks.yaml"), "output": str(cell.output / "evals")}
-    config["request_options"] = {"temperature": 0}
+    config |= {"max_tokens": 16, "request_options": {"temperature": 0}}
     accuracies = {
         result.task: score.value for result in raylm.evaluate(config).results for score in result.scores.values()
     }

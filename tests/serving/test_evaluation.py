@@ -161,7 +161,7 @@ def test_only_an_interrupted_evaluation_resumes_and_only_on_request(
     monkeypatch.setattr(CacheEntry, "add", add_and_interrupt)
     for _ in range(2):
         with pytest.raises(KeyboardInterrupt):
-            raylm.evaluate(settings)
+            raylm.evaluate(settings, resume=False)
     for _ in range(2):
-        raylm.evaluate(settings | {"resume": True})
+        raylm.evaluate(settings)
     assert starts == [0, 0, 33, 0, 33]
