@@ -14,11 +14,13 @@ from raylm.inference.backends.protocol import Completion
 TRUNCATED = "truncated"
 """The note on every answer that was cut off."""
 _MIN_REPEATED_CHARS = 32
+_ITEM_NUMBER = re.compile(r"(?m)^([#* ]*(?:[^\W\d]+ ?)?)\d+(?=[:.)](?!\d)|\Z)")
+"""Base models often number their repeats, as in "Example 7:". Other numbers may be a calculation's progress."""
 
 
 def is_unfinished(completion: Completion) -> bool:
     """Returns whether a completion was cut off while it still said something new: its last quarter isn't a repeat."""
-    text = completion.parsed.answer or completion.parsed.text
+    text = _ITEM_NUMBER.sub(r"\1", completion.parsed.answer or completion.parsed.text)
     ending = text[-max(len(text) // 4, _MIN_REPEATED_CHARS) :]
     return completion.finish_reason == "length" and not (text and ending in text[:-1])
 

@@ -12,6 +12,7 @@ from raylm.evaluation.generative import _grade_reward, grade_answer
 from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.report import summarize_results
 from raylm.evaluation.tasks import Question
+from raylm.evaluation.truncation import is_unfinished
 from raylm.rollouts.scores import Status
 from tests.data.support import write_rows
 from tests.evaluation.support import make_completion
@@ -111,10 +112,18 @@ def test_a_servers_thinking_without_an_opening_marker_is_not_a_wrong_answer(tmp_
         assert raylm.evaluate(f"{script.url}#new", **settings).verdict == "cannot tell"
 
 
-@pytest.mark.parametrize(("column", "is_unfinished"), [("prompt", True), ("text", False)])
-def test_continued_text_has_no_end_to_reach(tmp_path: Path, column: str, is_unfinished: bool) -> None:
+@pytest.mark.parametrize(("column", "expected"), [("prompt", True), ("text", False)])
+def test_continued_text_has_no_end_to_reach(tmp_path: Path, column: str, expected: bool) -> None:
     data = write_rows(tmp_path / "t.jsonl", [{column: "The film was"}])
     (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=data, rewards="score.py:one"))
     rating = SimpleNamespace(score=SimpleNamespace(status=Status.SCORED, reward=1.0), by_source=[1.0])
     line = _grade_reward(job.task, job.rows[0], make_completion("great, and", is_truncated=True), rating)
-    assert (bool(line["best_case"]), line["notes"]) == (is_unfinished, ["truncated"])
+    assert (bool(line["best_case"]), line["notes"]) == (expected, ["truncated"])
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"), [("Step {0}:", False), ("{0}. Add 2 eggs.", False), ("Day {0}: {0} eggs", True)]
+)
+def test_numbered_repeats_are_repeats_wherever_they_are_cut(line: str, expected: bool) -> None:
+    text = "\n\n".join(map(line.format, range(40)))
+    assert {is_unfinished(make_completion(text[:-cut], is_truncated=True)) for cut in range(1, 20)} == {expected}
