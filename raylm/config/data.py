@@ -33,7 +33,7 @@ _DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv|xlsx)
 
 def wrap_in_list(value: ValueT) -> ValueT | list[ValueT]:
     """Accepts a single item in place of a list."""
-    return [value] if isinstance(value, str | dict) or callable(value) else value
+    return [value] if isinstance(value, str | int | dict) or callable(value) else value
 
 
 def wrap_path_in_section(value: ValueT) -> ValueT | dict[str, ValueT]:

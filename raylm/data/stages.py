@@ -62,6 +62,7 @@ def as_table_stage(function: Callable[[Any], pa.Table]) -> Callable[[pa.Table], 
     """Adapts a function for `Dataset.map_batches`. Ray Data may join or split its tables before they're streamed."""
 
     def stage(block: pa.Table) -> pa.Table:
+        logger.debug("running %s", function.__name__)
         try:
             return pa.concat_tables(function(_unpack(row)) for row in block.to_pylist())
         except DataError as error:
