@@ -155,8 +155,9 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Maximum rows per task or dataset, sampled evenly across the file."""
     output: LocalPath = "runs/evals"
     """Folder for the reports, each model's results, and the cache."""
-    resume: bool | Literal["auto"] = True
-    """Reuse a server's answers from an unfinished evaluation. Turn it off if the URL now serves a different model."""
+    resume: bool | None = None
+    """Reuse a server's answers from an evaluation that was interrupted or needs a higher `max_tokens`. Default: for a
+    day. Turn it off if the URL now serves a different model."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"

@@ -17,6 +17,7 @@ from pydantic import TypeAdapter
 
 from raylm.config.inference import InferenceConfig
 from raylm.data.cache import compute_key
+from raylm.evaluation.candidates import Candidate
 from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.fingerprint import RULES_VERSION
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
@@ -28,6 +29,7 @@ logger = logging.getLogger(__name__)
 
 ValueT = TypeVar("ValueT")
 
+_SERVED_SECONDS = 24 * 3600
 _LOCATIONS = {"model", "adapter", "revision", "template"}
 _WITHOUT_EFFECT = {"num_replicas", "num_cpus", "cluster_address", "api_key_env", "concurrency"}
 _FOR_GENERATION = {"backend", "engine", "speculation", "kv_cache_gib"}
@@ -41,16 +43,17 @@ class CacheEntry(Generic[ValueT]):
         rows: Row id -> its value.
     """
 
-    def __init__(self, output: str, value_type: TypeAdapter[ValueT], *key: object) -> None:
-        """Reads what earlier evaluations with this `output` setting have stored."""
+    def __init__(self, output: str, value_type: TypeAdapter[ValueT], *key: object, since: float = 0) -> None:
+        """Reads what earlier evaluations with this `output` setting have stored after the time `since`."""
         self.folder = Path(output).expanduser() / ".cache" / compute_key(__version__, RULES_VERSION, *key)
         self.rows: dict[int, ValueT] = {}
         self._value_type = value_type
         self._own_file = self.folder / f"{time.time_ns()}-{uuid.uuid4().hex}.jsonl"
         for file in sorted(self.folder.glob("*.jsonl")):
             with suppress(FileNotFoundError, ValueError, TypeError), file.open("rb") as lines:  # damage is a miss too
-                for row, value in map(json.loads, lines):
-                    self.rows.setdefault(row, value_type.validate_python(value))
+                if file.stat().st_mtime >= since:
+                    for row, value in map(json.loads, lines):
+                        self.rows[row] = value_type.validate_python(value)
 
     def add(self, rows: Mapping[int, ValueT]) -> None:
         """Stores finished rows. Raises DataError if the disk is full."""
@@ -64,34 +67,40 @@ class CacheEntry(Generic[ValueT]):
     def clear(self) -> None:
         """Deletes all rows."""
         self.rows.clear()
-        for file in self.folder.glob("*.jsonl"):
+        for file in self.folder.glob("*"):
             file.unlink(missing_ok=True)
 
 
 class Cache:
-    """One evaluation's entries. A server's model can change unseen, so its entries last only until `finish`."""
+    """One evaluation's entries. A server's model can change unseen, so its entries only serve to continue the work."""
 
-    def __init__(self, output: str, *, resume: bool) -> None:
+    def __init__(self, output: str, limits: object, *, resume: bool | None) -> None:
+        """Takes the settings of the same names, and the `limits` on the length of answers and judgments."""
         self._output = output
         self._resume = resume
+        self._marker = f"{compute_key(limits)}.finished"
         self._entries: dict[Path, CacheEntry[Any]] = {}
         self._served: list[CacheEntry[Any]] = []
 
-    def open(self, value_type: TypeAdapter[ValueT], *key: object, served_name: str | None) -> CacheEntry[ValueT]:
+    def open(self, value_type: TypeAdapter[ValueT], model: Candidate, *key: object) -> CacheEntry[ValueT]:
         """Returns the entry for a key. Jobs with the same requests share one, so they're only answered once."""
-        entry = CacheEntry(self._output, value_type, served_name, *key)
-        if served_name is not None:
+        since = time.time() - _SERVED_SECONDS if model.deployment and not self._resume else 0
+        entry = CacheEntry(self._output, value_type, model.deployment, *key, since=since)
+        if model.deployment:
             self._served.append(entry)
-            if not self._resume:
+            if self._resume is False or (self._resume is None and (entry.folder / self._marker).exists()):
                 entry.clear()
             if entry.rows:
-                warn_once(logger, f"Reusing earlier answers from {served_name}. If it has changed, set resume=false.")
+                warn_once(logger, f"Reusing earlier answers from {model.name}. If it has changed, set resume=false.")
         return self._entries.setdefault(entry.folder, entry)
 
-    def finish(self) -> None:
-        """Deletes what servers have answered."""
+    def finish(self, *, needs_more_tokens: bool) -> None:
+        """Deletes what servers have answered, or reserves it for an evaluation with other limits."""
         for entry in self._served:
-            entry.clear()
+            if not needs_more_tokens:
+                entry.clear()
+            elif entry.folder.exists():
+                (entry.folder / self._marker).touch()
 
 
 def compute_model_key(config: InferenceConfig, *, generates: bool, is_chat: bool) -> str:

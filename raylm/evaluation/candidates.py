@@ -39,6 +39,7 @@ class Candidate:
         name: What the report calls it.
         tokenizer_folder: None for a server that only generates.
         key_setting: The setting that names its API key.
+        deployment: What identifies a served model. None for a local one.
     """
 
     name: str
@@ -48,6 +49,7 @@ class Candidate:
     accepts_template_variables: bool = True
     served: ServedModel | None = None
     server_scorer: ServerScorer | None = None
+    deployment: str | None = None
 
 
 def locate_models(config: EvaluateConfig) -> list[EnginePlan]:
@@ -77,7 +79,8 @@ def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) 
     client = ApiClient(plan.config, key_setting=key_setting)
     served = locate_served_model(config, client) if is_scored else None
     folder = find_tokenizer_folder(served.tokenizer_folder, {}) if served else None
-    return Candidate(client.model.rpartition("/")[2], plan, folder, key_setting, client.is_vllm, served)
+    name = client.model.rpartition("/")[2]
+    return Candidate(name, plan, folder, key_setting, client.is_vllm, served, deployment=client.identify_deployment())
 
 
 def share_prompts(config: EvaluateConfig, explicit: EvaluateConfig, candidates: Sequence[Candidate]) -> list[Candidate]:

@@ -6,10 +6,11 @@ Completions are graded anew each time, so a changed pattern, metric or reward ne
 import json
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from decimal import Decimal, InvalidOperation
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.cluster.connection import require_ray
@@ -24,7 +25,6 @@ from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.data.templates.written_tokens import strip_markup_ends
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError
-from raylm.evaluation.cache import CacheEntry
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.results import RowResult
 from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages
@@ -61,9 +61,13 @@ def build_requests(config: EvaluateConfig, job: Job) -> dict[int, Request]:
 
 
 def grade_job(
-    config: EvaluateConfig, model: InferenceConfig, job: Job, generated: CacheEntry[Completion | Refusal]
+    config: EvaluateConfig,
+    model: InferenceConfig,
+    job: Job,
+    generated: Mapping[int, Completion | Refusal],
+    folder: Path,
 ) -> list[RowResult]:
-    """Returns the result for each of a generative job's rows.
+    """Returns the result for each of a generative job's rows, whose completions are stored in `folder`.
 
     Raises:
         RaylmError: No completion has an answer or a reward, which points to a faulty task rather than a bad model.
@@ -72,14 +76,14 @@ def grade_job(
     assert task is not None
     lines: list[RowResult] = []
     answered = []
-    thinks = any(isinstance(result, Completion) and result.parsed.reasoning for result in generated.rows.values())
+    thinks = any(isinstance(result, Completion) and result.parsed.reasoning for result in generated.values())
     for question in job.rows:
-        result = generated.rows[question.id]
+        result = generated[question.id]
         if isinstance(result, Refusal):
             lines.append({"id": question.id, "error": result.problem, "error_kind": result.kind})
         elif model.is_server and thinks and result.finish_reason == "length" and result.parsed.reasoning is None:
             # If the server's prompt opens the thinking, only its end has a marker.
-            answered.append((question, replace(result, parsed=replace(result.parsed, answer=""))))
+            answered.append((question, _as_thinking(result)))
         else:
             answered.append((question, _apply_stop_strings(result, task.stop + config.stop)))
     if not answered:
@@ -89,13 +93,17 @@ def grade_job(
     elif task.rewards:
         scores = _score_with_rewards(config, model, task, answered)
         lines += [_grade_reward(task, question, completion, scores[question.id]) for question, completion in answered]
-    elif task.prompt == DATASET_PROMPT:
-        lines += [grade_answer(task, *pair) for pair in answered]
     else:
-        lines += [grade_completion(task, *pair) for pair in answered]
-        if all(line.get("answer") is None and TRUNCATED not in line.get("notes", ()) for line in lines):
+        grade = grade_answer if task.prompt == DATASET_PROMPT else grade_completion
+        may_think = model.is_server and task.chat and all(each.finish_reason == "length" for _, each in answered)
+        for question, completion in answered:
+            lines.append(grade(task, question, completion))
+            if may_think and not thinks and is_unfinished(completion):  # no answer got far enough to show a marker
+                lines[-1]["best_case"] = grade(task, question, _as_thinking(completion)).get("best_case", {})
+        has_answers = any(line.get("answer") is not None or TRUNCATED in line.get("notes", ()) for line in lines)
+        if task.prompt != DATASET_PROMPT and not has_answers:
             remedy = "Read the completions, then change pattern or prompt."
-            raise DataError(str(generated.folder), f"no completion matches the pattern for task {job.name}.", remedy)
+            raise DataError(str(folder), f"no completion matches the pattern for task {job.name}.", remedy)
     return sorted(lines, key=lambda line: line["id"])
 
 
@@ -172,6 +180,10 @@ def _prepare_for_judge(question: Question, completion: Completion) -> RowResult:
     }
 
 
+def _as_thinking(completion: Completion) -> Completion:
+    return replace(completion, parsed=replace(completion.parsed, answer=""))
+
+
 def _apply_stop_strings(completion: Completion, stop: Sequence[str]) -> Completion:
     """Returns a completion whose final answer ends before its first stop string. The thinking is unchanged."""
     parsed = completion.parsed
@@ -222,7 +234,6 @@ def _grade_reward(task: TaskConfig, question: Question, completion: Completion, 
     if score.status != Status.SCORED:
         return {"id": question.id, "error": f"{score.problem}.", "error_kind": _UNSCORED[score.status]}
     prompt = question.prompts[0]
-    has_no_end = task.chat and isinstance(prompt, str) and task.prompt == DATASET_PROMPT  # a `text` row is continued
     by_source = zip(name_reward_sources(task.rewards), rating.by_source, strict=True)
     return {
         "id": question.id,
@@ -230,7 +241,7 @@ def _grade_reward(task: TaskConfig, question: Question, completion: Completion, 
         "expected": question.choices[0],
         "answer": completion.parsed.text,
         "reward": score.reward,
-        "best_case": {"reward": None} if is_unfinished(completion) and not has_no_end else {},
+        "best_case": {"reward": None} if is_unfinished(completion) and question.has_end else {},
         "rewards": {name: reward for name, reward in by_source if len(task.rewards) > 1 and not math.isnan(reward)},
         "notes": [TRUNCATED] if completion.finish_reason == "length" else [],
     }

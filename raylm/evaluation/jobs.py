@@ -248,9 +248,7 @@ def _build_generative_job(
     config: EvaluateConfig, source: EvalSourceConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
 ) -> Job:
     is_chat = config.template != PLAIN
-    task = TaskConfig(
-        data=source, prompt=DATASET_PROMPT, chat=is_chat, max_tokens=config.max_tokens, rewards=config.rewards
-    )
+    task = TaskConfig(data=source, prompt=DATASET_PROMPT, chat=is_chat, rewards=config.rewards)
     return Job(source.metric_name, files, build_dataset_questions(config, files, rows), task, rows)
 
 

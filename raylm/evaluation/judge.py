@@ -7,6 +7,7 @@ are a tie.
 import re
 from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import replace
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
@@ -15,9 +16,10 @@ from raylm.errors import ConfigError
 from raylm.evaluation.cache import Cache, compute_model_key
 from raylm.evaluation.candidates import Candidate
 from raylm.evaluation.jobs import Job
-from raylm.evaluation.measure import COMPLETION, generate_missing
+from raylm.evaluation.measure import COMPLETION, generate_with_cache
 from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.truncation import TRUNCATED
+from raylm.inference.backends.client import ApiClient, strip_url_secrets
 from raylm.inference.backends.protocol import Completion, Refusal, Request, make_row_sampling
 from raylm.inference.backends.server_backend import ServerBackend
 from raylm.inference.lengths import choose_max_tokens
@@ -35,6 +37,7 @@ Answer B:
 {second}
 
 Give your reason in one or two sentences. The last line must be only A, B or tie."""
+TRUNCATED_JUDGMENT = "truncated judgment"
 _TRIAL: RowResult = {"question": "Say hi.", "expected": "", "answer": "Hi."}
 _POINTS = {"A": 1.0, "TIE": 0.5, "B": 0.0}
 _LABEL_WORDS = (
@@ -74,34 +77,38 @@ class Judge:
         max_tokens = choose_max_tokens(config.judge.max_tokens, [located])
         self._config = config.judge.model_copy(update={"max_tokens": max_tokens})
         self._tasks = [job.name for job in jobs if job.is_judged]
+        # Finishing another comparison mustn't delete this one's judgments.
+        self._contest = [strip_url_secrets(config.model), strip_url_secrets(config.against or ""), *self._tasks]
         num_requests = 2 * sum(len(job.rows) for job in jobs if job.is_judged)
-        (self._plan,) = complete_plans([located], GenerationLoad(num_requests, num_requests * max_tokens))
-        self._served_name: str | None = None
+        (plan,) = complete_plans([located], GenerationLoad(num_requests, num_requests * max_tokens))
+        self._model = Candidate("the judge", plan, key_setting="judge.api_key_env")
         if self._config.is_server:
-            with closing(ServerBackend(self._plan.config, key_setting="judge.api_key_env")) as server:
-                list(server.generate([self._build_request(_TRIAL, _TRIAL)]))
-                self._served_name = server.model
+            with closing(ServerBackend(plan.config, key_setting=self._model.key_setting)) as server:
+                ((_, reply),) = server.generate([self._build_request(_TRIAL, _TRIAL)])
+            if isinstance(reply, Refusal):
+                raise ConfigError("judge", f"failed a trial request: {reply.problem}", "Try a lower judge.max_tokens.")
+            with closing(ApiClient(plan.config)) as client:
+                self._model = replace(self._model, deployment=client.identify_deployment())
 
     def add_wins(self, old: Results, new: Results, cache: Cache) -> None:
         """Completes both models' results for the judged datasets. Raises RaylmError if the judge fails."""
         pairs = [pair for task in self._tasks for pair in zip(old[task], new[task], strict=True)]
-        asked = []
-        for before, after in pairs:
+        requests = {}
+        for index, (before, after) in enumerate(pairs):
             if "error" not in before and "error" not in after:
                 # A win only means something against this answer, so `--compare` mustn't pair it with another.
                 digest = compute_key(after["row_digest"], before["answer"], after["answer"], self._config.criteria)
                 before["row_digest"] = digest
                 after["row_digest"] = digest
             if not _settle_without_judge(before, after):
-                asked.append((before, after))
-        requests = []
-        for before, after in asked:
-            requests += [self._build_request(after, before), self._build_request(before, after)]
-        model_key = compute_model_key(self._plan.config, generates=True, is_chat=True)
-        replies = cache.open(COMPLETION, model_key, requests, served_name=self._served_name)
-        generate_missing(Candidate("the judge", self._plan), {replies: dict(enumerate(requests))})
-        for index, (before, after) in enumerate(asked):
-            _apply_replies(before, after, [replies.rows[2 * index], replies.rows[2 * index + 1]])
+                requests[2 * index] = self._build_request(after, before)
+                requests[2 * index + 1] = self._build_request(before, after)
+        model_key = compute_model_key(self._model.plan.config, generates=True, is_chat=True)
+        entry = cache.open(COMPLETION, self._model, model_key, self._contest)
+        (replies,) = generate_with_cache(self._model, [(entry, requests)])
+        for index, (before, after) in enumerate(pairs):
+            if 2 * index in replies:
+                _apply_replies(before, after, [replies[2 * index], replies[2 * index + 1]])
 
     def _build_request(self, first: RowResult, second: RowResult) -> Request:
         text = PROMPT.format(
@@ -115,7 +122,7 @@ class Judge:
 
 
 def _settle_without_judge(old: RowResult, new: RowResult) -> bool:
-    """Makes a pair a tie unless an answer only repeats itself. Returns whether there's nothing to ask the judge."""
+    """Makes a pair a tie unless an answer rambles. Returns whether there's nothing to ask the judge."""
     old["wins"] = False
     new["wins"] = False
     if "error" in old or "error" in new:
@@ -140,6 +147,8 @@ def _apply_replies(old: RowResult, new: RowResult, replies: Sequence[Completion 
             new["error"] = f"the judge didn't reply: {reply.problem}"
         elif reply.finish_reason == "length":
             new["error"] = "the judge's reply is truncated. Raise judge.max_tokens."
+            new["error_kind"] = TRUNCATED_JUDGMENT
+            return
         elif (value := _read_points(reply.parsed.answer)) is None:
             new["error"] = "the judge's reply does not end with a single verdict."
         else:

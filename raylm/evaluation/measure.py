@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,6 +13,7 @@ from pydantic import TypeAdapter
 
 from raylm.cluster.connection import require_ray
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.data.cache import compute_key
 from raylm.errors import DataError, RaylmError
 from raylm.evaluation.cache import Cache, CacheEntry, ValueT, compute_model_key
 from raylm.evaluation.candidates import Candidate
@@ -54,11 +56,11 @@ class Measurement:
         Raises:
             RaylmError: The model fails, or a job has no row that it can score.
         """
-        requests = {entry: build_requests(self._config, job) for job, entry in self._completions.items()}
-        generate_missing(self._candidate, requests)
+        work = [(entry, build_requests(self._config, job)) for job, entry in self._completions.items()]
+        generated = generate_with_cache(self._candidate, work)
         results = {}
-        for job, completions in self._completions.items():
-            results[job] = self._finish(job, grade_job(self._config, self._plan.config, job, completions))
+        for (job, entry), completions in zip(self._completions.items(), generated, strict=True):
+            results[job] = self._finish(job, grade_job(self._config, self._plan.config, job, completions, entry.folder))
         self._score()
         for job, scores in self._scores.items():
             results[job] = self._finish(job, [scores.rows[row] for row in job.ids])
@@ -73,9 +75,10 @@ class Measurement:
     def _open_cache(self, job: Job, value_type: TypeAdapter[ValueT]) -> CacheEntry[ValueT]:
         is_chat = job.task is None or job.task.chat
         model = compute_model_key(self._plan.config, generates=job.is_generative, is_chat=is_chat)
-        rows = build_requests(self._config, job) if job.is_generative else job.compute_scoring_key(self._config)
-        served_name = self._candidate.name if self._plan.config.is_server else None  # the URL may not have it
-        return self._cache.open(value_type, model, rows, served_name=served_name)
+        if not job.is_generative:
+            return self._cache.open(value_type, self._candidate, model, job.compute_scoring_key(self._config))
+        rows = [_identify(row, request, None) for row, request in build_requests(self._config, job).items()]
+        return self._cache.open(value_type, self._candidate, model, rows)
 
     def _score(self) -> None:
         # Generating a sample takes far longer than scoring a row, so each gets its own estimate of the time left.
@@ -133,22 +136,55 @@ class Measurement:
                 ray.kill(actor)
 
 
-def generate_missing(
-    model: Candidate, requests: Mapping[CacheEntry[Completion | Refusal], Mapping[int, Request]]
+def generate_with_cache(
+    model: Candidate, work: Sequence[tuple[CacheEntry[Completion | Refusal], Mapping[int, Request]]]
+) -> list[dict[int, Completion | Refusal]]:
+    """Returns the results of each entry's requests by row. The model is loaded only if any are missing."""
+    missing = {}
+    for entry, requests in work:
+        for row, request in requests.items():
+            if _look_up(entry, row, request) is None:
+                missing[entry, row, request.sampling.max_tokens] = request
+    if missing:
+        _generate(model, missing)
+    return [
+        {row: result for row, request in requests.items() if (result := _look_up(entry, row, request))}
+        for entry, requests in work
+    ]
+
+
+def _generate(
+    model: Candidate, requests: Mapping[tuple[CacheEntry[Completion | Refusal], int, int | None], Request]
 ) -> None:
-    """Adds the completions that each cache entry lacks. The model is loaded only if there are any, and then freed."""
-    pending = [(entry, row) for entry, rows in requests.items() for row in rows if row not in entry.rows]
-    if not pending:
-        return
     if not model.plan.in_process:
         require_ray()
-    with open_engine(model.plan) as engine:
+    pending = list(requests.items())
+    with open_engine(model.plan, key_setting=model.key_setting) as engine:
         logger.info("generating %s with %s", format_count(len(pending), "answer"), model.name)
         progress = _RowProgress(len(pending))
-        for index, result in engine.generate([requests[entry][row] for entry, row in pending]):
-            entry, row = pending[index]
-            entry.add({row: result})
+        for index, result in engine.generate(list(requests.values())):
+            (entry, row, limit), request = pending[index]
+            key = _identify(row, request, limit)
+            entry.rows[key] = result
+            if isinstance(result, Completion) and result.finish_reason == "stop":  # holds for any limit that it fits
+                length = min(filter(None, (result.completion_tokens, limit)))
+                entry.add({_identify(row, request, None): replace(result, completion_tokens=length)})
+            elif isinstance(result, Completion) or not model.deployment:  # a server may not refuse it next time
+                entry.add({key: result})
             progress.add(1, result.completion_tokens if isinstance(result, Completion) else 0)
+
+
+def _look_up(entry: CacheEntry[Completion | Refusal], row: int, request: Request) -> Completion | Refusal | None:
+    limit = request.sampling.max_tokens
+    finished = entry.rows.get(_identify(row, request, None))
+    if isinstance(finished, Completion) and finished.completion_tokens <= (limit or 0):
+        return finished
+    return entry.rows.get(_identify(row, request, limit))
+
+
+def _identify(row: int, request: Request, max_tokens: int | None) -> int:
+    sampling = request.sampling.model_copy(update={"max_tokens": max_tokens})
+    return int(compute_key(row, replace(request, sampling=sampling)), 16)
 
 
 class _RowProgress:

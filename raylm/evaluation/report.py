@@ -12,6 +12,7 @@ from raylm.errors import DataError, join_names
 from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.statistics import (
     METRICS,
+    MIN_ROWS,
     Difference,
     Estimate,
     compare_paired,
@@ -27,6 +28,9 @@ from raylm.utils.formatting import align_columns, format_count
 Unused = dict[str, dict[str, list[UnusedRows]]]
 """Task -> model -> the rows for which it has no result."""
 
+MAY_BE_WORSE = "finishing the truncated answers could change the verdict. Raise max_tokens"
+MAY_NOT_BE_BETTER = "not worse, but finishing the truncated answers could erase the gain. Raise max_tokens"
+_BY_POSITION = "the judge chose by position in most pairs. Use a stronger judge"
 _SHOWN_ROWS = 100
 """Maximum number of answers to a task on the page."""
 _PRINTED_ROWS = 3
@@ -89,13 +93,19 @@ def summarize_results(
     }
     if len(models) == 1 or not unfinished:
         return results
+    endings = []
     for favored, other in itertools.permutations(models):
         finished = dict(models)
         finished[favored], finished[other] = finish_in_favor(models[favored], models[other])
-        for index, possible in enumerate(_summarize_tasks(finished, metrics, trained_ids)):
-            if possible.task in unfinished and possible.verdict != results[index].verdict:
-                problem = "finishing the truncated answers could change the verdict. Raise max_tokens"
-                results[index] = replace(results[index], verdict="cannot tell", problem=problem)
+        endings.append(_summarize_tasks(finished, metrics, trained_ids))
+    for index, result in enumerate(results):
+        verdicts = {result.verdict, *(ending[index].verdict for ending in endings)}
+        if result.task not in unfinished or result.problem or len(verdicts) == 1:
+            continue
+        if verdicts != {"better", "within noise"}:
+            results[index] = replace(result, verdict="cannot tell", problem=MAY_BE_WORSE)
+        elif result.verdict == "better":
+            results[index] = replace(result, verdict="cannot tell", problem=MAY_NOT_BE_BETTER)
     return results
 
 
@@ -147,7 +157,7 @@ def check_results(results: Sequence[TaskResult], unused: Unused) -> Check:
     doubts = [f"{task}: not all rows were compared" for task in unused]
     if len(results[0].scores) == 1:
         doubts = ["there is no model to compare with"]
-    doubts = [*_explain_verdicts(results), *doubts]
+    doubts = _explain_verdicts([result for result in results if result.problem != MAY_NOT_BE_BETTER]) + doubts
     return Check("fails", failures) if failures else Check("cannot tell" if doubts else "passes", doubts)
 
 
@@ -238,8 +248,9 @@ def _share_byte_counts(aligned: list[list[RowResult]]) -> list[list[RowResult]]:
 
 def _find_problem(metric: str, old: Sequence[RowResult], new: Sequence[RowResult]) -> str:
     """Returns `TaskResult.problem` for two models' results on the same rows."""
-    if sum(line.get("follows_order", False) for line in new) > len(new) / 2:  # as ties, they'd let every model pass
-        return "the judge chose by position in most pairs. Use a stronger judge"
+    by_position = [line["follows_order"] for line in new if "follows_order" in line]
+    if sum(by_position) > max(len(by_position), MIN_ROWS) / 2:  # as ties, they'd let every model pass
+        return _BY_POSITION
     if not _have_same(old, new, "drops_thinking"):
         return "only one model's chat template keeps the thinking. Remove it from the rows, or compare with rewards"
     if _have_same_tokens(old, new):
@@ -307,6 +318,8 @@ def _add_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
             result = results[index]
             is_better = (difference.value > 0) == METRICS[metric].higher_is_better
             verdict = decide_verdict(p_value, is_better=is_better, num_rows=result.rows, num_tests=len(differences))
+            if result.problem == _BY_POSITION and verdict != "within noise":
+                result = replace(result, problem="")
             if result.problem:
                 verdict = "cannot tell"
             judged[index] = replace(result, verdict=verdict, difference=replace(difference, p_value=p_value))

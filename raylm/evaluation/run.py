@@ -30,10 +30,12 @@ from raylm.evaluation.duplicates import (
     summarize_without_duplicates,
 )
 from raylm.evaluation.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
-from raylm.evaluation.judge import Judge
+from raylm.evaluation.judge import TRUNCATED_JUDGMENT, Judge
 from raylm.evaluation.measure import Measurement
 from raylm.evaluation.page import write_evaluation_report
 from raylm.evaluation.report import (
+    MAY_BE_WORSE,
+    MAY_NOT_BE_BETTER,
     TaskResult,
     Unused,
     check_results,
@@ -89,10 +91,13 @@ class EvaluationResult(ReadableResult):
     @property
     def verdict(self) -> Verdict:
         """The verdict across all results: `worse` if any is, else `cannot tell` if anything wasn't compared, else
-        `better` if any is, else `within noise`."""
+        `better` if any is, else `cannot tell` if any is, else `within noise`."""
         if self.check.outcome != "passes":
             return "worse" if self.check.outcome == "fails" else "cannot tell"
-        return "better" if any(result.verdict == "better" for result in self.results) else "within noise"
+        verdicts = {result.verdict for result in self.results}
+        if "better" in verdicts:
+            return "better"
+        return "cannot tell" if "cannot tell" in verdicts else "within noise"
 
     @property
     def rows_dataframe(self) -> "pd.DataFrame":
@@ -144,7 +149,8 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
         Path(config.output).expanduser().mkdir(parents=True, exist_ok=True)
 
     # Compute what isn't cached, one model at a time.
-    cache = Cache(config.output, resume=bool(config.resume))
+    limits = [each.max_tokens for each in (config.judge, *(job.task for job in jobs)) if each]
+    cache = Cache(config.output, [*limits, config.max_model_len], resume=config.resume)
     measurements = [Measurement(config, candidate, jobs, cache) for candidate in candidates]
     num_cpus = max(count_local_cpus(config), count_local_cpus(config.judge or config))
     with connect_when_needed(config.cluster_address, num_cpus=num_cpus):
@@ -155,7 +161,9 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
 
     tasks = [job.name for job in jobs]
     comparison = compare_folders(folders, config.metrics, tasks, uses_near_duplicates=config.find_near_duplicates)
-    cache.finish()
+    problems = {result.problem for result in comparison.results}
+    problems |= {line.get("error_kind", "") for lines in results[-1].values() for line in lines}
+    cache.finish(needs_more_tokens=bool(problems & {MAY_BE_WORSE, MAY_NOT_BE_BETTER, TRUNCATED_JUDGMENT}))
     return comparison
 
 

@@ -51,6 +51,7 @@ class Question:
         is_correct: Grades a generated completion. By default, its answer is compared with the choice.
         row: Arguments of reward functions as JSON text.
         options: `tools` and `chat_template_kwargs` of the row.
+        has_end: False for a `text` row, which could be continued forever.
     """
 
     id: int
@@ -61,6 +62,7 @@ class Question:
     is_correct: Callable[[str], bool] | None = field(default=None, repr=False)
     row: str = "{}"
     options: Mapping[str, Any] = field(default_factory=dict)
+    has_end: bool = True
 
     @property
     def text(self) -> str:
@@ -244,6 +246,7 @@ def build_dataset_questions(
                 raise RowProblem(row.raw.problem)
             loaded = parser.load(row.raw.text)
             dataset_prompt = parser.build_prompt(loaded, row.raw.format)
+            has_end = dataset_prompt.text is None or parser.parse(loaded, row.raw.format).kind != "text"
             if any(message.get("images") for message in dataset_prompt.messages):
                 remedy = "Remove rewards and metrics to measure the loss of a local model, or use raylm generate."
                 raise RowProblem("has images, which an evaluation of generated answers does not support.", remedy)
@@ -261,7 +264,9 @@ def build_dataset_questions(
             "chat_template_kwargs": dict(dataset_prompt.chat_template_kwargs),
         }
         arguments = serialize_reward_arguments(loaded, messages, options)
-        question = Question(row.number, (prompt,), (), (dataset_prompt.expected,), 0, row=arguments, options=options)
+        question = Question(
+            row.number, (prompt,), (), (dataset_prompt.expected,), 0, row=arguments, options=options, has_end=has_end
+        )
         questions.append(question)
     return questions
 

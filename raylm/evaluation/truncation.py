@@ -16,10 +16,14 @@ TRUNCATED = "truncated"
 _MIN_REPEATED_CHARS = 32
 _ITEM_NUMBER = re.compile(r"(?m)^([#* ]*(?:[^\W\d]+ ?)?)\d+(?=[:.)](?!\d)|\Z)")
 """Base models often number their repeats, as in "Example 7:". Other numbers may be a calculation's progress."""
+_NEW_TURN = re.compile(r"[^:\s]\s*\n(?:Question:|Q:|Human:|[Uu]ser[:\n])|<\|(?:im_start|user|start_header_id)\|>")
+"""Base models also go on to invent the next question."""
 
 
 def is_unfinished(completion: Completion) -> bool:
-    """Returns whether a completion was cut off while it still said something new: its last quarter isn't a repeat."""
+    """Returns whether a completion was cut off within its own turn, and its last quarter isn't a repeat."""
+    if _NEW_TURN.search(completion.parsed.answer):
+        return False
     text = _ITEM_NUMBER.sub(r"\1", completion.parsed.answer or completion.parsed.text)
     ending = text[-max(len(text) // 4, _MIN_REPEATED_CHARS) :]
     return completion.finish_reason == "length" and not (text and ending in text[:-1])

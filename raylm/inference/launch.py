@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 
 @contextmanager
-def open_engine(plan: EnginePlan) -> Iterator[Engine]:
+def open_engine(plan: EnginePlan, *, key_setting: str = "api_key_env") -> Iterator[Engine]:
     """Loads a model or connects to its server, for the duration of the block.
 
     Raises:
@@ -32,7 +32,7 @@ def open_engine(plan: EnginePlan) -> Iterator[Engine]:
     config = plan.config
     log_loading(plan)
     if plan.in_process:
-        with closing(load_backend(config)) as engine:
+        with closing(load_backend(config, key_setting=key_setting)) as engine:
             yield engine
         return
     with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)) as ray:
@@ -42,12 +42,12 @@ def open_engine(plan: EnginePlan) -> Iterator[Engine]:
             yield remote
 
 
-def load_backend(config: InferenceConfig) -> Engine:
+def load_backend(config: InferenceConfig, *, key_setting: str = "api_key_env") -> Engine:
     """Returns the engine for planned settings, in this process."""
     if config.is_server:
         from raylm.inference.backends.server_backend import ServerBackend
 
-        return ServerBackend(config)
+        return ServerBackend(config, key_setting=key_setting)
     if config.backend == "vllm":
         from raylm.inference.backends.vllm_backend import VllmBackend, start_vllm
 

@@ -14,6 +14,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig
 from raylm.evaluation import measure
 from raylm.evaluation.cache import CacheEntry, compute_model_key
+from raylm.evaluation.candidates import limit_answers
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import add_digests, read_dataset_jobs
 from raylm.inference.progress import ProgressLogger
@@ -86,8 +87,9 @@ def test_the_rows_key_has_the_settings_that_matter(
     data = str(write_rows(tmp_path / "rows.jsonl", ROWS))
     keys = []
     for each in ({}, settings):
-        config = EvaluateConfig(model="m", data=data, metrics=["chrf", "nll"], **each)
+        config = EvaluateConfig(model="m", data=data, metrics=["chrf", "nll"], **{"max_tokens": 2, **each})
         answered, scored = read_dataset_jobs(config)
+        answered = limit_answers(config, answered, [])
         keys.append(
             (add_digests(config, scored, []).compute_scoring_key(config), str(build_requests(config, answered)))
         )

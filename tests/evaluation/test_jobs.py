@@ -130,7 +130,7 @@ def test_each_model_answers_once_with_the_runs_mapping_and_system_prompt(
     base = build_tiny_model(tmp_path / "base", initializer_range=0.3)  # equal weights would share their answers
     systems = []
 
-    def open_engine(plan: EnginePlan) -> nullcontext[SimpleNamespace]:
+    def open_engine(plan: EnginePlan, **_: object) -> nullcontext[SimpleNamespace]:
         systems.append(plan.config.system)
         is_run = plan.config.model.startswith(run)
         completion = make_completion("yes" if is_run else "no", is_truncated=not is_run)

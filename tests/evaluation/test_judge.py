@@ -1,6 +1,7 @@
 """`raylm evaluate judge=MODEL`, with a scripted judge that prefers longer answers."""
 
 import json
+import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -72,8 +73,8 @@ def test_pairs_are_judged_in_both_orders_and_a_rate_limit_loses_nothing(contest:
     contest.max_requests = 1000
     result = raylm.evaluate(config)
     distinct = {str(request) for request in contest.script.requests}  # the failed call's last one may arrive late
-    assert len(distinct) == 3 + 2 * 23 - 40
-    assert contest.count_requests()[:2] == [0, 0]
+    assert len(distinct) == 3 + 1 + 2 * 23 - 40
+    assert contest.count_requests()[:2] == [1, 0], "only the refused row is asked again"
     (judged,) = result.results
     assert (judged.metric, judged.rows, len(judged.gained), judged.lost) == ("win_rate", 22, 20, [21])
     assert (judged.verdict, judged.difference.p_value) == ("better", pytest.approx(2.1e-5, rel=0.01))
@@ -174,6 +175,10 @@ def test_wins_against_different_opponents_are_not_compared(contest: Contest) -> 
         (["yes"] * 10, ["no"] * 10, 3, "fails"),
         (["no"] * 11, ["yes"] * 10 + ["?"], 4, "no verdict (id 10)"),
         (["no"] * 10, ["ok"] * 10, 4, "by position"),  # the judge always prefers the first
+        (["no"] * 20, ["no"] * 10 + ["ok"] * 10, 4, "by position"),
+        (["no"] * 20, ["no"] * 19 + ["ok"], 0, "passes"),
+        (["no"] * 20, ["ok"] * 11 + ["n"] * 9, 3, "fails"),
+        ([answer("4.\n\nQuestion: Why", "length")] * 10, ["yes"] * 10, 0, "better (p"),
         ([answer("So", "length")] * 10, ["yes"] * 10, 4, "Raise max_tokens"),
         (["yes"] * 10, [answer("So", "length")] * 10, 4, "new: 10 truncated"),
         ([answer("and so on " * 30, "length")] * 10, ["yes"] * 10, 0, "better (p"),
@@ -185,6 +190,74 @@ def test_fail_if_has_three_results(
 ) -> None:
     config = contest.prepare(old, new)
     config["judge"] = config["judge"].replace("//", "//jo:CANARY@")
-    assert main(["evaluate", *(f"{key}={value}" for key, value in config.items()), "--fail-if", "worse"]) == code
+    assert (
+        main(["evaluate", *(f"{key}={value}" for key, value in config.items()), "--resume", "--fail-if", "worse"])
+        == code
+    )
     assert text in capsys.readouterr().out
     assert not any(b"CANARY" in file.read_bytes() for file in contest.folder.rglob("*") if file.is_file())
+
+
+@pytest.mark.parametrize(
+    ("change", "settings", "expected"),
+    [
+        ("", {"max_tokens": 200}, [6, 0, 12]),
+        ("", {"max_tokens": 100}, [10, 10, 20]),
+        ("", {"max_tokens": 50}, [10, 10, 12]),
+        ("redeployed", {"max_tokens": 200}, [6, 10, 12]),
+        ("expired", {"max_tokens": 200}, [10, 10, 20]),
+        ("expired", {"max_tokens": 200, "resume": True}, [6, 0, 12]),
+    ],
+)
+def test_a_higher_limit_redoes_only_truncated_answers_of_the_same_deployment(
+    contest: Contest, change: str, settings: dict[str, Any], expected: list[int]
+) -> None:
+    config = contest.prepare([answer("So", "length")] * 6 + ["yes"] * 4, ["no"] * 10)
+    assert raylm.evaluate(config, max_tokens=100).verdict == "cannot tell"
+    contest.count_requests()
+    if change == "redeployed":
+        contest.script.models[1]["data"][1]["root"] = "models/next"
+    if change == "expired":
+        for file in contest.folder.glob("evals/.cache/*/*"):
+            os.utime(file, (1, 1))
+    assert raylm.evaluate(contest.prepare(["yes"] * 10, ["no"] * 10), settings).verdict == "worse"
+    assert contest.count_requests() == expected
+
+
+def disturb(contest: Contest, pattern: str, response: Reply) -> dict[str, Any]:
+    """Returns the settings for two rows. Requests that match the pattern get this response."""
+    config = contest.prepare(["no"] * 2, ["yes"] * 2)
+    reply = contest.script.reply
+    contest.script.reply = lambda text: response if re.search(pattern, text) else reply(text)
+    return config
+
+
+def test_a_higher_limit_redoes_only_truncated_judgments(contest: Contest) -> None:
+    raylm.evaluate(disturb(contest, "user: q0", answer("Well", "length")))
+    contest.count_requests()
+    assert not raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2), {"judge.max_tokens": 5000}).unused
+    assert contest.count_requests() == [0, 0, 2]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "status", "kind", "where"),
+    [
+        ("Say hi", 413, ConfigError, "judge"),
+        ("user: q", 413, DataError, "test-judged"),
+        ("user: q", 401, ServingError, r"judge\.api_key_env"),
+    ],
+)
+def test_a_judge_that_refuses_is_named_and_asked_again(
+    contest: Contest, pattern: str, status: int, kind: type[Exception], where: str
+) -> None:
+    with pytest.raises(kind, match=where):
+        raylm.evaluate(disturb(contest, pattern, error(status, "No.")))
+    assert not raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2)).unused
+
+
+@pytest.mark.parametrize("message", ["Exceeds the context length.", "`max_new_tokens` must be <= 2000"])
+def test_a_server_with_a_short_context_is_asked_for_less(contest: Contest, message: str) -> None:
+    contest.script.models = listing("old", "new", "judge", owner="anyone")
+    config = disturb(contest, "4096|2048", error(422, message))
+    assert not raylm.evaluate(config, {"judge.request_options": {"max_completion_tokens": 4096}}).unused
+    assert contest.script.requests[-1]["max_completion_tokens"] == 1024

@@ -10,7 +10,7 @@ import raylm
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.evaluation.generative import _grade_reward, grade_answer
 from raylm.evaluation.jobs import read_dataset_jobs
-from raylm.evaluation.report import summarize_results
+from raylm.evaluation.report import check_results, summarize_results
 from raylm.evaluation.tasks import Question
 from raylm.evaluation.truncation import is_unfinished
 from raylm.rollouts.scores import Status
@@ -100,9 +100,28 @@ def test_a_few_unfinished_answers_leave_a_verdict_standing(
     assert summarize_results({"old": {"t": old}, "new": {"t": new}})[0].verdict == verdict
 
 
-def test_a_servers_thinking_without_an_opening_marker_is_not_a_wrong_answer(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("old", "new", "verdict", "outcome"),
+    [
+        ("cut", "right", "cannot tell", "passes"),
+        ("wrong", "cut", "within noise", "passes"),
+        ("cut", "wrong", "cannot tell", "cannot tell"),
+        ("right", "cut", "cannot tell", "cannot tell"),
+    ],
+)
+def test_the_check_passes_if_no_ending_is_worse(old: str, new: str, verdict: str, outcome: str) -> None:
+    models = {}
+    for kind in (old, new):
+        line = {"correct": kind == "right", "best_case": {"correct": True} if kind == "cut" else {}}
+        models[kind] = {"t": [{"id": row, **line} for row in range(10)]}
+    results = summarize_results(models)
+    assert (results[0].verdict, check_results(results, {}).outcome) == (verdict, outcome)
+
+
+@pytest.mark.parametrize("finished", ["q0", "no row"])
+def test_a_servers_thinking_without_an_opening_marker_is_not_a_wrong_answer(tmp_path: Path, finished: str) -> None:
     def reply(text: str) -> Reply:
-        return answer("Hm.</think>4") if '"new"' in text or "q0" in text else answer("Let me see", "length")
+        return answer("Hm.</think>4") if '"new"' in text or finished in text else answer("Let me see", "length")
 
     data = write_rows(tmp_path / "t.jsonl", [{"question": f"q{row}", "answer": "4"} for row in range(10)])
     with serve_script() as script:
@@ -113,9 +132,10 @@ def test_a_servers_thinking_without_an_opening_marker_is_not_a_wrong_answer(tmp_
 
 
 @pytest.mark.parametrize(("column", "expected"), [("prompt", True), ("text", False)])
-def test_continued_text_has_no_end_to_reach(tmp_path: Path, column: str, expected: bool) -> None:
+@pytest.mark.parametrize("template", ["auto", "none"])
+def test_continued_text_has_no_end_to_reach(tmp_path: Path, template: str, column: str, expected: bool) -> None:
     data = write_rows(tmp_path / "t.jsonl", [{column: "The film was"}])
-    (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=data, rewards="score.py:one"))
+    (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=data, template=template, rewards="score.py:one"))
     rating = SimpleNamespace(score=SimpleNamespace(status=Status.SCORED, reward=1.0), by_source=[1.0])
     line = _grade_reward(job.task, job.rows[0], make_completion("great, and", is_truncated=True), rating)
     assert (bool(line["best_case"]), line["notes"]) == (expected, ["truncated"])

@@ -86,7 +86,7 @@ class Encoded(BaseException):
     """Ends a command once its first prompt is about to reach the model."""
 
 
-def open_encoder(plan: EnginePlan) -> nullcontext[SimpleNamespace]:
+def open_encoder(plan: EnginePlan, **_: object) -> nullcontext[SimpleNamespace]:
     """Returns an engine without weights, which encodes a prompt as the backends do."""
 
     def encode(requests: list[Request]) -> None:

@@ -10,9 +10,10 @@ import os
 import re
 import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cached_property
 from multiprocessing.pool import ThreadPool
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote, urljoin, urlsplit
 
@@ -38,7 +39,9 @@ CLIENT_OPTIONS = ("extra_headers", "extra_query", "timeout")
 TOKENIZE = "../tokenize"
 """vLLM has this route next to /v1."""
 _TOO_LONG = re.compile(
-    r"context[ _](length|window|size)|max(imum)?.model.len|too long|too many tokens|input token count", re.IGNORECASE
+    r"context[ _](length|window|size)|max(imum)?.model.len|too long|too many tokens|input token count"
+    r"|max_new_tokens. must be <=",
+    re.IGNORECASE,
 )
 """Matches what vLLM, OpenAI, llama.cpp and others say about a prompt that's too long."""
 _MIN_SECRET_CHARS = 5
@@ -169,6 +172,13 @@ class ApiClient:
     def is_llama_cpp(self) -> bool:
         """Whether the server says that it's llama.cpp."""
         return any(card.owned_by == "llamacpp" for card in self._cards)
+
+    def identify_deployment(self) -> str:
+        """Returns the model's name and listed path. If the path is on this machine, a new export there counts too."""
+        root = next((card.root for card in self._cards if card.id == self.model), None) or ""
+        with suppress(OSError, ValueError):
+            return f"{self.model} {root} {root and Path(root).stat().st_mtime}"
+        return f"{self.model} {root}"
 
     def list_models(self) -> list[ModelCard]:
         """Returns the models that the server has now. Raises ServingError if it lists none."""

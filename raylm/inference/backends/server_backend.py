@@ -16,6 +16,7 @@ from raylm.errors import ConfigError, DataError, ServingError
 from raylm.inference.backends.client import CLIENT_OPTIONS, TOKENIZE, ApiClient, JsonObject, RequestFailed
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, TokenLogprob, add_system_prompt
 
+_MIN_GUESSED_TOKENS = 256
 _RESERVED_OPTIONS = ("model", "messages", "prompt", "n", "stream", "echo")
 _PROMPT_FIELDS = ("model", "messages", "prompt", "tools", "chat_template_kwargs")
 _FAILED_FINISHES = ("content_filter", "abort", "error")
@@ -97,10 +98,14 @@ class ServerBackend:
         try:
             response = self._client.post(_get_route(body), body)
         except RequestFailed as error:
-            room = self._measure_room(body) if error.refusal and error.refusal.kind == "too_long" else 0
-            if not 0 < room < body.get("max_tokens", 0):
+            if error.status == 413 or not error.refusal or error.refusal.kind != "too_long":
                 raise
-            response = self._client.post(_get_route(body), {**body, "max_tokens": room})
+            key = "max_tokens" if "max_tokens" in body else "max_completion_tokens"
+            limit = body.get(key, 0)
+            room = self._measure_room(body) or max(limit // 2, _MIN_GUESSED_TOKENS)
+            if not 0 < room < limit:
+                raise
+            response = self._send({**body, key: room})
         return response
 
     def _measure_room(self, body: JsonObject) -> int:
