@@ -138,7 +138,8 @@ def _locate_images(message: Mapping[str, Any], path: str) -> dict[str, Any]:
 
 def _to_json_object(row: ParsedRow, where: str) -> dict[str, Any]:
     if row.kind == "text":
-        return {"text": row.text} if row.add_eos else {"text": row.text, "add_eos": False}
+        values: dict[str, Any] = {"text": row.text} if row.add_eos else {"text": row.text, "add_eos": False}
+        return {**values, "document_hash": row.document_hash} if row.document_hash else values
     if row.kind == "text2text":
         pair = {"input": row.text_pair[0], "output": row.text_pair[1]}
         return pair if row.may_be_chat else {"type": "text2text", **pair}

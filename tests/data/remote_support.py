@@ -4,6 +4,7 @@ import gzip
 import io
 import json
 from typing import Any
+from unittest.mock import ANY
 
 import pyarrow as pa
 import pyarrow.csv
@@ -18,7 +19,8 @@ from raylm.errors import DataError
 ROWS = [{"question": f"wie {number}?", "answer": "ja " * (1 + number % 3)} for number in range(20)]
 LINES = "".join(json.dumps(row) + "\n" for row in ROWS).encode()
 TEXTS = [{"text": row["question"]} for row in ROWS]
-PARAGRAPH = "  a line\n" * 60 + "\n"
+PARAGRAPH = "  a line" * 1100 + "\n"
+BLOCK = {"text": PARAGRAPH, "document_hash": ANY}
 LMFLOW = {"type": "text_only", "instances": TEXTS}
 SECRET = "raylm-test-secret"
 
@@ -45,7 +47,7 @@ FORMATS = {
     "a.parquet": (_arrow_file("parquet"), ROWS),
     "a.arrow": (_arrow_file("arrow"), ROWS),
     "a.csv": (_arrow_file("csv"), ROWS),
-    "a.txt": (PARAGRAPH.encode() * 7, [{"text": PARAGRAPH, "add_eos": False}] * 6 + [{"text": PARAGRAPH}]),
+    "a.txt": (PARAGRAPH.encode() * 3, [{**BLOCK, "add_eos": False}] * 2 + [BLOCK]),
 }
 
 

@@ -21,6 +21,7 @@ class SplitHashes(NamedTuple):
         prompt: Covers everything before the last assistant turn. Plain text and token ids are all prompt.
         prefixes: Cover ever longer parts of the row, from the conversation's opening prompt to the whole row. The first
             leaves out the system prompt, which can change during a conversation, say with the time or retrieved text.
+            For a block of a document, the first covers the document.
     """
 
     prompt: int = 0
@@ -29,7 +30,10 @@ class SplitHashes(NamedTuple):
 
 def hash_row(row: ParsedRow, images: Sequence[str] = ()) -> SplitHashes:
     """Returns a row's hashes, which also cover the image digests in `images`."""
-    return hash_conversation(*_split_row(row), images)
+    hashes = hash_conversation(*_split_row(row), images)
+    if row.document_hash:
+        return SplitHashes(hashes.prompt, (*_hash_prefixes([[row.document_hash]]), *hashes.prefixes))
+    return hashes
 
 
 def hash_conversation(

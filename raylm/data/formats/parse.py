@@ -5,7 +5,7 @@ text, a text with its continuation, a conversation with images, or preference da
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from typing import Any, cast
 
@@ -94,9 +94,9 @@ class ParsedRow:
         ignored_columns: Unused keys of the row itself.
         empty: Column of a prompt or completion without text, such as an empty cell of a CSV file.
         has_text_prompt: Whether its prompt is a text and not messages, so that it may already have a chat template.
-        may_be_chat: Whether it's a `text2text` row that nobody declared as such. A chat template makes it one chat
-            turn.
+        may_be_chat: Whether it's a `text2text` row that nobody declared as such. A chat template makes it one turn.
         add_eos: False for a `text` row that stops in the middle of its document, and so gets no end token.
+        document_hash: Shared by the `text` rows of one document, which are held out together.
     """
 
     kind: str
@@ -107,6 +107,7 @@ class ParsedRow:
     has_text_prompt: bool = field(default=False, compare=False)
     may_be_chat: bool = field(default=False, compare=False)
     add_eos: bool = True
+    document_hash: str = ""
 
     @property
     def text(self) -> str:
@@ -228,15 +229,13 @@ def parse_row(
     unused = {own_names.get(key, key) for key in unread_keys if has_value(renamed[key])}
     replaced = (instance.keys() & columns.keys()) - get_mapped_columns(columns)
     unused |= {key for key in replaced if has_value(instance[key])}
-    return ParsedRow(
-        row.kind,
-        row.value,
+    return replace(
+        row,
         ignored_keys=find_ignored_keys(renamed),
         ignored_columns=tuple(sorted(map(as_utf8, unused))),
         empty=name_columns(empty[0], {**own_names, **columns}) if empty else "",
         has_text_prompt=any(key in tracked.read_keys and isinstance(renamed.get(key), str) for key in _PROMPT_KEYS),
         may_be_chat=may_be_chat and row.kind == "text2text",
-        add_eos=row.add_eos,
     )
 
 
@@ -398,7 +397,8 @@ def _parse_prompt_completion_row(instance: Mapping[str, Any], role_map: RoleMap)
 
 
 def _parse_text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-    return ParsedRow("text", get_required_text(instance, "text"), add_eos=instance.get("add_eos") is not False)
+    row = ParsedRow("text", get_required_text(instance, "text"), add_eos=instance.get("add_eos") is not False)
+    return replace(row, document_hash=str(instance["document_hash"])) if instance.get("document_hash") else row
 
 
 def _parse_text2text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:

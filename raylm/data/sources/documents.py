@@ -1,11 +1,10 @@
 """Cuts a text document into blocks, which become its rows.
 
 The cuts depend on nothing but the document, so an evaluation recognizes trained text wherever the file is. Rows are
-what gets held out, so even a short document needs several. The cost: a block is trained and scored without the text
-before it. That's why blocks grow with the document, and end where the least context is lost.
+what gets held out, so even a short document needs a few. The cost: a block is trained and scored without the text
+before it. That's why blocks are long, and end where the least context is lost.
 """
 
-import math
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -14,9 +13,8 @@ from typing import TextIO
 from raylm.data.formats.content import PROMPT_PARTS, read_name
 
 _MIN_CHARS = 2**8
-_MEASURED_CHARS = 2**22
-"""How much of a document is read to choose the block size."""
-_SAMPLE_CHARS = 2**16
+_MAX_CHARS = 2**13
+_BUFFER_CHARS = 2**16
 _SEARCH_CHARS = 2**14
 """How much a block may grow to reach a boundary."""
 _MAX_MEAN_GAP = 2**12
@@ -29,21 +27,22 @@ _BLANK_LINE = r"(?:[^\S\n]*\n)"
 
 
 def cut_blocks(document: TextIO) -> Iterator[tuple[int, str]]:
-    """Yields each block's first line number and its text. Four times the text gives twice as many, twice as long."""
-    text = document.read(_MEASURED_CHARS)
-    # With a power of two, appending to a file rarely changes its earlier blocks, or which of them are held out.
-    size = max(_MIN_CHARS, 2 ** math.isqrt(_MIN_CHARS * len(text)).bit_length() // 2)
+    """Yields each block's first line number and its text. A block is a third of the document, within limits."""
+    text = document.read(_BUFFER_CHARS)
+    size = min(max(_MIN_CHARS, len(text) // 3), _MAX_CHARS)
     limit = size + _SEARCH_CHARS
-    boundaries = _list_boundaries(text[:_SAMPLE_CHARS])
+    boundaries = _list_boundaries(text)
     line = 1
     while text:
         matches = (boundary.search(text, size, limit) for boundary in boundaries)
         end = next((match.end() for match in matches if match and match.end() < limit), limit)
+        if len(text[end:].strip()) < size // 2:  # too little for a row of its own
+            end = len(text)
         if text[:end].strip():
             yield line, text[:end]
         line += text.count("\n", 0, end)
         text = text[end:]
-        text += document.read(max(0, limit - len(text)))
+        text += document.read(end)
 
 
 def _list_boundaries(sample: str) -> list[re.Pattern[str]]:

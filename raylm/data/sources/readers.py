@@ -6,6 +6,7 @@ rows too, so the driver can report the first one in file order, no matter which 
 """
 
 import csv
+import hashlib
 import io
 import itertools
 import json
@@ -47,6 +48,8 @@ _LMFLOW_END = re.compile(rf"\]\s*(?:,{_MEMBER})*\}}")
 _LIST = re.compile(r"\s*\[")
 _LIST_END = re.compile(r"\]")
 _END = re.compile(r"\Z")
+_CORPUS_BLOCKS = 128
+"""A text file with this many blocks (about 1 MB) is too large to hold out as a whole."""
 _INVALID_BYTE = re.compile(r"[\udc80-\udcff]")
 _VISIBLE = re.compile(r"\S")
 
@@ -266,13 +269,18 @@ def _read_text(path: str, options: ReadOptions) -> Iterator[RawRow]:
         return
     with open_bytes(path) as stream:
         blocks = cut_blocks(io.TextIOWrapper(stream, "utf-8-sig", errors="surrogateescape"))
-        for index, ((line, text), (_, following)) in enumerate(itertools.pairwise(itertools.chain(blocks, [(0, "")]))):
+        head = list(itertools.islice(blocks, _CORPUS_BLOCKS))
+        shared = {}
+        if 1 < len(head) < _CORPUS_BLOCKS:
+            shared["document_hash"] = hashlib.blake2b(json.dumps(head).encode(), digest_size=8).hexdigest()
+        pairs = itertools.pairwise(itertools.chain(head, blocks, [(0, "")]))
+        for index, ((line, text), (_, following)) in enumerate(pairs):
             if invalid := _INVALID_BYTE.search(text):
                 bad_line = line + text.count("\n", 0, invalid.start())
                 yield RawRow(index, bad_line, None, "is not UTF-8 text. Save the file as UTF-8.")
             else:
                 values = {"text": text, "add_eos": False} if following else {"text": text}
-                yield RawRow(index, line, json.dumps(values, ensure_ascii=False), format="text")
+                yield RawRow(index, line, json.dumps({**values, **shared}, ensure_ascii=False), format="text")
 
 
 def _read_parquet(path: str, options: ReadOptions) -> Iterator[RawRow]:

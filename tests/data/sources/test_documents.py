@@ -15,7 +15,11 @@ from raylm.data.sources.documents import cut_blocks
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.evaluation.jobs import read_dataset_jobs
+from raylm.evaluation.training_rows import convert_rows, search_training_rows
+from raylm.runs.resolve import resolve_model
+from raylm.runs.run_dir import RunDir
 from tests.data.remote_support import read, values_of
+from tests.support.in_process import train
 
 DIALOGUE = "".join(f"User: When does shop {number} open?\nChatbot: At nine.\n\n" for number in range(60))
 LAYOUTS = {
@@ -82,7 +86,7 @@ def test_blocks_keep_exchanges_and_paragraphs_whole(unit: str) -> None:
     for padding in range(len(unit)):
         text = f"Title: {'a' * padding}\n\n{unit * 250}"
         first, *blocks = cut_blocks(io.StringIO(text))
-        assert len(blocks) > 3
+        assert len(blocks) == 2
         assert not any(block.replace(unit, "") for _, block in blocks)
         assert blocks[0][0] == 1 + first[1].count("\n")
 
@@ -92,13 +96,12 @@ def test_blocks_keep_exchanges_and_paragraphs_whole(unit: str) -> None:
 def test_a_greeting_or_numbering_does_not_separate_answers(question: str, answer: str) -> None:
     text = answer + "".join(f"{question.format(number)}\n{answer}" for number in range(200))
     blocks = [block for _, block in cut_blocks(io.StringIO(text))]
-    assert len(blocks) > 3
+    assert len(blocks) == 3
     assert all(block.strip().endswith(answer.strip()) for block in blocks)
 
 
 @pytest.mark.parametrize("unit", ["word ", "潮", "a line\n"])
-def test_a_large_document_is_streamed_even_if_it_is_one_line(unit: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.data.sources.documents._MEASURED_CHARS", 2**17)
+def test_a_large_document_is_streamed_even_if_it_is_one_line(unit: str) -> None:
     text = unit * (400_000 // len(unit))
     stream = io.StringIO(text)
     blocks = (block for _, block in cut_blocks(stream))
@@ -111,7 +114,7 @@ def test_a_small_file_has_a_validation_split(source: TokenizerSource, tmp_path: 
     (tmp_path / "a.txt").write_text(DIALOGUE)
     config = DataConfig(train=str(tmp_path / "a.txt"), eval_ratio=0.1, cache=False)
     estimate = estimate_dataset(config.train, config, source, where="data.train")
-    assert (len(estimate.table.lengths), estimate.report.used) == (5, 6)
+    assert (len(estimate.table.lengths), estimate.report.used) == (2, 3)
 
 
 def test_a_document_has_the_same_rows_whatever_is_beside_it(source: TokenizerSource, tmp_path: Path) -> None:
@@ -123,10 +126,36 @@ def test_a_document_has_the_same_rows_whatever_is_beside_it(source: TokenizerSou
     assert values_of([row.raw for row in job.source_rows]) == alone * 11
 
 
-@pytest.mark.parametrize(("length", "size"), [(500, 256), (6704, 1024), (500_000, 8192), (5_000_000, 32768)])
-def test_blocks_grow_with_the_document(length: int, size: int) -> None:
-    _, first = next(cut_blocks(io.StringIO("abc\n" * (length // 4))))
-    assert len(first) == size + 4  # it ends after the next line
+@pytest.mark.parametrize(("length", "count"), [(300, 1), (540, 2), (1000, 3), (6704, 3), (24_600, 3), (500_000, 61)])
+def test_blocks_are_few_and_leave_no_short_tail(length: int, count: int) -> None:
+    sizes = [len(block) for _, block in cut_blocks(io.StringIO("abc\n" * (length // 4)))]
+    assert (len(sizes), sum(sizes)) == (count, length)
+    assert min(sizes) > max(sizes) / 2
+
+
+def test_a_corpus_in_one_file_is_held_out_by_block(tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text(DIALOGUE * 400)
+    assert not any("document_hash" in row for row in values_of(read(str(tmp_path / "a.txt"))))
+
+
+def test_a_folder_holds_out_whole_pages_and_copies_of_the_others_count_as_trained(
+    source: TokenizerSource, tmp_path: Path
+) -> None:
+    pages = ["".join(f"Shop {number} has {item}.\n" for item in range(30)) for number in range(12)]
+    for number, page in enumerate(pages):
+        (tmp_path / f"page{number}.txt").write_text(page)
+    settings = {"model": source.folder, "data": str(tmp_path / "page*.txt"), "output": str(tmp_path / "run")}
+    train(settings, ["eval_ratio=0.3", "num_epochs=1", "global_batch_size=2", "use_gpu=false"])
+    held_out = {row["text"] for row in values_of(read(RunDir(tmp_path / "run").read_config().data.eval[0].path))}
+    counts = {page: sum(block in page for block in held_out) for page in pages}
+    assert set(counts.values()) == {0, 2}
+
+    for number, page in enumerate([page for page in pages if not counts[page]][:5]):
+        (tmp_path / f"copy{number}.txt").write_text(page)
+    (job,) = read_dataset_jobs(EvaluateConfig(model=source.folder, data=str(tmp_path / "copy*.txt"), metrics="nll"))
+    tasks = {"copies": convert_rows(job.source_rows, job.files, {})}
+    found = search_training_rows(resolve_model(str(tmp_path / "run")).ancestors[0], tasks, None)["copies"]
+    assert len(found.exact_ids) == found.num_rows == 10
 
 
 def test_an_invalid_byte_spoils_only_its_block(tmp_path: Path) -> None:
