@@ -20,6 +20,7 @@ from raylm.errors import ModelError
 from raylm.models.files.download import open_model_uri
 from raylm.models.files.folder import read_config_json
 from raylm.models.sizes import has_experts
+from raylm.optim.build import matches_name_parts
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path, read_file_size, to_location
@@ -155,12 +156,10 @@ def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
     where = f"lora.adapter={config.adapter}"
     adapter_config, shapes = read_adapter(folder, where)
     _check_trainable(adapter_config, shapes, where)
-    matches = (re.search(r"([^.]+)\.lora_(?:embedding_)?A(?:\.weight)?$", name) for name in shapes)
-    adapted = {match[1] for match in matches if match} - {"experts", "base_layer"}
     settings = {
         "rank": adapter_config["r"],
         "alpha": adapter_config["lora_alpha"],
-        "target_modules": tuple(sorted(adapted)),
+        "target_modules": _read_targets(shapes, config),
         **{key: adapter_config.get(key) or False for key in ("use_rslora", "use_dora")},
         **_read_rank_settings(adapter_config),
         # For reward models, PEFT always trains the score head and lists its possible names.
@@ -187,6 +186,17 @@ def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
     if "dropout" not in config.model_fields_set:
         settings["dropout"] = adapter_config.get("lora_dropout") or 0.0
     return config.model_copy(update={**settings, "adapter": to_location(folder)})
+
+
+def _read_targets(tensors: Iterable[str], config: LoraConfig) -> tuple[str, ...]:
+    """Returns `config`'s patterns if they describe the adapted modules, or else the last parts of their names."""
+    matches = (re.fullmatch(r"(.+)\.lora_(?:embedding_)?A(?:\.weight)?", name) for name in tensors)
+    modules = {match[1] for match in matches if match and not match[1].endswith((".experts", ".base_layer"))}
+    if config.target_modules != "all-linear":
+        groups = [{name for name in modules if matches_name_parts(name, pattern)} for pattern in config.target_modules]
+        if all(groups) and not modules.difference(*groups):
+            return tuple(sorted(config.target_modules))
+    return tuple(sorted({name.rpartition(".")[2] for name in modules}))
 
 
 def _read_rank_settings(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -172,7 +172,7 @@ def _list_expert_matrices(model: "PreTrainedModel") -> list[str]:
 def _match_patterns(
     model: "PreTrainedModel", patterns: Sequence[str], linear: Sequence[str], default: set[str], *, has_tower: bool
 ) -> list[str]:
-    """Returns the linear modules that `lora.target_modules` selects. Raises ModelError if a pattern matches none.
+    """Returns PEFT's entries for `lora.target_modules`. Raises ModelError if a pattern matches no linear module.
 
     Args:
         default: The modules of `all-linear`. Others, such as routers, don't come with their layer and must be named.
@@ -183,7 +183,10 @@ def _match_patterns(
 
     missing = [pattern for pattern in patterns if not any(matches(name, pattern) for name in linear)]
     if not missing:
-        return [name for name in linear if any(matches(name, pattern) for pattern in patterns)]
+        # Unlike full names, suffixes also fit a model class with another prefix.
+        suffixes = [pattern for pattern in patterns if any(matches_target(name, [pattern]) for name in linear)]
+        others = [name for name in linear if not matches_target(name, suffixes)]
+        return suffixes + [name for name in others if any(matches(name, pattern) for pattern in patterns)]
     remedy = f"Its linear modules are {', '.join(sorted({name.rpartition('.')[2] for name in linear}))}."
     remedy += " Patterns such as layers.10 or *_proj also work, but regular expressions don't."
     if find_experts(model):

@@ -17,6 +17,7 @@ from raylm.errors import ModelError
 from raylm.exporting.save import export_adapter
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
+from raylm.models.lora.files import adopt_adapter_settings
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
 from raylm.training.step import train_step
@@ -145,3 +146,14 @@ def test_targets_can_be_layers(tmp_path: Path, patterns: tuple[str, ...], module
     base = _load(build_tiny_model(tmp_path / "base", num_hidden_layers=12))
     adapted = add_lora(base, LoraConfig(target_modules=patterns), seed=0)
     assert Counter(int(name.split(".")[2]) for name in adapted.targeted_module_names) == modules_by_layer
+    adapted.save_pretrained(tmp_path)
+    assert adopt_adapter_settings(LoraConfig(adapter=str(tmp_path), target_modules=patterns)).target_modules == patterns
+    for others in (("up_proj",), (*patterns, "layers.3")):
+        with pytest.raises(ModelError) as caught:
+            adopt_adapter_settings(LoraConfig(adapter=str(tmp_path), target_modules=others))
+        assert caught.value.where == "lora.target_modules"
+
+
+def test_plain_suffixes_reach_peft_unchanged(tiny_model_dir: Path) -> None:
+    adapted = add_lora(_load(tiny_model_dir), LoraConfig(target_modules=("q_proj", "layers.0.*.up_proj")), seed=0)
+    assert adapted.peft_config["default"].target_modules == {"q_proj", "model.layers.0.mlp.up_proj"}
