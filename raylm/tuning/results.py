@@ -164,28 +164,28 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     )
     needs_model = configs.config.export_best and not result.interrupted
     try:
-        checkpoint = find_checkpoint(link.checkpoints, "best")
+        checkpoint = find_checkpoint(link.checkpoints, report.step)
     except CheckpointError as error:
         logger.warning("%s", error)
         return replace(result, export_failed=needs_model)
-    has_model = needs_model and _export_best(run_dir, config.model.trust_remote_code)
+    has_model = needs_model and _export_best(run_dir, report.step, config.model.trust_remote_code)
     export_dir = str(link.export) if has_model else None
     return replace(
         result, checkpoint=str(checkpoint), export_dir=export_dir, export_failed=needs_model and not has_model
     )
 
 
-def _export_best(run_dir: Path, trust_remote_code: bool) -> bool:
-    """Exports a trial's best checkpoint. Returns whether it has written a model."""
+def _export_best(run_dir: Path, step: int, trust_remote_code: bool) -> bool:
+    """Exports the step by which a trial was ranked. Returns whether it has written a model."""
     from raylm.exporting.checkpoint import read_export_source  # imports PyTorch
 
     try:
-        config, checkpoint = read_export_source(RunDir(run_dir), "best", trust_remote_code=trust_remote_code)
+        config, checkpoint = read_export_source(RunDir(run_dir), step, trust_remote_code=trust_remote_code)
         with watch_export(run_dir):
             run_export(config, RunDir(run_dir), checkpoint)
     except Exception as error:  # the sweep's other results are still valid
-        message = "The best checkpoint could not be exported: %s To try again: raylm export %s --step best"
-        logger.warning(message, error, run_dir, exc_info=not isinstance(error, RaylmError))
+        message = "The best checkpoint could not be exported: %s To try again: raylm export %s --step %d"
+        logger.warning(message, error, run_dir, step, exc_info=not isinstance(error, RaylmError))
         return False
     return True
 

@@ -32,14 +32,7 @@ from raylm.tuning.trials import locate_trial, read_trials
 
 logger = logging.getLogger(__name__)
 
-MANAGED_SETTINGS = (
-    "run.output",
-    "run.storage_path",
-    "run.overwrite",
-    "training.resume",
-    "export.enabled",
-    "checkpoint.keep_last",
-)
+MANAGED_SETTINGS = ("run.output", "run.storage_path", "run.overwrite", "training.resume", "export.enabled")
 """Settings that the sweep sets for each trial."""
 _DEFINED_BY = {"loss": "objective", "reward": "rollout.rewards"}
 """The settings that define each kind of metric."""
@@ -111,6 +104,8 @@ class TrialConfigs:
                 check_key(TrainConfig, key, where)
                 if key in MANAGED_SETTINGS and where in ("set", "space"):
                     raise ConfigError(f"{where}.{key}", "is set by the sweep.", "Remove it.")
+                if key == "checkpoint.keep_last" and where in ("set", "space") and str(config.set.get(key)) != "1":
+                    raise ConfigError(f"{where}.{key}", "is always 1 in a sweep.", "Remove it.")
         for key in config.space.keys() & config.set.keys():
             raise ConfigError(f"set.{key}", "is also in the space.", "Remove one of them.")
         if self._base.get("training.resume") is not None:

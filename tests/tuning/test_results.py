@@ -62,6 +62,14 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
     assert load_config(TrainConfig, result.best_config).exports_best
 
 
+def test_an_unreported_step_never_stands_in_for_the_ranked_one(tmp_path: Path) -> None:
+    configs = make_trial_configs(tmp_path)
+    writer = CheckpointWriter(configs.trial_dir(0) / "checkpoints", asynchronous=False)
+    writer.save({"w": TensorRange(torch.ones(2), 0, (2,))}, CheckpointMeta(2, score=0.1))
+    result = finish_sweep(configs, [Trial(0, {}, "finished", reports=make_reports([0.2]))], interrupted=False)
+    assert (result.step, result.checkpoint, result.export_failed) == (1, None, True)
+
+
 def test_the_runner_up_keeps_its_checkpoints_while_the_leader_may_still_fail(tmp_path: Path) -> None:
     configs = make_trial_configs(tmp_path, export_best=False)
     trials = [

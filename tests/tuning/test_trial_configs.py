@@ -92,6 +92,14 @@ def test_a_validation_loss_selects_the_best_step(settings: dict[str, Any], write
         make_trial_configs(settings, {**several, "metric": "eval/g/loss"})
 
 
+def test_keep_last_can_only_be_one(settings: dict[str, Any]) -> None:
+    config = load_config(SweepConfig, settings, ["set.checkpoint.keep_last=1"])
+    assert TrialConfigs(config, Path(config.output)).build(0, {}).checkpoint.keep_last == 1
+    with pytest.raises(ConfigError) as caught:
+        make_trial_configs(settings, {"set.checkpoint.keep_last": 2})
+    assert caught.value.where == "set.checkpoint.keep_last"
+
+
 def test_a_scheduler_needs_evaluations_during_the_run(settings: dict[str, Any]) -> None:
     overrides = {"scheduler": "asha", "data.eval_ratio": 0.2}
     make_trial_configs(settings, overrides | {"training.evals_per_epoch": "auto"}).check()
