@@ -16,6 +16,7 @@ import raylm
 parser = argparse.ArgumentParser(description="Train a model, and deploy it if it beats its base.")
 parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
 parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
+parser.add_argument("--eval-ratio", type=float, default=0.1, help="share to hold out; a verdict needs at least 10 rows")
 parser.add_argument("--output", default="~/raylm-runs/assistant", help="a folder that all nodes share")
 parser.add_argument("--port", type=int, default=8000, help="the server's port")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
@@ -26,7 +27,7 @@ def main(args: argparse.Namespace) -> None:
         run = raylm.train(
             model=args.model,
             data=args.data,
-            eval_ratio=0.1,  # never trained on, and evaluate() compares on these rows
+            eval_ratio=args.eval_ratio,  # never trained on, and evaluate() compares on these rows
             use_gpu=args.use_gpu,
             num_epochs=1,
             output=f"{args.output}/fine-tuned",

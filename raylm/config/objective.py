@@ -22,7 +22,7 @@ ROW_KINDS = {
     PROMPTS: "prompts",
 }
 """Kind of training rows -> its name in messages."""
-PAIR_METRICS = ("accuracy", "rewards/margins", "rewards/chosen", "rewards/rejected")
+_PAIR_METRICS = ("accuracy", "rewards/margins", "rewards/chosen", "rewards/rejected")
 
 
 ObjectiveName = Literal[
@@ -71,7 +71,7 @@ class SftSettings(ObjectiveSettings):
 class DpoSettings(ObjectiveSettings):
     """Hyperparameters of DPO, offline and online."""
 
-    METRICS = PAIR_METRICS
+    METRICS = _PAIR_METRICS
     beta: float = 0.1
     label_smoothing: float = 0.0
     robust: bool = False
@@ -83,7 +83,7 @@ class DpoSettings(ObjectiveSettings):
 class IpoSettings(ObjectiveSettings):
     """Hyperparameters of IPO."""
 
-    METRICS = PAIR_METRICS
+    METRICS = _PAIR_METRICS
     beta: float = 0.1
     nll_weight: float = 0.0
 
@@ -92,7 +92,7 @@ class IpoSettings(ObjectiveSettings):
 class SimpoSettings(ObjectiveSettings):
     """Hyperparameters of SimPO."""
 
-    METRICS = PAIR_METRICS
+    METRICS = _PAIR_METRICS
     beta: float = 2.5
     margin: float = 1.375
     nll_weight: float = 0.0
@@ -102,7 +102,7 @@ class SimpoSettings(ObjectiveSettings):
 class OrpoSettings(ObjectiveSettings):
     """Hyperparameters of ORPO."""
 
-    METRICS = PAIR_METRICS
+    METRICS = _PAIR_METRICS
     beta: float = 0.1
 
 
@@ -120,7 +120,7 @@ class KtoSettings(ObjectiveSettings):
 class RewardModelSettings(ObjectiveSettings):
     """Hyperparameters for training a reward model."""
 
-    METRICS = PAIR_METRICS
+    METRICS = _PAIR_METRICS
     center_rewards_coefficient: float = 0.0
 
 

@@ -113,7 +113,7 @@ def stack_sums(losses: Tensor, metrics: Sequence[Tensor]) -> Tensor:
 
 
 def sum_pair_metrics(losses: Tensor, chosen_rewards: Tensor, rejected_rewards: Tensor) -> Tensor:
-    """Returns the sums of the losses and of PAIR_METRICS. All arguments are (pairs,)."""
+    """Returns the sums of the losses and of `DpoSettings.METRICS`. All arguments are (pairs,)."""
     metrics = (chosen_rewards > rejected_rewards, chosen_rewards - rejected_rewards, chosen_rewards, rejected_rewards)
     return stack_sums(losses, metrics)
 

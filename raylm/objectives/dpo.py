@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid, softplus
 
-from raylm.config.objective import PAIR_METRICS, DpoSettings, IpoSettings, OrpoSettings, SimpoSettings
+from raylm.config.objective import DpoSettings, IpoSettings, OrpoSettings, SimpoSettings
 from raylm.data.batching.batch import PackedBatch
 from raylm.objectives.base import compute_sequence_log_probs, reshape_to_pairs, sum_pair_metrics
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class PairObjective(ABC):
     """A loss on preference pairs. Subclasses define the reward of a completion and the loss of a pair."""
 
-    metrics: tuple[str, ...] = PAIR_METRICS
+    metrics: tuple[str, ...] = DpoSettings.METRICS
 
     def __init__(self, nll_weight: float) -> None:
         """Takes the weight of an extra loss term, the chosen completion's mean next-token loss."""

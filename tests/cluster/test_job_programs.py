@@ -51,7 +51,8 @@ def test_train_and_deploy_tests_on_rows_held_out_from_the_users_data(
     program = runpy.run_path(str(ROOT / "jobs/train_and_deploy.py"))
     options = [f"--model={tiny_model_dir}", f"--data={write_dataset(PAIRS[:2])}", "--output=out", "--use-gpu=false"]
     with pytest.raises(SystemExit, match="cannot tell"):
-        program["main"](program["parser"].parse_args(options))
+        program["main"](program["parser"].parse_args([*options, "--eval-ratio=0.5"]))
+    assert load_config(TrainConfig, tmp_path / "out/fine-tuned/config.yaml", is_stored=True).data.eval_ratio == 0.5
 
 
 @pytest.mark.slow

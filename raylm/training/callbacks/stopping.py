@@ -1,5 +1,6 @@
 """Stops a run early: at a time limit, on request, or when evaluations stop improving."""
 
+import logging
 import time
 from collections.abc import Callable
 
@@ -7,6 +8,8 @@ from raylm.runs.attempts import find_first_comparable_step
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, STOP_FILE, find_stop_reason, is_paused
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
+
+logger = logging.getLogger(__name__)
 
 _PAUSE_POLL_S = 0.05
 
@@ -20,6 +23,7 @@ class EarlyStopping(Callback):
 
     _best_score = float("inf")
     _num_since_best = 0
+    _has_warned = False
 
     def start(self, run: Run) -> None:
         """Loads a resumed run's earlier evaluations, if they measured the same thing."""
@@ -37,13 +41,18 @@ class EarlyStopping(Callback):
         patience = run.config.training.early_stopping_patience
         score = run.config.checkpoint.compute_score(run.metrics)
         if score is None:
+            has_evaluated = any(name.startswith("eval/") for name in run.metrics)
+            if patience is not None and has_evaluated and not self._has_warned and run.strategy.rank == 0:
+                self._has_warned = True
+                message = "The evaluation at step %d has no %s, so early stopping ignores it. Check checkpoint.metric."
+                logger.warning(message, run.step, run.config.checkpoint.metric)
             return
         num_since_best = self.record(score)
         if patience is not None and num_since_best >= patience:
             run.stop(NO_IMPROVEMENT)
-        if run.config.saves_best_evaluation and run.job.is_trial:
-            run.save()
-        if (run.config.saves_best_evaluation or run.config.exports_best) and not num_since_best:
+        saves_best = run.config.saves_best_evaluation or run.config.exports_best
+        is_report = run.config.saves_best_evaluation and run.job.is_trial
+        if is_report or (saves_best and not num_since_best):
             run.save()
 
     def record(self, score: float) -> int:

@@ -5,8 +5,8 @@ import re
 from markdown_it import MarkdownIt
 from markdown_it.rules_inline import StateInline
 
-_LITERAL = re.compile(r"_+|\*(?!\*)|(?<=[\w)\]])\*\*(?=[\w(]|-\d)", re.ASCII)
-"""Emphasis marks that may be code or arithmetic, as in `__init__`, `2*3*4` and `x**2 + y**2`."""
+_LITERAL = re.compile(r"_+|\*(?!\*)|(?<=[\w\u0370-\u03ff)\]])\*\*(?=[\w\u0370-\u03ff(]|-\d)", re.ASCII)
+"""Emphasis marks that may be code or arithmetic, as in `__init__`, `2*3*4` and `x**2 + π**2`."""
 
 
 class _ChatMarkdown(MarkdownIt):

@@ -331,6 +331,15 @@ def test_another_objectives_metric_is_refused_before_training(
     assert missing not in caught.value.remedy
 
 
+def test_a_missing_metric_gets_one_warning(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = ["data.eval=e.json", "max_steps=3", "eval_interval_steps=1", "early_stopping_patience=1"]
+    config = make_config(tiny_model_dir, tmp_path, *settings, "checkpoint.metric=eval/rewards/mine/mean")
+    run_in_process(config, ROWS, evaluation=lambda: [HELD_OUT.batch(range(2))])
+    assert [record.levelname for record in caplog.records if record.name == stopping.__name__] == ["WARNING"]
+
+
 def test_patience_needs_evaluations() -> None:
     base: Any = {"model.path": "m", "data.train": "d.json", "training.early_stopping_patience": 2}
     with pytest.raises(ConfigError, match=r"needs evaluations .* Set data\.eval"):

@@ -41,7 +41,9 @@ def test_web_links_and_images_become_links(text: str) -> None:
     assert Page(render_markdown(text)).tags == [("p", {}), ("a", {"href": "https://example.com/a"})]
 
 
-@pytest.mark.parametrize("text", ["2*3*4 = 24", "5*$2*.5", "x**2 + (y)**2", r"\( x_1 \) \\ y", "an __init__ method"])
+@pytest.mark.parametrize(
+    "text", ["2*3*4 = 24", "5*$2*.5", "x**2 + (y)**2", "π**2 + 2**θ", r"\( x_1 \) \\ y", "an __init__ method"]
+)
 def test_arithmetic_and_code_keep_every_character(text: str) -> None:
     assert render_markdown(text) == f"<p>{text}</p>\n"
     assert render_markdown(f"**{text}**") == f"<p><strong>{text}</strong></p>\n"
