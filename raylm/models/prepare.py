@@ -20,8 +20,8 @@ from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.models.nf4 import adopt_published_quantization
 from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.models.vision import find_audio_modules, get_vision_modules
-from raylm.optim.build import matches_name_parts
 from raylm.utils.device import raise_recompile_limit
+from raylm.utils.patterns import matches_name_parts
 
 if TYPE_CHECKING:
     from peft import PeftModel

@@ -1,6 +1,5 @@
 """Builds an optimizer for a model's trainable parameters."""
 
-import fnmatch
 import importlib
 import inspect
 import math
@@ -12,6 +11,7 @@ from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError, suggest_extra, suggest_name
 from raylm.optim.registry import get_optimizer_spec
 from raylm.optim.step_counts import count_per_parameter
+from raylm.utils.patterns import matches_name_parts
 
 if TYPE_CHECKING:
     from torch.nn import Parameter
@@ -96,11 +96,6 @@ def build_optimizer(
     optimizer.state.clear()  # torch.optim.Adagrad creates state here, and again in a parameter's first step
     optimizer.needs_full_weights = bool(spec.from_full_weight)  # then strategies that shard weights gather them
     return optimizer
-
-
-def matches_name_parts(name: str, pattern: str) -> bool:
-    """Returns whether a pattern matches whole dot-separated parts of a name: `layers.1` doesn't match `layers.10`."""
-    return fnmatch.fnmatchcase(f".{name}.", f"*.{pattern.strip('.')}.*")
 
 
 def get_averaging_beta(config: OptimizerConfig) -> float | None:

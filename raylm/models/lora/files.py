@@ -20,11 +20,11 @@ from raylm.errors import ModelError
 from raylm.models.files.download import open_model_uri
 from raylm.models.files.folder import read_config_json
 from raylm.models.sizes import has_experts
-from raylm.optim.build import matches_name_parts
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path, read_file_size, to_location
 from raylm.storage.safetensors_header import parse_header
+from raylm.utils.patterns import matches_name_parts
 
 logger = logging.getLogger(__name__)
 

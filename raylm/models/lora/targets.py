@@ -21,7 +21,7 @@ from raylm.models.experts.products import find_experts, get_matrix_names
 from raylm.models.sizes import get_experts_per_token
 from raylm.models.structure import get_head
 from raylm.models.vision import build_audio_pattern, build_non_decoder_pattern
-from raylm.optim.build import matches_name_parts
+from raylm.utils.patterns import matches_name_parts
 
 if TYPE_CHECKING:
     from peft import PeftModel
