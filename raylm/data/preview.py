@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, islice
 from os.path import commonprefix
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position, name_row
 from raylm.data.sources.resolve import list_files
-from raylm.data.sources.rows import check_first_rows
+from raylm.data.sources.rows import check_first_rows, iterate_file
 from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.piece_tokenizer import PromptOptions, choose_row_tokenizer
 from raylm.data.tokenization.report import DataReport, make_table
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 Span = tuple[str, bool]
 """A stretch of text, and whether its tokens count toward the loss."""
 
+_MAX_IMAGE_ROWS = 16
 _MAX_PENDING = 32
 """Number of tokens after which a replacement character is regarded as a character of the text."""
 
@@ -95,17 +96,21 @@ def check_dataset(
         DataError: Training on these rows would stop.
     """
     data = config.data
-    if max_rows:
-        data = data.model_copy(update={"max_rows": min(max_rows, data.max_rows or max_rows)})
     files = list_files(sources, by_line=prompts is not None)
+    if max_rows:
+        if any(read.row and read.row.has_images for read in islice(iterate_file(files[0], data.role_map), max_rows)):
+            max_rows = min(max_rows, _MAX_IMAGE_ROWS)
+        data = data.model_copy(update={"max_rows": min(max_rows, data.max_rows or max_rows)})
     if prompts is None:
         check_first_rows(files, data.role_map, config.objective, on_bad_row=data.on_bad_row)
     row_tokenizer = choose_row_tokenizer(files, data, tokenizer, tokenizer.load(), prompts)
     tables = map(row_tokenizer.tokenize, read_files(range(len(files)), files, data))
     _, report = make_table([table.select(METADATA_SCHEMA.names) for table in tables], files, sources)
-    if any(source.rows == max_rows for source in report.sources):
+    is_partial = any(source.rows == max_rows for source in report.sources)
+    if is_partial:
         where += f" (first {max_rows} rows)"
-    report.check(where, on_bad_row=data.on_bad_row, max_bad_ratio=data.max_bad_ratio)
+    max_bad_ratio = 1 if is_partial else data.max_bad_ratio  # the first rows aren't a fair sample
+    report.check(where, on_bad_row=data.on_bad_row, max_bad_ratio=max_bad_ratio, is_partial=is_partial)
     report.check_kind(where, config.objective)
     return report
 

@@ -194,3 +194,12 @@ def test_previews_show_all_sequences(tiny_model_dir: Path, tmp_path: Path) -> No
     rows = preview_rows(_section(source, template="qwen3"), TokenizerSource(str(tiny_model_dir), "tiny"), count=5)
     trained = ["".join(text for _, text, loss in row.tokens if loss) for row in rows]
     assert trained == ["<think>\n\n</think>\n\nno<|im_end|>", "<think>\n\n</think>\n\nthis<|im_end|>"]
+
+
+@pytest.mark.parametrize(("num_short", "code"), [(100, 2), (300, 0)])
+def test_a_preview_judges_the_bad_ratio_only_on_all_rows(
+    tiny_model_dir: Path, tmp_path: Path, num_short: int, code: int
+) -> None:
+    rows = [chat("who?", "yes " * 70)] * 41 + [chat("who?", "yes")] * num_short
+    file = _written(tmp_path / "a.jsonl", *rows)
+    assert main(["data", "preview", str(tiny_model_dir), f"data={file}", "max_seq_len=64"]) == code
