@@ -205,7 +205,7 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: AnyPath) -> 
         experts_folder=run.path if needs_experts else None,
     )
     if run.uri or not config.method.adapter:  # a local adapter is written first, and is useful without the merged model
-        _check_disk_space(config, run, base, download_bytes)
+        _check_disk_space(config, run, base, download_bytes, step=meta.step)
     model = prepare_model(base, config)
     _check_unchanged(config, model, checkpoint, meta)
     trainable = LossModule(model).named_trainable_parameters()
@@ -219,7 +219,7 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: AnyPath) -> 
     return _export_model(config, run, model, meta, {})
 
 
-def _check_disk_space(config: TrainConfig, run: RunDir, model: nn.Module, temporary_bytes: int) -> None:
+def _check_disk_space(config: TrainConfig, run: RunDir, model: nn.Module, temporary_bytes: int, *, step: int) -> None:
     """Raises ModelError if the exported model and temporary files of this size don't fit on the local disk."""
     dtype = resolve_export_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores)
     num_bytes = temporary_bytes + sum(weight.numel() for weight in model.parameters()) * dtype.itemsize
@@ -229,7 +229,7 @@ def _check_disk_space(config: TrainConfig, run: RunDir, model: nn.Module, tempor
         if temporary_bytes:
             problem += f" That includes {temporary_bytes / 1e6:,.1f} MB of temporary files."
         action = "free up disk space or point XDG_CACHE_HOME to a larger disk" if run.uri else "free up disk space"
-        remedy = f"The checkpoint is complete: {action}, then run `raylm export {run.store}`."
+        remedy = f"The checkpoint is complete: {action}, then run `raylm export {run.store} --step {step}`."
         raise ModelError(str(run.path), problem, remedy)
 
 
@@ -272,7 +272,9 @@ def _export_model(
     with warn_if_unreadable("the exported model"):
         num_in_experts = sum(weight.numel() for weight in model.parameters() if weight.ndim == 3)
         if num_in_experts:  # loading the base copies them to the disk, which must still have room for the export
-            _check_disk_space(config, run, model, num_in_experts * read_stored_dtype(config.model).itemsize)
+            _check_disk_space(
+                config, run, model, num_in_experts * read_stored_dtype(config.model).itemsize, step=meta.step
+            )
         base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
     record = ExportRecord(run=run.path.name, started=read_start_time(run.path), step=meta.step, last_step=last_step)
     trained = TrainedModel(

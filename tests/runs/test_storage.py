@@ -255,7 +255,9 @@ def test_resuming_and_exporting_download_what_they_need_once(
     usage = shutil.disk_usage(tmp_path)._replace(free=export_bytes + weight_bytes - 1)
     with monkeypatch.context() as patch, record_checkpoint_downloads() as refused:
         patch.setattr(shutil, "disk_usage", lambda _: usage)
-        with pytest.raises(ModelError, match=f"the export needs .* XDG_CACHE_HOME .* `raylm export {URI}`"):
+        with pytest.raises(
+            ModelError, match=f"the export needs .* XDG_CACHE_HOME .* `raylm export {URI} --step [0-9]+`"
+        ):
             raylm.export(URI)
     assert refused.sizes == [header_bytes]
     assert read_files(parse_path(URI) / "export") == export

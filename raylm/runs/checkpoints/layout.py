@@ -111,7 +111,8 @@ def find_checkpoint(root: PathT, step: int | str) -> PathT:
     if chosen is None:
         wanted = {"best": " with a finite checkpoint.metric", "last": ""}.get(str(step), f" for step {step}")
         steps = ", ".join(str(meta.step) for meta in checkpoints) or "none"
-        raise CheckpointError(str(root), f"has no checkpoint{wanted}.", f"Steps with a checkpoint: {steps}.")
+        advice = " To export the newest, pass `--step last`." if checkpoints else ""
+        raise CheckpointError(str(root), f"has no checkpoint{wanted}.", f"Steps with a checkpoint: {steps}.{advice}")
     return cast("PathT", root / format_checkpoint_name(chosen.step))
 
 
