@@ -9,6 +9,7 @@ from raylm.data.thinking import template_thinks
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.inference.plan import EnginePlan
+from raylm.inference.reading import read_run_config
 from raylm.models.template_defaults import read_default_variables
 
 
@@ -32,7 +33,8 @@ def choose_max_tokens(
     if requested:
         return requested
     new = plans[-1]
-    run_limit = new.model.max_tokens if new.model and is_dataset else None
+    run = read_run_config(new.model) if is_dataset else None
+    run_limit = run.rollout.completion_tokens if run and run.rollout else None
     limit = task_limit or run_limit or AUTO_MAX_TOKENS
     if not is_chat or (run_limit and _may_think(new.config)):
         return limit

@@ -41,8 +41,6 @@ class ResolvedModel:
     """The scaling that training applied to `base`. `weights` already have it."""
     is_qlora: bool = False
     """Whether `base` was in 4 bits during training."""
-    max_tokens: int | None = None
-    """The limit for the answers that its run generated, if any."""
     run: str | None = None
     """The run directory that holds the model."""
     step: int | None = None

@@ -148,14 +148,12 @@ def _add_run(model: ResolvedModel, folder: AnyPath, record: ExportRecord | None,
     model = replace(model, run=own_run.location, ancestors=_list_ancestors(own_run))
     if attempt := _read_last_attempt(run):
         source = attempt.settings["model"]
-        rollout = attempt.settings.get("rollout")
         model = replace(
             model,
             base=_find_parent(run, attempt, "model.path", fingerprint_model),
             base_revision=source["revision"],
             rope=source["rope"] and RopeConfig.model_validate(source["rope"]),
             is_qlora=attempt.settings["training"]["method"] == "qlora",
-            max_tokens=rollout["max_tokens"] if rollout else None,
         )
     if record is None:
         return model

@@ -34,8 +34,12 @@ def plans(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> dic
         "switched_off": InferenceConfig(model=thinker, chat_template_kwargs={"enable_thinking": False}),
     }
     plans = {name: locate_engine(config) for name, config in configs.items()}
+    run = tmp_path_factory.mktemp("run")
+    (run / MARKER).touch()
+    config = load_config(TrainConfig, "m", ["objective=grpo", "data=a.csv", "rewards=a.py:b", "rollout.max_tokens=300"])
+    (run / "config.yaml").write_text(dump_yaml(config))
     return plans | {
-        f"{name}_run": replace(plan, model=replace(plan.model, max_tokens=300)) for name, plan in plans.items()
+        f"{name}_run": replace(plan, model=replace(plan.model, run=str(run))) for name, plan in plans.items()
     }
 
 
