@@ -1,4 +1,4 @@
-"""Counts the answers in `generate`'s output lines, and decides which ones survive a change of `max_tokens`."""
+"""Counts the answers in `generate`'s output lines, and decides which ones survive a new length limit."""
 
 from collections import Counter
 from collections.abc import Sequence

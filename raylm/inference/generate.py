@@ -56,7 +56,7 @@ from raylm.inference.plan import (
     locate_engine,
 )
 from raylm.inference.progress import ProgressLogger
-from raylm.inference.reading import read_like_run
+from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.rope import check_lengths
@@ -254,7 +254,8 @@ def _measure_load(config: GenerateConfig, files: Sequence[SourceFile], max_token
 
 def _fingerprint(config: GenerateConfig, job: CheckedGeneration) -> dict[str, Any]:
     """Covers the model as the user named it, since the job may resume on hardware that fits another form of it."""
-    config = config.model_copy(update={"max_tokens": job.config.max_tokens})
+    inherited = job.config.model_dump(include={"max_tokens", "template", *INHERITED_SETTINGS})
+    config = config.model_copy(update=inherited)
     if config.is_server:
         fingerprint = fingerprint_inference(config, [], job.files, config.prompts)
         fingerprint["settings"]["model"] = identify_served_model(config)
@@ -279,7 +280,7 @@ def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:
             if batch["fault"] and config.on_error == "stop":
                 location, problem = batch["fault"]
                 raise DataError(
-                    location, problem, "Fix the row or set on_error=keep, and run the same command again to resume."
+                    location, problem, "Set on_error=keep to resume. Editing the input means starting over."
                 )
             result_log.add(batch)
             if batch["rows"]:

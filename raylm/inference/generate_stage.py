@@ -15,7 +15,8 @@ from raylm.config.generate import GenerateConfig
 from raylm.data.drop_reason import DropReason
 from raylm.data.formats.content import NO_REWARDS
 from raylm.data.formats.images import as_content_parts
-from raylm.data.formats.parse import FORMATS
+from raylm.data.formats.parse_prompts import PROMPT_COLUMN_KEYS
+from raylm.data.formats.renaming import COMPLETION_KEYS, PROMPT_SOURCE_KEYS, fold_name, get_mapped_columns
 from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
 from raylm.data.schema import Message, as_row_problem
 from raylm.data.sources.readers import RawRow, format_position
@@ -33,10 +34,11 @@ PROMPTS = -1
 """A stand-in file number for `config.prompts`, which don't come from a file."""
 _RESERVED = re.compile(
     "id|file|row|prompt|messages|tools|turns|reference|completions?|full_completion|final_answer|finish_reason"
-    "|(prompt|completion)_tokens|token_ids|logprobs|error|error_kind|label|scores?"
+    "|(prompt|completion)_tokens|token_ids|logprobs|error|error_kind|label|scores?|chosen(_messages)?|rejected_response"
 )
 """Names that mean something in the output. With a `label`, training would take a line for a rated completion."""
-_METADATA = {name for spec in FORMATS.values() for name in spec.metadata}
+_PROMPT_KEYS = {*PROMPT_SOURCE_KEYS, *PROMPT_COLUMN_KEYS, "history", "functions", "chat"}
+_ANSWER_KEYS = {*COMPLETION_KEYS, "chosen_messages", "preferred_output"} - {"rejected"}
 
 
 class GeneratedBatch(ResultBatch):
@@ -157,7 +159,7 @@ class BatchGenerator:
         parser = self._parsers[file]
         try:
             loaded = parser.load(raw.text)
-            row.columns = json.loads(json.dumps(loaded), parse_constant=lambda _: None)  # NaN isn't valid JSON
+            row.columns = loaded
             id_in_row = get_row_id(loaded)
             if id_in_row is not None:
                 row.id = id_in_row
@@ -168,8 +170,7 @@ class BatchGenerator:
             is_bug = problem.reason == DropReason.INTERNAL_ERROR
             row.error = Refusal("internal_error" if is_bug else "malformed", str(problem))
             return row
-        others = _METADATA.union(row.prompt.ignored_columns)
-        row.columns = {name: value for name, value in row.columns.items() if name in others}
+        row.columns = _select_other_columns(json.loads(raw.text), loaded, row.prompt, parser)
         if row.prompt.completion_positions:
             row.history = list(row.prompt.messages[: row.prompt.completion_positions[0]])
         return row
@@ -210,7 +211,8 @@ class BatchGenerator:
                 line["reference"] = prompt.reference
             elif prompt.expected:
                 line["reference"] = prompt.expected
-        for name, value in row.columns.items():
+        columns = json.loads(json.dumps(row.columns), parse_constant=lambda _: None)  # NaN isn't valid JSON
+        for name, value in columns.items():
             if name not in line or line[name] != value:
                 line[_choose_output_name(name, row.columns)] = value
         if row.error:
@@ -257,8 +259,17 @@ def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> Prom
     )
 
 
+def _select_other_columns(original: Line, loaded: Line, prompt: DatasetPrompt, parser: PromptParser) -> Line:
+    """Returns the columns that became neither the prompt nor `reference`, and those whose name `columns` took over."""
+    aliases = parser.file.aliases if parser.file else {}
+    written = _PROMPT_KEYS | _ANSWER_KEYS if prompt.expected and prompt.reference is None else _PROMPT_KEYS
+    kept = [name for name in loaded if name in prompt.ignored_columns or aliases.get(name, name) not in written]
+    replaced = (original.keys() & parser.columns.keys()) - get_mapped_columns(parser.columns)
+    return {name: loaded[name] for name in kept} | {name: original[name] for name in sorted(replaced)}
+
+
 def _choose_output_name(name: str, columns: Line) -> str:
-    if _RESERVED.fullmatch(name):
+    if _RESERVED.fullmatch(fold_name(name)):
         while name in columns:
             name = f"input_{name}"
     return name

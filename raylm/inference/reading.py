@@ -19,6 +19,8 @@ from raylm.data.formats.parse_prompts import OPTIONAL_KEYS
 from raylm.data.formats.renaming import (
     MESSAGE_COLUMNS,
     PROMPT_SOURCE_KEYS,
+    Aliases,
+    fold_name,
     get_mapped_columns,
     respell_columns,
 )
@@ -30,14 +32,17 @@ from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.resolved import ResolvedModel
+from raylm.runs.attempts import read_attempts
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.storage import open_existing_run
+from raylm.storage.remote_path import parse_path
 from raylm.utils.display import warn_once
 from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)
 
 CommandT = TypeVar("CommandT", GenerateConfig, ScoreConfig, EvaluateConfig)
+INHERITED_SETTINGS = {"system", "role_map", "allow_special_tokens"}
 
 
 def read_run_config(model: ResolvedModel | None, *, is_needed: bool = False) -> TrainConfig | None:
@@ -71,12 +76,11 @@ def read_like_run(config: CommandT, model: ResolvedModel | None, *, as_prompts: 
     if model is None or run is None:
         return config
     unset = type(config).model_fields.keys() - config.model_fields_set
-    settings = run.data.model_dump(include=unset & {"system", "role_map", "allow_special_tokens"})
+    settings = run.data.model_dump(include=unset & INHERITED_SETTINGS)
     settings["chat_template_kwargs"] = run.data.template_options | config.chat_template_kwargs
-    trained = list(run.data.train)
-    if as_prompts and not run.objective.is_online:  # plain text has no prompt, and may include the answer
-        trained = [source for source in trained if "text" not in source.columns and source.format != "text"]
-    sources = [_add_columns(source, trained) for source in config.data]
+    attempts = read_attempts(parse_path(str(model.run)))
+    aliases = attempts[-1].aliases if attempts else []
+    sources = [_add_columns(source, run, aliases, as_prompts=as_prompts) for source in config.data]
     if as_prompts and _has_rewards(run):
         sources = [_prefer_prompt_column(source, run) for source in sources]
     if as_prompts and {"template", "system"} <= unset:
@@ -91,20 +95,38 @@ def read_like_run(config: CommandT, model: ResolvedModel | None, *, as_prompts: 
     return config.model_copy(update={**settings, "data": tuple(sources)})
 
 
-def _add_columns(source: SourceConfig, trained: Sequence[SourceConfig]) -> SourceConfig:
+def _add_columns(
+    source: SourceConfig, run: TrainConfig, aliases: Sequence[Aliases], *, as_prompts: bool
+) -> SourceConfig:
     """Gives a dataset the most specific training layout that fits it, unless the user has chosen its prompt."""
     if source.format != "auto" or source.columns.keys() & PROMPT_SOURCE_KEYS:
         return source
-    rows = [parse_if_json(raw.text) for raw in read_sample(_find_first_file(source))]
+    file = _find_first_file(source)
+    rows = [parse_if_json(raw.text) for raw in read_sample(file)]
     names = {name for row in rows if isinstance(row, dict) for name in row}
     if {"row", "prompt_tokens"} <= names:  # raylm generate has already mapped its output's columns
         return source
+    trained = list(run.data.train)
+    for dataset, guessed in zip(run.data.train, aliases, strict=False):
+        is_plain_text = not as_prompts and "text" in guessed and not guessed.keys() <= names  # for perplexity
+        if guessed != file.aliases and not is_plain_text:
+            trained.append(_pin_roles(dataset, guessed, keeps_answer_name=as_prompts and _has_rewards(run)))
+    if as_prompts and not run.objective.is_online:  # plain text has no prompt, and may include the answer
+        trained = [dataset for dataset in trained if "text" not in dataset.columns and dataset.format != "text"]
     layouts = [layout for candidate in trained if (layout := _fit_layout(candidate, names))]
     best = max(layouts, key=lambda layout: len(layout.columns), default=source)
     if columns := best.columns | source.columns:
         mapping = (f"{key}: {name if isinstance(name, str) else ','.join(name)}" for key, name in columns.items())
         logger.info("%s", format_labeled([("columns", ", ".join(mapping))]))
     return source.model_copy(update={"columns": columns, "format": best.format})
+
+
+def _pin_roles(trained: SourceConfig, guessed: Aliases, *, keeps_answer_name: bool) -> SourceConfig:
+    """Adds the roles that training guessed to a dataset's `columns`."""
+    roles = {key: name for name, key in guessed.items() if key != fold_name(name)}
+    if keeps_answer_name:  # rewards ask for the column by its own name
+        roles.pop("response", None)
+    return trained.model_copy(update={"columns": {**roles, **trained.columns}})
 
 
 def _fit_layout(trained: SourceConfig, names: Collection[str]) -> SourceConfig | None:
@@ -135,7 +157,9 @@ def _is_bare(source: SourceConfig, run: TrainConfig, *, has_template: bool) -> b
     if row is None:
         return False
     if not run.objective.is_online:
-        return is_trained_bare(row, has_template=has_template)
+        if has_template:
+            return is_trained_bare(row, has_template=True)
+        return row.kind == "text" or bool(row.find_prompt_and_completion())  # a run on chats exports a template
     wants_chat = run.data.template != AUTO or run.data.system or LINES in (source.format, declared_format)
     return row.kind == "text" and _has_rewards(run) and not wants_chat
 

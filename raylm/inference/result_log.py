@@ -11,7 +11,7 @@ import itertools
 import json
 import logging
 import os
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -75,7 +75,7 @@ class StoredRow:
 
 
 class RowReuse(Protocol):
-    """Decides what happens to stored rows when `max_tokens` changes."""
+    """Decides what happens to stored rows when a length limit changes."""
 
     def fits(self, row: StoredRow) -> bool:
         """Returns whether a row ended within the new limit."""
@@ -101,7 +101,7 @@ class ResultLog:
             fingerprint: The fingerprint of the run, as `fingerprint_inference` returns it.
             overwrite: Whether to replace finished results, or another run's. The same unfinished run always resumes.
                 A finished output is also replaced if the version of a model or file is unknown.
-            reuse: Lets the run continue from results that differ only in `max_tokens`, even with `overwrite`.
+            reuse: Lets the run continue from results that differ only in length limits, even with `overwrite`.
         """
         check_output(output)
         self._path = locate_output(output)
@@ -180,33 +180,6 @@ class ResultLog:
             ) from None
         self._index_batch(batch, offset)
 
-    def list_missing_batches(self, num_rows: int, batch_rows: int) -> list[int]:
-        """Returns the first row of each batch that has no results yet, for an output with a single input."""
-        done = [range(*part) for part in self.list_finished_ranges(0)]
-        return [start for start in range(0, num_rows, batch_rows) if not any(start in part for part in done)]
-
-    def add_lines(self, start: int, lines: Sequence[Line], num_rows: int) -> None:
-        """Stores results of an output with a single input.
-
-        Args:
-            start: Row of the first one. A failed row has `error` and `error_kind`.
-        """
-        failed = Counter(line["error_kind"] for line in lines if "error" in line)
-        batch = ResultBatch(
-            file=0,
-            start=start,
-            stop=start + len(lines),
-            num_rows=num_rows,
-            rows=lines,
-            failed=failed,
-            cut_off={},
-            completions=len(lines) - failed.total(),
-            prompt_tokens=0,
-            tokens=sum(line.get("tokens", 0) for line in lines),
-            seconds=0.0,
-        )
-        self.add(batch)
-
     def finish(self, files: Iterable[int]) -> None:
         """Writes the output. Raises RunDirError if rows are missing."""
         if missing := self.list_unfinished_files(files):
@@ -278,14 +251,14 @@ class ResultLog:
         self._log = log.open("ab+")
 
     def _can_reuse(self, state: dict[str, Any], reuse: RowReuse) -> bool:
-        """Returns whether only `max_tokens` has changed. It may drop as long as that shortens no stored answer, which
-        is the way back from a limit that was too high for the engine."""
-        previous = state["run"]
-        max_tokens = self._fingerprint["settings"]["max_tokens"]
-        with_new_limit = {**previous, "settings": {**previous["settings"], "max_tokens": max_tokens}}
-        if describe_fingerprint_changes(with_new_limit, self._fingerprint):
+        """Returns whether only length limits have changed. They may drop as long as that shortens no stored answer,
+        which is the way back from a limit that was too high for the engine."""
+        before = state["run"]["settings"]
+        limits = {key: self._fingerprint["settings"][key] for key in ("max_tokens", "max_model_len")}
+        if describe_fingerprint_changes({**state["run"], "settings": before | limits}, self._fingerprint):
             return False
-        return max_tokens > previous["settings"]["max_tokens"] or all(map(reuse.fits, self._read_stored_rows(state)))
+        has_dropped = any(limit and before[key] and limit < before[key] for key, limit in limits.items())
+        return not has_dropped or all(map(reuse.fits, self._read_stored_rows(state)))
 
     def _read_stored_rows(self, state: dict[str, Any]) -> Iterator[StoredRow]:
         """Yields the previous run's rows, from its output if it finished, and otherwise from its log."""

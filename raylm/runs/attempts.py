@@ -66,6 +66,8 @@ class Attempt:
     datasets: Sequence[DatasetRecord] = ()
     files: Sequence[str] = ()
     """Training files in the order of their numbers. Empty in a checkpoint, as there can be thousands."""
+    aliases: Sequence[Mapping[str, str]] = field(default_factory=list)
+    """For each training dataset, the `SourceFile.aliases` of its first file: the columns that raylm mapped itself."""
     unordered_rows: str = ""
     """Digest of the training rows in any order. Empty for data with several windows."""
     score_name: str = ""

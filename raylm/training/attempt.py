@@ -237,6 +237,7 @@ def _describe_attempt(run: OpenRun, config: TrainConfig, data: PreparedData, *, 
         unordered_rows=fingerprint_unordered_rows(data.dataset, data.table),
         datasets=tuple(_describe_datasets(data)),
         files=tuple(name_files(resolved.train_files)),
+        aliases=resolved.aliases,
     )
 
 

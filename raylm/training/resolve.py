@@ -9,6 +9,7 @@ import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -69,6 +70,11 @@ class ResolvedRun:
     """What training starts from, by setting: `model.path`, and `lora.adapter` if it's set."""
     agent_ignores_columns: bool = False
     """Whether `rollout.environment` gets no columns of the rows. `resolve_with_tokenizer` imports it and sets this."""
+
+    @property
+    def aliases(self) -> list[Mapping[str, str]]:
+        """See `Attempt.aliases`."""
+        return [next(files).aliases for _, files in groupby(self.train_files, lambda file: file.source)]
 
 
 def resolve(

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import raylm
-from raylm.errors import RunDirError, ServingError
+from raylm.errors import DataError, RunDirError, ServingError
 from raylm.inference.output import read_output_rows
 from tests.data.support import write_rows
 from tests.inference.backends.scripted_server import Reply, Script, answer, error, serve_script
@@ -95,6 +95,23 @@ def test_an_unfinished_run_can_raise_its_limit(teacher: Teacher) -> None:
         teacher.generate([5, 1, 2], n=2, temperature=1, credit=4)
     result = teacher.generate([5, 1, 2], n=2, temperature=1, max_tokens=8)
     assert (result.resumed, result.prompt_tokens, result.completion_tokens, result.cut_off) == (1, 3, 16, {})
+
+
+def test_a_longer_context_redoes_only_the_rows_that_needed_it(tiny_model_dir: Path, tmp_path: Path) -> None:
+    write_rows(tmp_path / "a.jsonl", [{"prompt": None}, {"prompt": "yes " * 20}])
+    config = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl"), "output": str(tmp_path / "out.jsonl")}
+    assert raylm.generate(config, max_tokens=1, max_model_len=16).failed == {"malformed": 1, "too_long": 1}
+    result = raylm.generate(config, max_tokens=1, max_model_len=128)
+    assert (result.resumed, result.failed) == (1, {"malformed": 1})
+    with pytest.raises(RunDirError, match="max_model_len"):
+        raylm.generate(config, max_tokens=1, max_model_len=16)
+
+
+def test_the_advice_for_a_bad_row_keeps_the_answers(teacher: Teacher) -> None:
+    write_rows(teacher.folder / "0.jsonl", [{"prompt": "1"}, {"prompt": None}])
+    with pytest.raises(DataError, match="on_error=keep to resume"):
+        teacher.generate([], on_error="stop", overwrite=True)
+    assert teacher.generate([], on_error="keep", overwrite=True).resumed == 1
 
 
 def test_a_limit_that_was_too_high_can_be_taken_back(teacher: Teacher) -> None:

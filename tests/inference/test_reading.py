@@ -54,6 +54,14 @@ CASES = {
     "online labels": ("a.csv", REVIEW, GRPO, "user\nThe film"),
     "online text": ("a.csv", "text\nThe film was\n", GRPO, "The film was"),
     "online prompt": ("a.csv", "prompt,question,answer\nSay who,who?,yes\n", GRPO, "user\nSay who"),
+    "guessed columns": ("a.csv", REVIEW.replace("text", "review"), [], "user\nThe film"),
+    "no template": ("a.csv", "prompt,completion\nwho?,yes\n", [], "who?"),
+}
+UNANSWERED = {
+    "online labels": "text\nThe film was good\n",
+    "guessed columns": "review,product\nThe film was good,Kettle\n",
+    "no template": "prompt\nwho?\n",
+    "bare": "input\nwho?\n",
 }
 
 
@@ -75,7 +83,7 @@ def train(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         prepare_export_tokenizer(config)[0].save_pretrained(run / "export")
         (run / MARKER).touch()
         (run / "config.yaml").write_text(dump_yaml(config.restore_auto(resolved.requested)))
-        append_attempt(run, Attempt(0, 0, 1, config.model_dump(mode="json"), {}))
+        append_attempt(run, Attempt(0, 0, 1, config.model_dump(mode="json"), {}, aliases=resolved.aliases))
         (row,) = prepare_data(resolved, tmp_path, tmp_path).table.stored.to_pylist()
         return row["input_ids"][: [*row["loss_mask"], True].index(True)]
 
@@ -109,6 +117,8 @@ def test_all_commands_give_the_trained_prompt(
     source, text, settings, expected = CASES[case]
     file = "a.jsonl" if source == "a.jsonl" else "a.csv"
     Path(file).write_text(text)
+    if case == "no template":
+        Path("base/chat_template.jinja").unlink()
     trained = train(f"data={source}", *settings)
     assert expected in load_tokenizer("base").decode(trained)
 
@@ -119,12 +129,17 @@ def test_all_commands_give_the_trained_prompt(
 
     monkeypatch.setattr("raylm.inference.generate.open_engine", open_encoder)
     monkeypatch.setattr("raylm.evaluation.measure.open_engine", open_encoder)
-    commands = [["generate"], ["evaluate", "against=null", REWARDS]]
+    files = [file]
+    if case in UNANSWERED:
+        Path("new.csv").write_text(UNANSWERED[case])
+        files.append("new.csv")
+    commands = [["generate", f"data={name}", "overwrite=true"] for name in files]
+    commands += [["evaluate", f"data={name}", "against=null", REWARDS] for name in files]
     if settings != GRPO:
-        commands.append(["evaluate", "against=null", "metrics=exact_match"])
+        commands.append(["evaluate", f"data={file}", "against=null", "metrics=exact_match"])
     for command, *options in commands:
         with pytest.raises(Encoded) as encoded:
-            main([command, "run", f"data={file}", "max_tokens=1", *options])
+            main([command, "run", "max_tokens=1", *options])
         assert encoded.value.args[0] == trained, options
 
 
@@ -144,6 +159,45 @@ def test_the_output_keeps_other_columns_and_can_be_trained_on(train: Train) -> N
     Path("teacher.jsonl").write_text(json.dumps(line | {"completion": "no", "finish_reason": "stop"}))
     (read,) = iterate_rows([raylm.SourceConfig(path="teacher.jsonl")], {})
     assert read.row.fields["messages"] == [user("Kettle\n\nwho?"), bot("no")]
+
+
+@pytest.mark.parametrize(
+    ("text", "settings", "kept"),
+    [
+        ("prompt,completion,label\nwho?,yes,true", [], {"input_completion": "yes", "input_label": "true"}),
+        ("question,answer,reference,note\nwho?,yes,me,", [], {"answer": "yes", "reference": "me", "note": ""}),
+        ("prompt,chosen,rejected\nwho?,yes,no", [], {"reference": "yes", "rejected": "no"}),
+        ("prompt,chosen,rejected,reference\nwho?,yes,no,me", [], {"input_chosen": "yes"}),
+        ("question,prompt\nwho?,v2", ["columns.prompt=question"], {"input_prompt": "v2"}),
+        ("question,answer,Label\nwho?,yes,a", [], {"input_Label": "a"}),
+    ],
+)
+def test_no_column_is_lost(train: Train, text: str, settings: list[str], kept: dict[str, str]) -> None:
+    Path("base").rename("run")
+    Path("a.csv").write_text(text)
+    line = generate(*settings)
+    assert {name: line[name] or "" for name in kept} == kept
+    Path("teacher.jsonl").write_text(json.dumps(line | {"completion": "no", "finish_reason": "stop"}))
+    assert main(["data", "preview", "run", "data=teacher.jsonl"]) == 0
+
+
+def test_bare_answers_are_not_reused_for_chat(train: Train) -> None:
+    Path("a.csv").write_text("input,output\nwho?,yes\n")
+    train("data={path: a.csv, format: text2text}")
+    generate()
+    with pytest.raises(RunDirError, match="template"):
+        generate("template=auto")
+
+
+def test_guessed_columns_leave_rewards_their_answer_and_perplexity_its_text(train: Train) -> None:
+    Path("a.csv").write_text(REVIEW)
+    train("data=a.csv", *GRPO)
+    Path("b.csv").write_text("text,label,product\nGood,positive,Pan\n")
+    Path("c.csv").write_text("text\nGood\n")
+    config = raylm.EvaluateConfig(model="run", data=["b.csv", "c.csv"])
+    assert read_like_run(config, resolve_model("run"), as_prompts=True).data[0].columns == {"prompt": "text"}
+    sources = read_like_run(config, resolve_model("run")).data
+    assert [source.columns for source in sources] == [{"prompt": "text", "response": "label"}, {}]
 
 
 def test_a_file_may_lack_the_answer_but_no_part_of_the_prompt(train: Train) -> None:

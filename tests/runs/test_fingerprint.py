@@ -26,6 +26,7 @@ from raylm.data.sources.readers import ReadOptions
 from raylm.data.sources.resolve import SourceFile
 from raylm.errors import RunDirError
 from raylm.evaluation.cache import CacheEntry
+from raylm.inference.answers import AnswerReader
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.result_log import ResultLog
 from raylm.runs.fingerprint import File, Model, fingerprint_content
@@ -271,18 +272,20 @@ def test_an_unknown_version_is_no_change(tmp_path: Path, first: str | None, seco
         file = SourceFile(f"hf://org/name/rows?revision={commit or ''}", options=ReadOptions(start))
         return ResultLog(str(tmp_path / "answers.jsonl"), fingerprint_inference(BaseConfig(), [], [file]))
 
+    reader = AnswerReader(raylm.GenerateConfig(model="m", prompts=["a"]))
+    line = {"finish_reason": "stop", "prompt_tokens": 1, "completion_tokens": 1}
     with open_results(first) as results:
-        results.add_lines(0, [{"id": 0}], 2)
+        results.add(reader.build_batch(0, 0, [line], 2))
     with pytest.raises(RunDirError, match="rows has changed"):
         open_results(second, start=1)
     with open_results(second) as results:
         assert results.list_finished_ranges(0) == [(0, 1)]
-        results.add_lines(1, [{"id": 1}], 2)
+        results.add(reader.build_batch(0, 1, [line], 2))
         results.finish([0])
     with open_results(COMMIT) as results:
         assert results.is_finished == (first == COMMIT)
         if not results.is_finished:
-            results.add_lines(0, [{"id": 0}], 2)
+            results.add(reader.build_batch(0, 0, [line], 2))
     with pytest.raises(RunDirError, match="rows has changed"):
         open_results("b" * 40)
 
