@@ -71,7 +71,7 @@ class CacheEntry(Generic[ValueT]):
             file.unlink(missing_ok=True)
 
 
-class Cache:
+class EvaluationCache:
     """One evaluation's entries. A server's model can change unseen, so its entries only serve to continue the work."""
 
     def __init__(self, output: str, limits: object, *, resume: bool | None) -> None:

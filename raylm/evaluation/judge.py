@@ -13,7 +13,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.data.cache import compute_key
 from raylm.errors import ConfigError
-from raylm.evaluation.cache import Cache, compute_model_key
+from raylm.evaluation.cache import EvaluationCache, compute_model_key
 from raylm.evaluation.candidates import Candidate
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.measure import COMPLETION, generate_with_cache
@@ -90,7 +90,7 @@ class Judge:
             with closing(ApiClient(plan.config)) as client:
                 self._model = replace(self._model, deployment=client.identify_deployment())
 
-    def add_wins(self, old: Results, new: Results, cache: Cache) -> None:
+    def add_wins(self, old: Results, new: Results, cache: EvaluationCache) -> None:
         """Completes both models' results for the judged datasets. Raises RaylmError if the judge fails."""
         pairs = [pair for task in self._tasks for pair in zip(old[task], new[task], strict=True)]
         requests = {}

@@ -15,7 +15,7 @@ from raylm.cluster.connection import require_ray
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.cache import compute_key
 from raylm.errors import DataError, RaylmError
-from raylm.evaluation.cache import Cache, CacheEntry, ValueT, compute_model_key
+from raylm.evaluation.cache import CacheEntry, EvaluationCache, ValueT, compute_model_key
 from raylm.evaluation.candidates import Candidate
 from raylm.evaluation.generative import build_requests, grade_job
 from raylm.evaluation.jobs import Job, has_chat_task, list_dataset_files
@@ -41,7 +41,9 @@ COMPLETION: TypeAdapter[Completion | Refusal] = TypeAdapter(Completion | Refusal
 class Measurement:
     """Computes the results that the cache doesn't have for a model."""
 
-    def __init__(self, config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job], cache: Cache) -> None:
+    def __init__(
+        self, config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job], cache: EvaluationCache
+    ) -> None:
         self._cache = cache
         self._config = config
         self._candidate = candidate

@@ -13,7 +13,7 @@ from raylm.cluster.connection import connect_when_needed
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import ConfigError
-from raylm.evaluation.cache import Cache
+from raylm.evaluation.cache import EvaluationCache
 from raylm.evaluation.candidates import (
     Candidate,
     inspect_model,
@@ -150,7 +150,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
 
     # Compute what isn't cached, one model at a time.
     limits = [each.max_tokens for each in (config.judge, *(job.task for job in jobs)) if each]
-    cache = Cache(config.output, [*limits, config.max_model_len], resume=config.resume)
+    cache = EvaluationCache(config.output, [*limits, config.max_model_len], resume=config.resume)
     measurements = [Measurement(config, candidate, jobs, cache) for candidate in candidates]
     num_cpus = max(count_local_cpus(config), count_local_cpus(config.judge or config))
     with connect_when_needed(config.cluster_address, num_cpus=num_cpus):

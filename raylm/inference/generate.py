@@ -60,6 +60,7 @@ from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.rope import check_lengths
+from raylm.runs.resolve import resolve_model
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import parse_path, to_location
 from raylm.utils.display import ReadableResult
@@ -151,7 +152,8 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     """
     check_output(config.output)
     check_settings_apply(config)
-    config = read_like_run(config, locate_engine(config).model, as_prompts=True)
+    if not config.is_server:
+        config = read_like_run(config, resolve_model(config.adapter or config.model), as_prompts=True)
     files = list_files(config.data, "the data setting", for_training=False, by_line=True)
     _check_output_is_no_input(config, files)
     log_layouts(files)

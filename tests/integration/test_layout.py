@@ -118,6 +118,8 @@ class Allocate(raylm.Callback):
 
 
 def test_running_out_of_memory_names_settings_that_need_less(settings: dict[str, Any], tmp_path: Path) -> None:
+    # Checkpointing only helps if the activations outweigh the gradients, so the rows are long.
+    write_rows(tmp_path / "rows.jsonl", [{"input_ids": [5 + number] * 200} for number in range(8)])
     with pytest.raises(HostMemoryError) as caught:
         in_process.train(settings | {"method": "full", "use_gpu": False}, callbacks=[Allocate()])
     assert "training.gradient_checkpointing=true" in caught.value.remedy

@@ -183,7 +183,7 @@ def fingerprint_results(command: str, settings: dict[str, Any], monkeypatch: pyt
     def stop(_: ResultLog, output: str, run: dict[str, Any], **__: Any) -> None:
         raise _Opened(run)
 
-    def stop_evaluation(_: CacheEntry[Any], output: str, value_type: Any, *key: object) -> None:
+    def stop_evaluation(_: CacheEntry[Any], output: str, value_type: Any, *key: object, since: float) -> None:
         raise _Opened(key)
 
     monkeypatch.setattr(ResultLog, "__init__", stop)
@@ -276,7 +276,7 @@ def test_an_unknown_version_is_no_change(tmp_path: Path, first: str | None, seco
     line = {"finish_reason": "stop", "prompt_tokens": 1, "completion_tokens": 1}
     with open_results(first) as results:
         results.add(reader.build_batch(0, 0, [line], 2))
-    with pytest.raises(RunDirError, match="rows has changed"):
+    with pytest.raises(RunDirError, match="hf://org/name/rows"):
         open_results(second, start=1)
     with open_results(second) as results:
         assert results.list_finished_ranges(0) == [(0, 1)]

@@ -14,7 +14,7 @@ from raylm.config.data import EvalSourceConfig, SourceConfig
 from raylm.data.formats.parse import LINES
 from raylm.data.sources.files import Listing, expand_path, fingerprint_file, get_suffix
 from raylm.data.sources.readers import READERS, TEXT_SUFFIXES, WORKBOOK_SUFFIXES, ReadOptions, count_rows
-from raylm.data.sources.splits import SAVED_STATE, Layout, guess_split, read_layout
+from raylm.data.sources.splits import SAVED_STATE, FolderLayout, guess_split, read_layout
 from raylm.errors import DataError, first_line, join_names
 from raylm.storage.hub_files import download_small_parquet, prepare_dataset
 from raylm.utils.display import warn_once
@@ -43,7 +43,7 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
         for name in source.model_dump(include={"config", "split"}, exclude_none=True):
             remedy = f"Remove `{name}`, or use the dataset's top folder. To limit training rows, set data.max_rows."
             raise DataError(listing.where, f"has no {name}s.", remedy)
-    layout = read_layout(listing, source.config) if listing.is_folder else Layout({}, list(listing.paths))
+    layout = read_layout(listing, source.config) if listing.is_folder else FolderLayout({}, list(listing.paths))
     if unread := sorted([*listing.unread, *layout.unread]):
         remedy = f"To choose files, use a pattern such as {posixpath.join(listing.where, '**/*.md')}."
         warn_once(logger, f"{listing.where}: these files aren't read as data: {join_names(unread)}. {remedy}")
@@ -83,7 +83,7 @@ def _choose_options(source: SourceConfig, listing: Listing, *, by_line: bool) ->
     return options | dict.fromkeys(workbooks, ReadOptions(sheet=source.sheet))
 
 
-def _suggest_patterns(folder: Listing, layout: Layout) -> str:
+def _suggest_patterns(folder: Listing, layout: FolderLayout) -> str:
     """Returns advice for a folder whose names may look like splits by accident, as `safety-training.txt` does."""
     suffixes = sorted({posixpath.splitext(name)[1] for name in layout.names})
     patterns = " and ".join(posixpath.join(folder.where, f"**/*{suffix}") for suffix in suffixes)
@@ -106,7 +106,7 @@ def _warn_of_mixed_splits(folder: Listing, split: str, names: Sequence[str]) -> 
         warn_once(logger, f"{folder.where}: {problem} To leave them out, set the path to a file or a pattern.")
 
 
-def _choose_split(source: SourceConfig, folder: Listing, layout: Layout, *, for_training: bool) -> str:
+def _choose_split(source: SourceConfig, folder: Listing, layout: FolderLayout, *, for_training: bool) -> str:
     """Returns the default split. Never picks training rows for an evaluation, or test rows for training."""
     is_evaluation = isinstance(source, EvalSourceConfig)
     if _TRAIN in layout.splits and not is_evaluation:

@@ -32,7 +32,7 @@ _JSON_TYPES = {".jsonl": ".json", ".ndjson": ".json"}
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class FolderLayout:
     """How a folder's files are divided. Names are relative to the folder.
 
     Attributes:
@@ -51,7 +51,7 @@ class Layout:
         return sorted(set(self.others).union(*self.splits.values()))
 
 
-def read_layout(folder: Listing, config: str | None) -> Layout:
+def read_layout(folder: Listing, config: str | None) -> FolderLayout:
     """Returns the splits of a folder, or of one config in its README.
 
     Raises:
@@ -73,16 +73,16 @@ def guess_split(name: str) -> str:
     return next((str(split) for word in words for split in SPLIT_KEYWORDS if word in SPLIT_KEYWORDS[split]), "train")
 
 
-def _read_layout(folder: Listing, config: str | None) -> Layout:
+def _read_layout(folder: Listing, config: str | None) -> FolderLayout:
     is_saved = SAVED_STATE in folder.paths or _SAVED_SPLITS in folder.paths
     settings = None if is_saved else _read_config(folder, config)
     if config and config != "default" and settings is None:
         raise DataError(folder.where, f"has no configs, so config={config} would have no effect.", "Remove `config`.")
     if SAVED_STATE in folder.paths:
-        return Layout({}, _list_saved_files(folder, ""))
+        return FolderLayout({}, _list_saved_files(folder, ""))
     if _SAVED_SPLITS in folder.paths:
         splits = json.loads(_read_text(folder, _SAVED_SPLITS))["splits"]
-        return Layout({split: _list_saved_files(folder, f"{split}/") for split in splits})
+        return FolderLayout({split: _list_saved_files(folder, f"{split}/") for split in splits})
     from datasets.data_files import FILES_TO_IGNORE, sanitize_patterns
 
     settings = settings or {}
@@ -90,7 +90,7 @@ def _read_layout(folder: Listing, config: str | None) -> Layout:
     names = [name for name in folder.paths if posixpath.basename(name) not in FILES_TO_IGNORE]
     if settings.get("data_files"):
         patterns = sanitize_patterns(settings["data_files"])
-        return Layout({split: _expand(patterns[split], data_dir, names) for split in patterns})
+        return FolderLayout({split: _expand(patterns[split], data_dir, names) for split in patterns})
     all_names = _expand(["**"], data_dir, names)
     has_rows = any(get_suffix(name) not in TEXT_SUFFIXES for name in all_names)  # which Markdown files then describe
     names = [name for name in all_names if not (has_rows and get_suffix(name) == ".md")]
@@ -101,7 +101,7 @@ def _read_layout(folder: Listing, config: str | None) -> Layout:
     if not splits and folder.is_on_hub:
         names = _keep_main_type(names)
     assigned = {name for files in splits.values() for name in files}
-    return Layout(splits, [name for name in names if name not in assigned], sorted(set(all_names) - set(names)))
+    return FolderLayout(splits, [name for name in names if name not in assigned], sorted(set(all_names) - set(names)))
 
 
 def _read_config(folder: Listing, name: str | None) -> dict[str, Any] | None:

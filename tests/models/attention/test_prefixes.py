@@ -10,6 +10,7 @@ from raylm.data.batching.batch import PackedBatch, collate
 from raylm.models.attention.packed import register_varlen
 from raylm.models.prepare import compile_blocks
 from raylm.objectives.module import LossModule
+from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning import trace
 from tests.gpu.prefix_trees import FEATURES, build_module, check_random_trees
 
@@ -84,12 +85,8 @@ def test_a_tree_stays_within_the_planned_memory(
 
 
 def _trace_peak(module: LossModule, batch: PackedBatch) -> int:
-    sizes = {
-        "tokens": batch.num_computed_tokens,
-        "loss_tokens": batch.loss_tokens,
-        "seq_len": batch.num_computed_tokens,
-    }
-    return trace.trace_micro_batch(module, **sizes, precision="bf16", accumulated=False).peak
+    shape = MicroBatchShape(batch.num_computed_tokens, batch.loss_tokens, seq_len=batch.num_computed_tokens)
+    return trace.trace_micro_batch(module, shape, precision="bf16", accumulated=False).peak
 
 
 def _make_conversation(num_turns: int, turn_length: int) -> PackedBatch:
