@@ -100,7 +100,7 @@ def time_sweep(folder: Path, num_steps: int, *command: str) -> dict[str, float]:
     if done.returncode or any(not lines or lines[-1]["step"] != num_steps for lines in runs):
         raise SystemExit(done.stderr[-3000:])
     firsts = sorted(lines[0]["time"] for lines in runs)
-    lasts = sorted(lines[num_steps - 1]["time"] for lines in runs)
+    lasts = sorted(max(line["time"] for line in lines if "train/loss" in line) for lines in runs)
     return {
         "whole sweep": seconds,
         "outside steps": seconds - (sum(lasts) - sum(firsts)) / 2,

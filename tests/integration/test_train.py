@@ -187,7 +187,7 @@ def test_a_base_model_learns_a_preset_and_is_exported_with_it(
     from transformers import AutoTokenizer
 
     assert (one.steps, one.stopped) == (12, None)
-    assert " → " in one.outcome["loss"]
+    assert one.outcome["loss"].endswith("(validation, step 12)")
     assert one.outcome["loss"] in " ".join(str(one).split())
     assert (one.data["rows"], one.data["used"]) == (2 * len(PAIRS) + 1, 2 * len(PAIRS))
     assert one.data["rejected"] == {"malformed": 1}

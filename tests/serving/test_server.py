@@ -51,9 +51,9 @@ def test_haproxy_listens(server: Running) -> None:
 
 def test_the_start_is_logged_phase_by_phase(server: Running) -> None:
     phases = [line.partition("  ")[0] for line in server.log.read_text().splitlines() if line.endswith(" elapsed")]
-    first, *_, loading, last = dict.fromkeys(phases)
+    first, *between, last = phases  # a slow start also logs what the replica is doing
     assert first == "starting Ray"
-    assert re.fullmatch(r"loading \S+ and starting vLLM", loading)
+    assert any(re.fullmatch(r"loading \S+ and starting vLLM", phase) for phase in between)
     assert last == f"tiny-llama: ready at {server.url}/v1"
 
 
