@@ -92,8 +92,11 @@ def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(
     with pytest.raises(ModelError, match=message):
         plan_server(ServeConfig(model="org/old"), [Node({"CPU": 4})])
     with pytest.raises(ModelError, match=message):
+        # The default max_tokens depends on the tokenizer, which this model lacks.
         raylm.generate(
-            {"model": "org/old", "prompts": ["hello"], "output": str(tmp_path / "out.jsonl")}, backend="vllm"
+            {"model": "org/old", "prompts": ["hello"], "output": str(tmp_path / "out.jsonl")},
+            backend="vllm",
+            max_tokens=8,
         )
     check_hub_weights("org/old", {"revision": "converted"})
 
