@@ -140,7 +140,9 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
     from raylm.models.load import load_model
     from raylm.objectives.base import compute_sequence_log_probs
     from raylm.objectives.build import make_objective
-    from raylm.objectives.module import LossModule, try_prefix_sharing
+    from raylm.objectives.load import check_outputs
+    from raylm.objectives.module import LossModule
+    from raylm.objectives.roles import make_policy_use
     from raylm.optim.build import build_optimizer
     from raylm.training.callbacks.reference import ReferenceLogProbs
     from raylm.training.step import train_step
@@ -175,7 +177,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
 
     model = load_model(config.model, cpu, scores=config.objective.spec.scores)
     module = LossModule(model, make_objective(config))
-    try_prefix_sharing(module)
+    check_outputs(module, make_policy_use(config), "fp32")
     batches = [batch(step) for step in range(steps)]
     if config.objective.spec.needs_reference:
         with torch.no_grad(), module.override_objective(lambda *states: compute_sequence_log_probs(*states)[0]):

@@ -113,7 +113,7 @@ class TrainerConfig(BaseConfig):
     """Compile each decoder block with torch.compile. The first step takes minutes, but later steps are faster. Needs a
     C++ compiler on CPUs. Not available with `deepspeed` or `qlora`."""
     check_gradients: bool | Literal["auto"] = "auto"
-    """Before the first step, check a short sequence's gradients against eager attention and plain cross-entropy
+    """Before the first step, check a short sequence's gradients against unfused attention and plain cross-entropy
     (docs/training.md). `auto`: only on GPUs. You can change it when resuming."""
     profile_steps: Annotated[tuple[Annotated[int, Field(ge=1)], ...], BeforeValidator(wrap_in_list)] = ()
     """Steps to record with torch.profiler, such as `[10, 11, 12]`. Each rank saves its traces in

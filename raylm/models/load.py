@@ -18,8 +18,9 @@ from raylm.cluster.ray_jobs import suggest_upload
 from raylm.config.shared import ModelConfig
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
-from raylm.models.attention.sparse import has_sparse_attention
 from raylm.models.attention.state_space import prepare_mixers
+from raylm.models.attention.support import find_unsupported_attention
+from raylm.models.classes import check_decoder_only, get_auto_class
 from raylm.models.files.dequantize import describe_converted
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import (
@@ -146,7 +147,7 @@ def check_num_labels(hf_config: "PreTrainedConfig", name: str) -> None:
 
 def check_attention_support(config: ModelConfig, hf_config: "PreTrainedConfig") -> None:
     """Raises ModelError if a model's class does not support the implementation that `model.attention` names."""
-    if config.attention != "auto" and config.attention in _find_unsupported_attention(hf_config):
+    if config.attention != "auto" and config.attention in find_unsupported_attention(hf_config):
         where = f"model.attention={config.attention}"
         raise ModelError(where, "needs a model class that supports it.", "Set model.attention=auto.")
 
@@ -289,35 +290,12 @@ def select_attention(
     """
     text_config = hf_config.get_text_config()
     traits = AttentionTraits(
-        unsupported=_find_unsupported_attention(hf_config),
+        unsupported=find_unsupported_attention(hf_config),
         head_dim=find_largest_head_dim(hf_config),
         dropout=getattr(text_config, "attention_dropout", None) or getattr(text_config, "attn_pdrop", None) or 0.0,
         precision=precision,
     )
     return resolve_attention(config.attention, device, traits)
-
-
-def _find_unsupported_attention(hf_config: "PreTrainedConfig") -> frozenset[str]:
-    """Returns the attention implementations that the model's class does not support."""
-    # These attributes are private in Transformers 5.19. Switch once a class can be asked what it supports.
-    model_class = _get_auto_class(hf_config)._model_mapping.get(type(hf_config), None)
-    flash = ("varlen", "flash_attention_2", "flash_attention_3", "flash_attention_4")
-    required_attributes = dict.fromkeys(flash, "_supports_flash_attn") | {"flex_attention": "_supports_flex_attn"}
-    unsupported = {
-        name for name, attribute in required_attributes.items() if not getattr(model_class, attribute, False)
-    }
-    kernels = getattr(model_class, "_compatible_flash_implementations", None)  # with sinks or other special scores
-    unsupported |= {name for name in flash if kernels is not None and name not in kernels}
-    if hasattr(model_class, "_supports_sdpa"):  # absent for models with remote code, which verify_model_outputs tests
-        if not model_class._supports_sdpa:
-            unsupported.add("sdpa")
-        if not model_class._can_set_attn_implementation():  # such as BLOOM
-            unsupported |= {"segments", "varlen"}
-    if getattr(hf_config.get_text_config(), "attn_logit_softcapping", None) is not None:
-        unsupported |= {"sdpa", "varlen"}  # they ignore the soft-capping
-    if has_sparse_attention(hf_config):
-        unsupported |= {"segments", *required_attributes}
-    return frozenset(unsupported)
 
 
 def build_meta_model(
@@ -338,9 +316,11 @@ def build_meta_model(
         hf_config = _load_reward_model_config(config)
     elif hf_config is None:
         hf_config = load_model_config(config)
+    if not scores:
+        check_decoder_only(hf_config, config.path)
     with torch.device("meta"):
         try:
-            auto_class = AutoModelForSequenceClassification if scores else _get_auto_class(hf_config)
+            auto_class = AutoModelForSequenceClassification if scores else get_auto_class(hf_config)
             return auto_class.from_config(hf_config, trust_remote_code=config.trust_remote_code)
         except ValueError as error:
             if scores:
@@ -379,7 +359,7 @@ def load_classifier(config: ModelConfig, device: torch.device) -> "PreTrainedMod
     """Loads a sequence classifier in its stored dtype, with attention for padded batches."""
     hf_config = load_model_config(config)
     hf_config.get_text_config().use_cache = False
-    attention = "eager" if "sdpa" in _find_unsupported_attention(hf_config) else None
+    attention = "eager" if "sdpa" in find_unsupported_attention(hf_config) else None
     dtype = read_stored_dtype(config)
     return _load_reward_model(config, hf_config, dtype=dtype, device_map={"": device}, attn_implementation=attention)
 
@@ -395,25 +375,6 @@ def hide_transformers_warnings() -> Iterator[None]:
         yield
     finally:
         logging.set_verbosity(verbosity)
-
-
-def _get_auto_class(hf_config: "PreTrainedConfig") -> "type[AutoModelForCausalLM | AutoModelForImageTextToText]":
-    """Returns the class of Transformers that creates a language model from this configuration.
-
-    It is the class of the published weights. For some of them, such as Qwen 3.5, there is also a class for text only,
-    which would save the memory of the vision tower. But its modules have other names, so vLLM would ignore adapters.
-    """
-    from transformers import (
-        MODEL_FOR_CAUSAL_LM_MAPPING,
-        MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING,
-        AutoModelForCausalLM,
-        AutoModelForImageTextToText,
-    )
-
-    config_class = type(hf_config)
-    needs_images = accepts_images(hf_config) or config_class not in MODEL_FOR_CAUSAL_LM_MAPPING
-    has_tower = needs_images and config_class in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
-    return AutoModelForImageTextToText if has_tower else AutoModelForCausalLM
 
 
 def _load_reward_model_config(config: ModelConfig) -> "PreTrainedConfig":
@@ -437,10 +398,11 @@ def _load_reward_model(config: ModelConfig, hf_config: "PreTrainedConfig", **opt
 
 
 def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **options: Any) -> "PreTrainedModel":
+    check_decoder_only(hf_config, config.path)
     if config.rope is not None:
         options["config"] = hf_config
     check_generation_config(resolve_model_folder(config.path), config.revision, config.path)
-    model, missing = _from_pretrained(_get_auto_class(hf_config), config, **options)
+    model, missing = _from_pretrained(get_auto_class(hf_config), config, **options)
     if missing:
         problem = f"has no weights for {min(missing)}, which would be randomly initialized."
         raise ModelError(config.path, problem, "Use the original model, or a copy with Transformers' weight names.")

@@ -16,6 +16,13 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 
+class LogitTransform(NamedTuple):
+    """What a model does to its output layer's result: it multiplies it by `scale`, then soft-caps it at `cap`."""
+
+    scale: float = 1.0
+    cap: float | None = None
+
+
 class OutputLayer(NamedTuple):
     """The layer that turns hidden states into logits (the LM head).
 
@@ -75,22 +82,27 @@ def get_head(model: "PreTrainedModel") -> nn.Module:
 def get_output_layer(model: "PreTrainedModel") -> OutputLayer:
     """Returns a language model's output layer weights, including PEFT's trainable tokens."""
     head = model.get_output_embeddings()
-    cap = getattr(model.config.get_text_config(), "final_logit_softcapping", None)
+    cap = get_logit_transform(model).cap
     token_adapter = getattr(head, "token_adapter", head)
     if hasattr(token_adapter, "get_merged_weights"):  # the attribute `weight` does not include trainable tokens
         return OutputLayer(token_adapter.get_merged_weights(token_adapter.active_adapters), None, cap)
     return OutputLayer(head.weight, getattr(head, "bias", None), cap)
 
 
-def get_logit_scale(model: "PreTrainedModel") -> float:
-    """Returns the factor by which a language model multiplies its logits: 1 for most models and for reward models."""
-    if model.get_output_embeddings() is None:
-        return 1.0
-    config = model.config.get_text_config()
-    scale = getattr(config, "logit_scale", None) or 1.0
-    multiplier = getattr(config, "lm_head_multiplier", None) or 1.0
-    divisor = getattr(config, "logits_scaling", None) or 1.0
-    return float(scale * multiplier / divisor)
+def get_logit_transform(model: "PreTrainedModel") -> LogitTransform:
+    """Returns what `load_checked` has measured. Reward models and models without weights have the default."""
+    return getattr(model, "logit_transform", LogitTransform())
+
+
+def get_backbone(model: "PreTrainedModel") -> nn.Module:
+    """Returns the module that computes the hidden states. Llama 4 has a wrong prefix, and no such module for images."""
+    decoder = getattr(model, model.base_model_prefix, None) or getattr(model, "model", None)
+    if decoder is None:
+        return get_backbone(model.get_decoder())
+    children = dict(decoder.named_children())
+    if list(children) == ["decoder"]:  # OPT has a wrapper around it, which the model does not call
+        return children["decoder"]
+    return decoder
 
 
 def add_mixin(module: nn.Module, mixin: type) -> None:

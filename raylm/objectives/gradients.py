@@ -21,7 +21,6 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from raylm.data.batching.batch import PackedBatch, collate
-from raylm.models.attention.switch import use_attention
 from raylm.models.experts.quantized import Nf4Matrices
 from raylm.models.fast_layers import FastLayer
 from raylm.models.prepare import find_dropout_rates
@@ -45,14 +44,12 @@ SKETCH_SIZE = 32
 class ComputePath:
     """A way to compute gradients. The defaults are the plain way."""
 
-    attention: str = "eager"
-    """The implementation's name in Transformers."""
     packs_sequences: bool = False
     shares_prefixes: bool = False
     is_plain: bool = True
-    """Use PyTorch's cross-entropy, bypass fast layers, don't compile, and run the last block without gradient
-    checkpointing and 4-bit kernels. One block is enough to show a fault, and doing this in all blocks would need more
-    memory than a step."""
+    """Use the reference attention and PyTorch's cross-entropy, bypass fast layers, and run the last block without
+    gradient checkpointing and 4-bit kernels. One block is enough to show a fault, and doing this in all blocks would
+    need more memory than a step."""
     perturbs: bool = False
     """Whether to nudge the embeddings by one rounding error, which changes all later rounding."""
 
@@ -164,9 +161,8 @@ def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float
         override(module, "training", False)  # only NEFTune reads it
         for owner, name in find_dropout_rates(model):
             override(owner, name, 0.0)
-        stack.enter_context(use_attention(model, path.attention))
         if path.is_plain:
-            stack.enter_context(torch.compiler.set_stance("force_eager"))
+            stack.enter_context(module.use_reference())
             for layer in model.modules():
                 if isinstance(layer, FastLayer):
                     override(layer, "is_bypassed", True)

@@ -8,7 +8,6 @@ a strategy has placed them. The roles differ only in their `ModelUse`, so no rol
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import torch
@@ -17,6 +16,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ModelError, join_names
+from raylm.models.classes import check_decoder_only
 from raylm.models.files.folder import has_score_head, resolve_model_folder
 from raylm.models.files.generation_config import check_generation_config
 from raylm.models.files.weight_files import check_conversion
@@ -34,7 +34,8 @@ from raylm.models.load import (
 from raylm.models.precision import choose_precision, convert_weights, overflows_in_fp16
 from raylm.models.quantized_layers import disable_input_quantization
 from raylm.models.rope import depends_on_batch
-from raylm.objectives.module import LossModule, PackingError, try_prefix_sharing, verify_model_outputs
+from raylm.objectives.module import LossModule
+from raylm.objectives.probe import ModelProbe, PackingError
 from raylm.objectives.roles import POLICY, REWARD_MODEL, TEACHER, ModelUse, make_teacher_use
 
 if TYPE_CHECKING:
@@ -75,7 +76,9 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
         ModelError: The model can't be loaded, or its head, context length or attention doesn't suit its use.
     """
     config = use.config
-    model_config = _check_config(use)
+    model_config = _load_config(use)
+    check_decoder_only(model_config, config.path)
+    _check_config(use, model_config)
     check_num_labels(model_config, config.path)
     check_chunked_attention(model_config, use.forward_tokens)
     check_attention_support(config, model_config)
@@ -87,7 +90,8 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
 
 def check_classifier(use: ModelUse) -> "PretrainedConfig":
     """Returns a reward model's Transformers config. Raises ModelError if it's unusable or needs another label."""
-    model_config = _check_config(use)
+    model_config = _load_config(use)
+    _check_config(use, model_config)
     path = use.config.path
     labels = list(model_config.id2label.values())
     if use.label not in labels and (use.label or len(labels) > 1):
@@ -124,7 +128,7 @@ def load_checked(
         ModelError: No attention implementation gives the right outputs.
     """
     placed = place(load_weights(use, device, precision))
-    placed.call(lambda: _check_outputs(placed.module, use, precision))
+    placed.call(lambda: check_outputs(placed.module, use, precision))
     return placed
 
 
@@ -147,6 +151,28 @@ def load_weights(use: ModelUse, device: torch.device, precision: str) -> "PreTra
     return load_model(use.config, device, precision=precision, scores=use.scores, dtype=read_stored_dtype(use.config))
 
 
+def check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
+    """Checks which kinds of micro-batches give the right outputs. Raises ModelError if those that `use` needs don't."""
+    name = use.config.path
+    probe = ModelProbe(module, use, precision)
+    module.packs_sequences = use.packs_sequences
+    if use.role in (POLICY, TEACHER) and depends_on_batch(module.model.config, use.max_seq_len or 0):
+        logger.info("%s scales RoPE by the longest sequence in a micro-batch, so each example gets its own", name)
+        module.packs_sequences = False
+    with disable_input_quantization(module.model):
+        probe.check_reference()
+        try:
+            probe.check_attention(packing=module.packs_sequences or use.has_pairs)
+        except PackingError as error:
+            if use.has_pairs or use.scores:
+                raise
+            probe.check_attention(packing=False)
+            logger.info("%s %s Each sequence gets its own micro-batch, which is slower.", name, error.problem)
+            module.packs_sequences = False
+        if use.shares_prefixes and (module.packs_sequences or use.has_pairs):
+            module.shares_prefixes = probe.can_share_prefixes()
+
+
 def freeze_model(model: "PreTrainedModel", precision: str) -> FrozenModel:
     """Places a model that is neither trained nor sharded. Its matrices keep their stored dtype, which halves memory use
     without changing the outputs (`select_weights_kept_as_stored`)."""
@@ -161,9 +187,8 @@ def locate_tokenizer(config: ModelConfig) -> TokenizerSource:
     return TokenizerSource(folder, config.path, config.revision, config.trust_remote_code)
 
 
-def _check_config(use: ModelUse) -> "PretrainedConfig":
+def _check_config(use: ModelUse, model_config: "PretrainedConfig") -> None:
     config = use.config
-    model_config = _load_config(use)
     check_quantization(model_config, config.path)
     check_conversion(config)
     _check_head(use, model_config)
@@ -172,7 +197,6 @@ def _check_config(use: ModelUse) -> "PretrainedConfig":
             f"extend the context with {use.role.rope_setting}" if use.role.rope_setting else "use another model"
         )
         check_max_seq_len(config, model_config, use.max_seq_len, use.role.length_setting, alternative)
-    return model_config
 
 
 def _load_config(use: ModelUse) -> "PretrainedConfig":
@@ -195,31 +219,3 @@ def _check_head(use: ModelUse, model_config: "PretrainedConfig") -> None:
     if use.scores and not is_reward_model and use.role is not POLICY:  # training adds the head to a language model
         remedy = "Train one with objective.name=reward, and use its run directory."
         raise ModelError(path, "has no score head, so it is not a reward model.", remedy)
-
-
-def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
-    """Checks which kinds of micro-batches give the right outputs. Raises ModelError if those that `use` needs don't."""
-    name = use.config.path
-    verify = partial(
-        verify_model_outputs,
-        module,
-        name,
-        precision=precision,
-        role=use.role,
-        may_change=use.config.attention == "auto",
-    )
-    module.packs_sequences = use.packs_sequences
-    if use.role in (POLICY, TEACHER) and depends_on_batch(module.model.config, use.max_seq_len or 0):
-        logger.info("%s scales RoPE by the longest sequence in a micro-batch, so each example gets its own", name)
-        module.packs_sequences = False
-    with disable_input_quantization(module.model):
-        try:
-            verify(packing=module.packs_sequences or use.has_pairs)
-        except PackingError as error:
-            if use.has_pairs or use.scores:
-                raise
-            verify(packing=False)
-            logger.info("%s %s Each sequence gets its own micro-batch, which is slower.", name, error.problem)
-            module.packs_sequences = False
-        if use.shares_prefixes and (module.packs_sequences or use.has_pairs):
-            try_prefix_sharing(module, precision, max_seq_len=use.max_seq_len or 0)

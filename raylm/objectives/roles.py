@@ -68,6 +68,8 @@ class ModelUse:
     """Whether two sequences must share a micro-batch."""
     shares_prefixes: bool = False
     """Whether shared prefixes are computed once, if the model supports it."""
+    is_sharded: bool = False
+    """Whether ranks gather each other's weights during a forward pass."""
     kept_rows: Callable[[torch.Size], slice] | None = None
     """For weights that are sharded, quantized or rounded by LISA after loading: see `rows` of `load_for_sharding`."""
     experts_folder: Path | None = None
@@ -88,6 +90,7 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
         packs_sequences=config.training.micro_batch_limit > 1,
         has_pairs=config.sequences_per_example > 1,
         shares_prefixes=not find_setting_obstacle(config),
+        is_sharded=config.shards_weights,
         kept_rows=_make_row_selector(config) if is_placed_in_parts else None,
     )
 
@@ -114,8 +117,11 @@ def make_teacher_use(config: TrainConfig) -> ModelUse:
         revision=objective.teacher_revision,
         trust_remote_code=objective.teacher_trust_remote_code,
     )
-    kept_rows = _make_row_selector(config) if config.strategy == "fsdp" else None
-    return replace(make_policy_use(config), role=TEACHER, config=model_config, kept_rows=kept_rows)
+    is_sharded = config.strategy == "fsdp"
+    kept_rows = _make_row_selector(config) if is_sharded else None
+    return replace(
+        make_policy_use(config), role=TEACHER, config=model_config, is_sharded=is_sharded, kept_rows=kept_rows
+    )
 
 
 def make_reward_model_use(source: RewardConfig) -> ModelUse:

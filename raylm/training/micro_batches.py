@@ -14,7 +14,7 @@ from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable, gather_examples
 from raylm.models.load import load_model_config
 from raylm.models.rope import depends_on_batch
-from raylm.objectives.module import find_model_obstacle
+from raylm.objectives.probe import find_model_obstacle
 from raylm.objectives.roles import find_setting_obstacle
 from raylm.training.data.steps import MIN_STEPS
 

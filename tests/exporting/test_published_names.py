@@ -21,8 +21,9 @@ from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.files import check_adapter_folder, read_linear_shapes
 from raylm.models.lora.load import load_peft_adapter, read_peft_config
-from raylm.objectives.module import LossModule, verify_model_outputs
+from raylm.objectives.module import LossModule
 from tests.support.families import CPU, FAMILIES, SMALL
+from tests.support.probe import start_probe
 from tests.support.published_models import build_published
 from tests.support.vision_models import TOWER
 from tests.support.vllm_programs import VllmPrograms
@@ -122,7 +123,7 @@ def test_peft_loads_the_adapter_into_the_published_model(models: dict[str, Path]
 
 @pytest.mark.parametrize("name", NAMES)
 def test_packed_rows_of_text_are_correct(models: dict[str, Path], name: str) -> None:
-    verify_model_outputs(LossModule(load_model(ModelConfig(path=str(models[name])), CPU)), name, packing=True)
+    start_probe(LossModule(load_model(ModelConfig(path=str(models[name])), CPU))).check_attention(packing=True)
 
 
 def test_an_adapter_with_a_part_for_the_vision_tower_is_served_with_a_warning(

@@ -13,9 +13,10 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from raylm.data.batching.batch import collate
 from raylm.models.attention.packed import resolve_attention
 from raylm.models.prepare import compile_blocks
-from raylm.objectives.module import LossModule, try_prefix_sharing
+from raylm.objectives.module import LossModule
 from raylm.utils.device import autocast
 from tests.data.trees import EVERY_CASE, TREE_SHAPES, TreeShape, count_distinct_prefixes, grow_tree
+from tests.support.probe import start_probe
 
 SHAPE: dict[str, Any] = {
     "vocab_size": 64,
@@ -71,8 +72,7 @@ def check_random_trees(feature: str, attention: str, device: torch.device, optio
         module.model.gradient_checkpointing_enable({"use_reentrant": False})
     if option == "compile":
         compile_blocks(module.model)
-    try_prefix_sharing(module, precision)
-    assert module.shares_prefixes
+    assert start_probe(module, precision).can_share_prefixes()
     computed = []
     module.model.model.norm.register_forward_hook(lambda *call: computed.append(call[-1].shape[1]))
 

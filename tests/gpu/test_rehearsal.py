@@ -220,7 +220,9 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
     """Trains packed rows of a family for a step. Returns the attention that `auto` uses."""
     from raylm.config.shared import ModelConfig
     from raylm.models.load import select_attention
-    from raylm.objectives.module import LossModule, verify_model_outputs
+    from raylm.objectives.load import check_outputs
+    from raylm.objectives.module import LossModule
+    from raylm.objectives.roles import POLICY, ModelUse
     from raylm.utils.device import autocast
     from tests.gpu.pretended import GPU, pretended_gpu
     from tests.support import families
@@ -235,7 +237,7 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
     with pretended_gpu(has_flash=has_flash):
         chosen = select_attention(ModelConfig(path="x"), families.build_config(family, settings), GPU, precision="bf16")
         module = LossModule(families.build_random_model(family, settings, chosen).to(GPU))
-        verify_model_outputs(module, family, packing=True, precision="bf16", may_change=True)
+        check_outputs(module, ModelUse(POLICY, ModelConfig(path=family), has_pairs=True), "bf16")
         with autocast("bf16", GPU):
             loss = module.train()(families.BATCH.to(GPU))[0]
         loss.backward()
@@ -282,9 +284,9 @@ def shares_with_misaligned_kernel(rank: int, world_size: int) -> bool:
     """Returns whether a model shares prefixes if the kernel's causal mask starts at a sequence's first key."""
     from unittest import mock
 
-    from raylm.objectives.module import try_prefix_sharing, verify_model_outputs
     from tests.gpu.prefix_trees import build_module
     from tests.gpu.pretended import GPU, pretended_gpu, varlen
+    from tests.support.probe import start_probe
 
     def misaligned(query: Any, key: Any, value: Any, cu_seq_q: Any, cu_seq_k: Any, *more: int, **options: Any) -> Any:
         spans = zip(cu_seq_k.tolist(), cu_seq_q.diff().tolist(), strict=False)
@@ -293,9 +295,8 @@ def shares_with_misaligned_kernel(rank: int, world_size: int) -> bool:
 
     with pretended_gpu(), mock.patch("torch.nn.attention.varlen.varlen_attn", misaligned):
         module = build_module("plain", "varlen", GPU)
-        verify_model_outputs(module, "tiny", packing=True, precision="bf16")  # without sharing, the kernel is right
-        try_prefix_sharing(module, "bf16")
-        return module.shares_prefixes
+        start_probe(module, "bf16").check_attention(packing=True)  # without sharing, the kernel is right
+        return start_probe(module, "bf16").can_share_prefixes()
 
 
 def test_a_kernel_with_another_alignment_turns_sharing_off(process: Ranks) -> None:

@@ -17,12 +17,16 @@ from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS
 from raylm.models.load import check_chunked_attention, load_model
 from raylm.models.lora.apply import add_lora
-from raylm.objectives.module import LossModule, PackingError, verify_model_outputs
+from raylm.objectives.load import check_outputs
+from raylm.objectives.module import LossModule
+from raylm.objectives.probe import PackingError
+from raylm.objectives.roles import POLICY, ModelUse
 from raylm.optim.build import build_optimizer
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.step import train_step
 from raylm.training.strategies.base import SingleStrategy
 from tests.support.families import BATCH, CPU, EXPERTS, FAMILIES, build_config, build_random_model, compute_eager_losses
+from tests.support.probe import start_probe
 
 pytestmark = pytest.mark.lengthy
 
@@ -50,7 +54,7 @@ def test_packed_rows_equal_eager_attention_one_sequence_at_a_time(family: str) -
     row = FAMILIES[family]
     module = LossModule(build_random_model(family, row.settings)).eval()
     plain = build_random_model(family, row.settings, "eager")
-    verify_model_outputs(module, family, packing=True)
+    start_probe(module).check_attention(packing=True)
     loss = module(BATCH)[0]
     expected = compute_eager_losses(plain)
     torch.testing.assert_close(loss, expected.sum(), rtol=1e-5, atol=0)
@@ -102,25 +106,24 @@ def _check_docs(family: str, line: str, *, write: bool) -> None:
     assert line in DOCS.read_text(encoding="utf-8"), "run: pytest tests/models/test_families.py --write-docs"
 
 
-REFUSED = {
-    "llama4_text": (
-        {"attention_chunk_size": 8, "intermediate_size_mlp": 48, **EXPERTS},
-        r"attends across the boundaries of packed sequences",  # with Transformers 5.27, eager attention works
-    ),
-    "stablelm": ({}, r"attends across the boundaries of packed sequences.*Set model\.attention=eager"),
-    "bloom": ({}, r"attends across the boundaries of packed sequences.*Use another model"),
-}
-
-
-@pytest.mark.parametrize("family", REFUSED)
-def test_other_families_need_eager_attention_or_cannot_pack(family: str) -> None:
-    settings, message = REFUSED[family]
+@pytest.mark.parametrize(
+    ("family", "settings", "error"),
+    [
+        ("llama4_text", {"attention_chunk_size": 8, "intermediate_size_mlp": 48, **EXPERTS}, ModelError),
+        ("stablelm", {}, ModelError),
+        ("bloom", {}, PackingError),
+    ],
+)
+def test_other_families_need_a_mask_or_cannot_pack(
+    family: str, settings: dict[str, Any], error: type[ModelError]
+) -> None:
     module = LossModule(build_random_model(family, settings)).eval()
-    with pytest.raises(ModelError, match=message) as refusal:
-        verify_model_outputs(module, family, packing=True)
+    probe = start_probe(module)
+    with pytest.raises(error) as refusal:
+        probe.check_attention(packing=True)
     if not isinstance(refusal.value, PackingError):
-        module.model.config._attn_implementation = "eager"
-        verify_model_outputs(module, family, packing=True)
+        module.model.config._attn_implementation = "sdpa"
+        probe.check_attention(packing=True)
 
 
 @pytest.mark.parametrize(("family", "chosen"), [("gpt_neox_japanese", "eager"), ("llama", SEGMENTS)])
@@ -129,16 +132,16 @@ def test_auto_chooses_an_implementation_that_the_model_runs_with(family: str, ch
     AutoModelForCausalLM.from_config(build_config(family, {})).save_pretrained(tmp_path)
     model = load_model(ModelConfig(path=str(tmp_path)), CPU)
     assert model.config._attn_implementation == chosen
-    verify_model_outputs(LossModule(model), family, packing=True)
+    start_probe(LossModule(model)).check_attention(packing=True)
 
 
 @pytest.mark.parametrize("family", ["stablelm", "nemotron"])
-def test_auto_trains_with_eager_attention_where_segments_is_wrong(family: str) -> None:
+def test_auto_trains_with_a_mask_where_segments_is_wrong(family: str) -> None:
     """The layers of these models do not pass the boundaries of sequences to the attention function."""
     module = LossModule(build_random_model(family, {})).eval()
-    verify_model_outputs(module, family, packing=True, may_change=True)
-    assert module.model.config._attn_implementation == "eager"
-    verify_model_outputs(module, family, packing=True)
+    check_outputs(module, ModelUse(POLICY, ModelConfig(path=family)), "fp32")
+    assert module.model.config._attn_implementation == "sdpa"
+    start_probe(module).check_attention(packing=True)
 
 
 def test_chunked_attention_needs_rows_within_one_chunk() -> None:

@@ -14,7 +14,8 @@ from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.load import load_model, load_model_config, select_attention
-from raylm.objectives.module import LossModule, try_prefix_sharing
+from raylm.objectives.module import LossModule
+from tests.support.probe import start_probe
 from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -58,8 +59,7 @@ def test_sharding_and_recomputation_do_not_change_the_steps(
 
 def test_layers_that_share_keys_also_share_prompts(published: Published) -> None:
     module = LossModule(load_model(ModelConfig(path=str(published("gemma4_e"))), torch.device("cpu")))
-    try_prefix_sharing(module)
-    assert module.shares_prefixes
+    assert start_probe(module).can_share_prefixes()
 
 
 @pytest.mark.parametrize(("global_head_dim", "expected"), [(256, VARLEN), (512, SEGMENTS)])

@@ -18,6 +18,7 @@ from raylm.inference.score import ScoreStage, _check_model, check_scoring
 from raylm.models.load import load_model
 from raylm.objectives.build import make_module
 from raylm.objectives.load import freeze_model, load_checked
+from raylm.objectives.probe import PackingError
 from raylm.objectives.roles import make_policy_use
 from raylm.rollouts.groups import RolloutGroup
 from raylm.rollouts.model_scorer import ModelScorer
@@ -170,7 +171,7 @@ def test_a_teacher_gets_the_attention_that_the_policy_would_get(tmp_path: Path) 
 def test_pairs_are_refused_if_the_model_cannot_keep_their_sides_apart(tmp_path: Path, tokens: int) -> None:
     model = build_family(tmp_path / "mpt", "mpt")
     config = make_config(model, tmp_path / "run", "objective.name=simpo", f"training.micro_batch_tokens={tokens}")
-    with pytest.raises(ModelError, match=r"across the boundaries .* Use another model"):
+    with pytest.raises(PackingError):
         run_in_process(config, PairRows())
 
 

@@ -19,6 +19,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, RolloutInputs
 from raylm.data.batching.micro_batches import PackingOptions
 from raylm.data.schema import IGNORE_INDEX
+from raylm.models.structure import LogitTransform
 from raylm.objectives.build import make_objective
 from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.rollouts.batches import build_step_batches
@@ -36,7 +37,7 @@ POLICIES = [name for name, spec in OBJECTIVES.items() if isinstance(spec.default
 class TinyPolicy(nn.Module):
     """The distribution of the second token depends on the first. In double precision, with capped logits."""
 
-    config = PreTrainedConfig(final_logit_softcapping=2.0)
+    logit_transform = LogitTransform(cap=2.0)
 
     def __init__(self, seed: int) -> None:
         super().__init__()

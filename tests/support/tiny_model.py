@@ -95,6 +95,20 @@ def build_tiny_model(folder: Path, **settings: Any) -> Path:
     return folder
 
 
+def build_large_score_model(folder: Path) -> Path:
+    """Saves a model whose attention scores exceed fp16's range, like some of Qwen2's. They come from a constant that
+    softmax ignores, in the slowest rotary dimension, so only attention that rounds its scores goes wrong."""
+    from safetensors.torch import load_file, save_file
+
+    file = build_tiny_model(folder, hidden_size=64, attention_bias=True, rope_theta=1e6) / "model.safetensors"
+    weights = {name: weight.clone() for name, weight in load_file(file).items()}
+    for projection, bias in (("q_proj", 256), ("k_proj", 320)):
+        weights[f"model.layers.0.self_attn.{projection}.weight"][7::8] = 0
+        weights[f"model.layers.0.self_attn.{projection}.bias"][7::16] = bias
+    save_file(weights, file, {"format": "pt"})
+    return folder
+
+
 def build_thinking_model(folder: Path, **settings: Any) -> Path:
     """The tiny model with THINKING_CHATML and its tokens."""
     tokenizer = build_tokenizer()

@@ -22,7 +22,8 @@ from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
 from raylm.models.load import load_model
-from raylm.objectives.module import LossModule, verify_model_outputs
+from raylm.objectives.module import LossModule
+from tests.support.probe import start_probe
 from tests.support.published_models import Published
 from tests.support.ranks import Ranks, train_rank
 from tests.support.vllm_programs import VllmPrograms
@@ -41,7 +42,7 @@ def rows(vision_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Pi
 def test_packed_rows_equal_rows_alone(vision_model_dir: Path, rows: PictureRows, attention: str) -> None:
     section = ModelConfig(path=str(vision_model_dir), attention=attention)
     module = LossModule(load_model(section, CPU)).eval()
-    verify_model_outputs(module, "m", packing=True)
+    start_probe(module).check_attention(packing=True)
     chosen = [0, 17, 1, 2, 18, 3]
     with torch.no_grad():
         alone = torch.cat([module.compute_hidden_states(module.model, rows.batch([row])) for row in chosen])

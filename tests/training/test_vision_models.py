@@ -12,7 +12,8 @@ from PIL import Image
 from raylm.config.shared import ModelConfig
 from raylm.models.attention.packed import SEGMENTS
 from raylm.models.load import load_model
-from raylm.objectives.module import LossModule, verify_model_outputs
+from raylm.objectives.module import LossModule
+from tests.support.probe import start_probe
 from tests.support.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
 from tests.training.picture_rows import PictureRows
 from tests.training.support import CPU, load_module, make_config
@@ -40,7 +41,7 @@ def test_packed_rows_equal_those_of_transformers(architecture: str, tmp_path: Pa
     rows = PictureRows(folder, tmp_path)
     chosen = [0, 17, 1, 2, 18, 3, 4]
     module = LossModule(load_model(ModelConfig(path=str(folder)), CPU)).eval()
-    verify_model_outputs(module, architecture, packing=True)
+    start_probe(module).check_attention(packing=True)
     model = AutoModelForImageTextToText.from_pretrained(folder, attn_implementation="eager").eval()
     processor = AutoProcessor.from_pretrained(folder)
     lines = (tmp_path / "questions-0.jsonl").read_text().splitlines()

@@ -240,7 +240,7 @@ def segments_attention(
         The attention output, (1, tokens, heads, head_dim).
 
     Raises:
-        ModelError: For masks, bidirectional attention and unknown arguments.
+        NotImplementedError: For masks, bidirectional attention and unknown arguments.
     """
     _check_arguments("segments", module, query, attention_mask, is_causal, kwargs)
     lengths = [query.shape[2]] if cu_seq_lens_q is None else cu_seq_lens_q.diff().tolist()
@@ -253,7 +253,7 @@ def segments_attention(
         _attend_causally(seq_query, seq_key, seq_value, dropout, scaling, sliding_window, softcap, s_aux)
         for seq_query, seq_key, seq_value in zip(queries, keys, values, strict=True)
     ]
-    return torch.cat(outputs, dim=2).transpose(1, 2), None
+    return torch.cat([output.transpose(1, 2) for output in outputs], dim=1).contiguous(), None
 
 
 def _attend_causally(
@@ -402,20 +402,14 @@ def _check_arguments(
     is_causal: bool | None,
     kwargs: Mapping[str, Any],
 ) -> None:
-    """Raises ModelError for masks, bidirectional attention and arguments that an implementation does not know."""
+    """Raises NotImplementedError for masks, bidirectional attention and unknown arguments."""
     unknown = sorted(key for key, value in kwargs.items() if value is not None and key not in HARMLESS_ARGUMENTS)
     if is_causal is False or (is_causal is None and not getattr(module, "is_causal", True)):
         unknown.append("is_causal=False")
-    if unknown:
-        raise ModelError(
-            f"model.attention={name}",
-            f"does not support this model's attention ({', '.join(unknown)}).",
-            "Set model.attention=eager.",
-        )
     if mask is not None or query.shape[0] != 1:
-        raise ModelError(
-            f"model.attention={name}", "supports only one packed sequence without a mask.", "Set model.attention=sdpa."
-        )
+        unknown.append("attention_mask")
+    if unknown:
+        raise NotImplementedError(f"{name} attention doesn't support {', '.join(unknown)}")
 
 
 def register_varlen() -> str:

@@ -4,8 +4,9 @@ Transformers 5.19 has no public getter, and its `set_attn_implementation` skips 
 switchable. Use the public API once it can do both.
 """
 
+import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -31,3 +32,17 @@ def use_attention(model: "PreTrainedModel", attention: str) -> Iterator[None]:
         yield
     finally:
         set_attention(model, previous)
+
+
+@contextmanager
+def shorten_window(model: "PreTrainedModel", num_tokens: int, *, max_seq_len: int | None) -> Iterator[None]:
+    """Shortens the model's sliding window for the duration of the block, unless no sequence would ever exceed it."""
+    config = model.config.get_text_config()
+    window = getattr(config, "sliding_window", None) or 0
+    with ExitStack() as stack:
+        if num_tokens < window < (max_seq_len or math.inf):
+            for owner in (config, *model.get_decoder().modules()):  # masks read the config, but layers keep a copy
+                if getattr(owner, "sliding_window", None) == window:
+                    stack.callback(setattr, owner, "sliding_window", window)
+                    owner.sliding_window = num_tokens
+        yield

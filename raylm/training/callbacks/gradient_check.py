@@ -1,6 +1,6 @@
 """Checks the gradients on the run's own device before the first step.
 
-`verify_model_outputs` checks every model's forward pass, but a fast kernel can still have a broken backward pass, and
+The startup probe checks every model's forward pass, but a fast kernel can still have a broken backward pass, and
 the loss usually falls anyway. So a short test batch goes through both the run's code path and a plain reference path
 (objectives/gradients.py). A run that can share prefixes is tested with and without a tree.
 
@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from raylm.errors import ModelError
-from raylm.models.attention.switch import get_attention
+from raylm.models.attention.support import choose_reference_attention, list_attention_fallbacks
 from raylm.models.experts.routers import ExpertChoices
 from raylm.models.structure import unwrap_model
 from raylm.objectives.gradients import (
@@ -32,7 +32,6 @@ from raylm.objectives.gradients import (
     follow_path,
     make_probe_batches,
 )
-from raylm.objectives.module import list_attention_fallbacks
 from raylm.runs.metrics import Phase
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.strategies.sequence_parallel import split_micro_batches
@@ -93,7 +92,7 @@ class GradientCheck(Callback):
         doubts = [_judge(run, probe.compare(path)) for path in _list_paths(run)]
         if not any(doubts):
             seconds = time.perf_counter() - started
-            logger.info("the gradients match eager attention within rounding (%.1f s)", seconds)
+            logger.info("the gradients match the reference within rounding (%.1f s)", seconds)
         elif run.strategy.rank == 0:
             logger.warning("%s", next(filter(None, doubts)))
 
@@ -151,7 +150,7 @@ class _GradientProbe:
         vocab_size = unwrap_model(strategy.module.model).config.get_text_config().vocab_size
         max_tokens = run.config.max_seq_len
         batches = make_probe_batches(vocab_size, max_tokens, path, seed=row)
-        if path.attention != "eager":  # which does not support sequence parallelism
+        if not path.is_plain:  # the reference doesn't support sequence parallelism
             batches = split_micro_batches(batches, strategy.sequence_group)
         sketches = GradientSketches(self._names, strategy.device)
         epsilon = torch.finfo(DTYPES[run.precision]).eps
@@ -169,7 +168,6 @@ def _list_paths(run: Run) -> list[ComputePath]:
     """Returns the ways in which a run's steps compute gradients."""
     module = run.strategy.module
     path = ComputePath(
-        attention=get_attention(unwrap_model(module.model)),
         packs_sequences=module.packs_sequences or run.config.sequences_per_example > 1,
         is_plain=False,
     )
@@ -178,7 +176,8 @@ def _list_paths(run: Run) -> list[ComputePath]:
 
 def _judge(run: Run, difference: GradientDifference | None) -> str:
     """Returns a warning, or an empty string if the gradients agree. Raises ModelError for a gross difference."""
-    advice = "If the loss looks wrong, compare a few steps with model.attention=eager training.fast_layers=false"
+    attention = choose_reference_attention(unwrap_model(run.model))
+    advice = f"If the loss looks wrong, compare a few steps with model.attention={attention} training.fast_layers=false"
     if difference is None:
         return f"the gradients were not checked: the test batch's gradients are not finite in {run.precision}"
     if difference.may_be_rounding:
@@ -203,13 +202,11 @@ def _list_safer_settings(run: Run) -> Iterator[str]:
     """Yields settings that each turn off a possible cause of wrong gradients, the most likely cause first."""
     training = run.config.training
     model = unwrap_model(run.model)
-    attention = get_attention(model)
     if training.sequence_parallel_size > 1:
-        yield "model.attention=eager and training.sequence_parallel_size=1"
-    elif attention != "eager":
+        yield f"model.attention={choose_reference_attention(model)} and training.sequence_parallel_size=1"
+    else:
         for fallback in list_attention_fallbacks(model):
-            if fallback != attention:
-                yield f"model.attention={fallback.removeprefix('raylm_')}"
+            yield f"model.attention={fallback.removeprefix('raylm_')}"
     if training.fast_layers and run.precision != "fp32":
         yield "training.fast_layers=false"
     if run.strategy.module.packs_sequences and run.config.sequences_per_example == 1:
@@ -228,8 +225,5 @@ def _list_safer_settings(run: Run) -> Iterator[str]:
 
 def _describe(difference: GradientDifference) -> str:
     if math.isinf(difference.size):
-        return f"the gradient of {difference.parameter} is not finite, but is finite with eager attention"
-    return (
-        f"the gradient of {difference.parameter} differs by {difference.size:.0%} from eager attention with "
-        "plain cross-entropy"
-    )
+        return f"the gradient of {difference.parameter} is not finite, but is finite in the reference"
+    return f"the gradient of {difference.parameter} differs by {difference.size:.0%} from the reference"

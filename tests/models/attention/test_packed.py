@@ -74,7 +74,7 @@ def test_packed_equals_one_at_a_time(name: str, attention: str) -> None:
 
 def test_unknown_arguments_are_refused() -> None:
     states = torch.zeros(1, 2, 4, 8)
-    with pytest.raises(ModelError, match=r"position_bias.*attention=eager"):
+    with pytest.raises(NotImplementedError, match="position_bias"):
         segments_attention(torch.nn.Module(), states, states, states, None, position_bias=states)
 
 

@@ -15,8 +15,10 @@ from raylm.config.shared import ModelConfig
 from raylm.exporting.overflow import run_in_fp32
 from raylm.models.attention.state_space import CONVOLUTION, RECURRENCES, REFERENCE_ONLY
 from raylm.models.load import load_as_stored
-from raylm.objectives.module import LossModule, PackingError, verify_model_outputs
+from raylm.objectives.module import LossModule
+from raylm.objectives.probe import PackingError
 from tests.support.families import BATCH, FAMILIES, IDS, OTHER_FAMILIES, build_random_model, compute_eager_losses
+from tests.support.probe import start_probe
 from tests.support.published_models import Published
 
 
@@ -47,7 +49,7 @@ def test_every_function_for_which_transformers_has_a_kernel_is_known() -> None:
 def test_a_mixer_with_its_own_convolution_is_refused_for_packing() -> None:
     module = LossModule(build_random_model("recurrent_gemma", {"lru_width": 32, "num_hidden_layers": 3}, "eager"))
     with pytest.raises(PackingError, match=r"RecurrentGemmaRecurrentBlock.* apart\."):
-        verify_model_outputs(module, "m", packing=True)
+        start_probe(module).check_attention(packing=True)
 
 
 def test_a_prompt_as_long_as_the_last_micro_batch_is_one_sequence() -> None:

@@ -14,11 +14,12 @@ from raylm.errors import ModelError
 from raylm.models.attention import packed
 from raylm.models.experts.routers import ExpertChoices, find_routers
 from raylm.models.gradient_checkpointing import enable_checkpointing
-from raylm.objectives.module import LossModule, try_prefix_sharing, verify_model_outputs
+from raylm.objectives.module import LossModule
 from tests.models.experts.support import SETTINGS
 from tests.support.families import BATCH, CPU, EXPERTS, IDS, build_config, build_random_model
 from tests.support.gradient_check import CHECK, CHECKPOINTING, SHARDED, run_check, train_checked
 from tests.support.gradient_faults import AGREE, FAULTS, plant_fault
+from tests.support.probe import start_probe
 from tests.support.ranks import Ranks
 from tests.training.support import make_config
 
@@ -92,7 +93,7 @@ def _mark_seeds(*fast: int) -> list[Any]:
 def test_the_check_of_outputs_raises_no_alarm_in_bf16(seed: int) -> None:
     """Without the same experts, the seeds of the fast suite raise one."""
     module = LossModule(_build_deep_model(seed))
-    verify_model_outputs(module, "model", packing=True, precision="bf16")
+    start_probe(module, "bf16").check_attention(packing=True)
 
 
 @pytest.mark.parametrize("seed", _mark_seeds(0))
@@ -104,8 +105,8 @@ def test_the_check_of_outputs_finds_an_ignored_window(seed: int) -> None:
 
     with mock.patch.object(packed, "segments_attention", ignore_window):
         module = LossModule(_build_deep_model(seed, sliding_window=16))
-        with pytest.raises(ModelError, match=r"wrong outputs.*Set model\.attention=eager"):
-            verify_model_outputs(module, "model", packing=True, precision="bf16")
+        with pytest.raises(ModelError, match=r"wrong outputs.*Set model\.attention=sdpa"):
+            start_probe(module, "bf16").check_attention(packing=True)
 
 
 def test_prompts_are_shared_although_rounding_chooses_the_experts() -> None:
@@ -113,8 +114,7 @@ def test_prompts_are_shared_although_rounding_chooses_the_experts() -> None:
     model = _make_scores_close(build_random_model("mixtral", EXPERTS | {"initializer_range": 0.2}), 1e-7)
     model.get_input_embeddings().register_forward_hook(lambda *call: call[-1] * (1 + 1e-6 * torch.randn_like(call[-1])))
     module = LossModule(model)
-    try_prefix_sharing(module)
-    assert module.shares_prefixes
+    assert start_probe(module).can_share_prefixes()
 
 
 @pytest.mark.slow

@@ -84,9 +84,9 @@ def test_faulty_attention_stops_the_run_and_the_advice_works(
     fault: str, settings: list[str], tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     with plant_fault(fault, "segments"):
-        with pytest.raises(ModelError, match=r"Set model\.attention=eager\."):
+        with pytest.raises(ModelError, match=r"Set model\.attention=sdpa\."):
             run_check(tiny_model_dir, tmp_path, CHECK, *settings)
-        [message] = run_check(tiny_model_dir, tmp_path, CHECK, *settings, "model.attention=eager")
+        [message] = run_check(tiny_model_dir, tmp_path, CHECK, *settings, "model.attention=sdpa")
     assert message.startswith(AGREE)
 
 
@@ -203,9 +203,9 @@ def test_the_error_names_packing_if_only_packed_rows_are_wrong(
         return scale_gradient(right(*arguments, **options), 3 if is_packed else 1)
 
     monkeypatch.setattr(LlamaDecoderLayer, "forward", wrong)
-    with pytest.raises(ModelError, match=r"=eager\..* add .*training\.micro_batch_tokens=1"):
+    with pytest.raises(ModelError, match=r"=sdpa\..* add .*training\.micro_batch_tokens=1"):
         run_check(tiny_model_dir, tmp_path, CHECK)
-    advice = ("model.attention=eager", "training.micro_batch_tokens=1")
+    advice = ("model.attention=sdpa", "training.micro_batch_tokens=1")
     [message] = run_check(tiny_model_dir, tmp_path, CHECK, *advice)
     assert message.startswith(AGREE)
 
@@ -291,4 +291,4 @@ def test_all_ranks_stop_with_the_same_error(
     settings = [*SHARDED[strategy], "cluster.num_workers=2", "model.attention=segments", CHECK]
     [first], [second] = pool.run(2, train_checked, make_config(tiny_model_dir, tmp_path, *settings), fault)
     assert first == second
-    assert "Set model.attention=eager" in first
+    assert "Set model.attention=sdpa" in first

@@ -1,0 +1,260 @@
+"""The startup probe: runs a loaded model on short random sequences to find out how it can be trained.
+
+A model's name doesn't say whether its attention keeps packed sequences apart, or what it does to its logits. So the
+fast ways to run it are compared with a reference, one sequence at a time with `LossModule.use_reference`, and the
+logits' scale and cap are measured.
+"""
+
+import logging
+import math
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from raylm.data.batching.batch import collate
+from raylm.errors import ModelError, explain_non_finite, first_line
+from raylm.models.attention.packed import WITH_PREFIXES
+from raylm.models.attention.state_space import find_mixers, has_kept_sequences_apart
+from raylm.models.attention.support import choose_reference_attention, list_attention_fallbacks
+from raylm.models.attention.switch import get_attention, set_attention, shorten_window, use_attention
+from raylm.models.classes import explain_not_decoder_only
+from raylm.models.experts.routers import ExpertChoices
+from raylm.models.rope import depends_on_batch
+from raylm.models.structure import LogitTransform, get_backbone, get_output_layer, unwrap_model
+from raylm.objectives.base import select_states
+from raylm.objectives.cross_entropy import compute_logits
+from raylm.objectives.module import LossModule
+from raylm.objectives.roles import ModelUse
+from raylm.utils.device import autocast
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+    from transformers.utils import ModelOutput
+
+logger = logging.getLogger(__name__)
+
+PROBE_LENGTHS = (5, 30, 17)
+PROBE_WINDOW = 16
+"""Sliding windows are shortened to this many tokens, so that the probe reaches beyond them."""
+MIXER_PROBE_LENGTH = 80
+"""Longer than the 64-token chunks between which linear-attention kernels carry their state."""
+PROBE_TOLERANCE = {"fp32": 1e-3, "bf16": 1e-1, "fp16": 3e-2}
+"""Maximum difference, as a fraction of the largest value. Rounding errors grow with the number of layers: for a random
+model with 28 layers, two implementations in bf16 differ by 3e-2. If attention ignores a window or a boundary, the
+difference is above 0.3. Both passes use the same experts: another expert can change a token as much as a fault."""
+_SMALL_LOGIT = 2.0**-14
+"""Too small for soft-capping to change."""
+_FATAL = re.compile(r"CUDA error|Error \[CUDA\]|CUBLAS_STATUS|out of memory|allocate memory|bad_alloc")
+
+
+class PackingError(ModelError):
+    """A model can't keep the sequences in a micro-batch apart."""
+
+
+class ModelProbe:
+    """Tests a model for one use. All ranks must make the same calls, and `check_reference` comes first."""
+
+    def __init__(self, module: LossModule, use: ModelUse, precision: str) -> None:
+        self._module = module
+        self._model = unwrap_model(module.model)
+        self._use = use
+        self._name = use.config.path
+        self._precision = precision
+        self._tolerance = PROBE_TOLERANCE[precision]
+        self._device = next(module.parameters()).device
+        self._rng = np.random.default_rng(0)
+        self._expert_choices = ExpertChoices()
+        self._mixers = find_mixers(self._model.get_decoder())
+        lengths = (*PROBE_LENGTHS, MIXER_PROBE_LENGTH) if self._mixers else PROBE_LENGTHS
+        self._sequences = [self._draw_tokens(length) for length in lengths]
+
+    def check_reference(self) -> None:
+        """Computes the reference outputs, and sets the model's `LogitTransform`.
+
+        Raises:
+            ModelError: The model fails, overflows or isn't causal, or its logits aren't a linear layer's.
+        """
+        first = self._sequences[0]
+        other_ending = np.append(first[:2], self._draw_tokens(len(first) - 2))
+        has_head = self._model.get_output_embeddings() is not None
+        try:
+            with self._probing(), self._module.use_reference():
+                ids = torch.from_numpy(first).long()[None].to(self._device)
+                self._expert_choices.set_tokens(ids, torch.arange(len(first))[None])
+                logits = _measure_logits(self._model, ids) if has_head else []
+                self._expected = self._compute_separately(self._sequences)
+                other_states = self._compute_packed([other_ending])
+        except Exception as error:
+            if _is_fatal(error):
+                raise
+            problem = f"fails on a short text ({_describe(error)})."
+            raise ModelError(self._name, problem, "Try it without quantization, or use another model.") from error
+        if not all(output.isfinite().all() for output in (self._expected, *logits[:1])):
+            raise explain_non_finite(self._name, self._precision, self._use.role.fp32_setting)
+        if not _is_close(other_states[:2], self._expected[:2], self._tolerance):
+            raise explain_not_decoder_only(self._name, "lets tokens attend to later ones")
+        if has_head and not (logits and _is_close(logits[0], logits[1], self._tolerance / 10)):
+            problem = "needs more than a linear layer, a scale and a cap to compute its logits."
+            raise ModelError(self._name, problem, "Use another model.")
+
+    def check_attention(self, *, packing: bool) -> None:
+        """Compares the model's attention with the reference. If it's wrong or fails, `model.attention=auto` switches to
+        the fastest implementation that works.
+
+        Raises:
+            ModelError: The implementation that the user chose doesn't work, or none does.
+            PackingError: None works on packed sequences.
+        """
+        unknown = [type(mixer).__name__ for mixer in self._mixers if not has_kept_sequences_apart(mixer)]
+        if packing and unknown:  # the comparison can miss a leak through a recurrent state in bf16
+            problem = f"has layers ({unknown[0]}) that can't keep packed sequences apart."
+            raise PackingError(self._name, problem, "Use another model.")
+        compute = partial(self._compute_packed if packing else self._compute_separately, self._sequences)
+        attention = get_attention(self._model)
+        fault = self._find_fault(compute, self._expected)
+        if not fault:
+            return
+        problem = f"{fault} with {attention.removeprefix('raylm_')} attention"
+        fallback = self._find_fallback(compute)
+        if fallback is None and packing:
+            raise PackingError(self._name, f"can't keep packed sequences apart: it {problem}.", "Use another model.")
+        if fallback is None:
+            raise ModelError(self._name, f"{problem}.", "Use another model.")
+        setting = fallback.removeprefix("raylm_")
+        if self._use.config.attention != "auto":
+            raise ModelError(self._name, f"{problem}.", f"Set model.attention={setting}.")
+        logger.warning("%s %s, so it uses %s attention instead", self._name, problem, setting)
+        set_attention(self._model, fallback)
+
+    def can_share_prefixes(self) -> bool:
+        """Returns whether a prefix tree has the same hidden states as each of its sequences alone."""
+        if find_model_obstacle(self._model, self._use.max_seq_len or 0):
+            return False
+        trunk = self._draw_tokens(30)
+        sequences = [trunk, *(np.append(trunk[:fork], self._draw_tokens(15)) for fork in (10, 23))]
+        with torch.compiler.set_stance("force_eager"):
+            with self._probing():
+                expected = self._compute_packed(sequences)
+            fault = self._find_fault(partial(self._compute_packed, sequences, as_tree=True), expected)
+        if fault:
+            logger.info("%s %s when prefixes are shared, so it computes each sequence in full", self._name, fault)
+        return not fault
+
+    def _find_fallback(self, compute: Callable[[], Tensor]) -> str | None:
+        for fallback in list_attention_fallbacks(self._model):
+            # Without force_eager, blocks would be compiled for each implementation.
+            with use_attention(self._model, fallback), torch.compiler.set_stance("force_eager"):
+                if not self._find_fault(compute, self._expected):
+                    return fallback
+        return None
+
+    def _find_fault(self, compute: Callable[[], Tensor], expected: Tensor) -> str:
+        """Returns what goes wrong when the model computes some hidden states, or an empty string."""
+        try:
+            with self._probing():
+                return "" if _is_close(compute(), expected, self._tolerance) else "gives wrong outputs"
+        except Exception as error:
+            if _is_fatal(error):
+                raise
+            fault = f"fails ({_describe(error)})"
+            if self._use.is_sharded:  # other ranks may be waiting for this one's weights, so it can't start over
+                attention = choose_reference_attention(self._model)
+                remedy = f"Set model.attention={attention}, and if that fails too, training.micro_batch_tokens=1."
+                raise ModelError(self._name, f"{fault} on a test batch.", remedy) from error
+            logger.debug("the probe failed", exc_info=True)
+            return fault
+
+    @contextmanager
+    def _probing(self) -> Iterator[None]:
+        was_training = self._module.training
+        self._module.eval()
+        try:
+            with (
+                torch.no_grad(),
+                autocast(self._precision, self._device),
+                self._module.reuse_experts(self._expert_choices),
+                shorten_window(self._model, PROBE_WINDOW, max_seq_len=self._use.max_seq_len),
+            ):
+                yield
+        finally:
+            self._module.train(was_training)
+
+    def _compute_packed(self, sequences: Sequence[np.ndarray], *, as_tree: bool = False) -> Tensor:
+        """Returns every token's hidden state from one pass, (tokens, hidden_size)."""
+        batch = collate(sequences, [np.ones(len(ids), bool) for ids in sequences], as_tree=as_tree).to(self._device)
+        hidden = self._module.compute_hidden_states(self._model, batch)
+        return select_states(hidden, batch, torch.arange(batch.num_tokens, device=self._device))
+
+    def _compute_separately(self, sequences: Sequence[np.ndarray]) -> Tensor:
+        return torch.cat([self._compute_packed([ids]) for ids in sequences])
+
+    def _draw_tokens(self, length: int) -> np.ndarray:
+        return self._rng.integers(0, self._model.config.get_text_config().vocab_size, length).astype(np.int32)
+
+
+def find_model_obstacle(model: "PreTrainedModel", max_seq_len: int) -> str:
+    """Returns what keeps a model from sharing prefixes, or an empty string. It doesn't run the model."""
+    layer_types = getattr(model.config.get_text_config(), "layer_types", None) or ()
+    if find_mixers(model.get_decoder()) or "linear_attention" in layer_types:  # a test could miss their error in bf16
+        return "recurrent layers"
+    if get_attention(model) not in WITH_PREFIXES:
+        return f"model.attention={get_attention(model)}"
+    if depends_on_batch(model.config, max_seq_len):
+        return "RoPE scaling that depends on the sequence length"
+    return ""
+
+
+def _measure_logits(model: "PreTrainedModel", input_ids: Tensor) -> list[Tensor]:
+    """Sets a model's `LogitTransform` from one of its own forward passes.
+
+    Hooks plant known values in the first two positions, so the result doesn't depend on the weights: a small logit
+    shows the scale, before or after the output layer, and an infinite one shows the cap.
+
+    Returns:
+        raylm's logits and the model's for the other positions, or neither if the model bypasses its backbone.
+    """
+    states: list[Tensor] = []
+
+    def plant_states(backbone: nn.Module, inputs: tuple[Tensor, ...], output: "ModelOutput") -> None:
+        output.last_hidden_state[0, 0].fill_(1)
+        states.append(output.last_hidden_state[0, 2:].clone())
+
+    def plant_logits(head: nn.Module, inputs: tuple[Tensor, ...], logits: Tensor) -> Tensor:
+        logits = logits.float()
+        logits[0, 0].fill_(_SMALL_LOGIT * float(inputs[0][0, 0, 0]))
+        logits[0, 1].fill_(math.inf)
+        return logits
+
+    head = model.get_output_embeddings()
+    with get_backbone(model).register_forward_hook(plant_states), head.register_forward_hook(plant_logits):
+        logits = model(input_ids=input_ids, use_cache=False).logits[0]
+    if not states:
+        return []
+    scale = float(logits[0].max()) / _SMALL_LOGIT
+    cap = float(logits[1].max())
+    model.logit_transform = LogitTransform(scale, cap if math.isfinite(cap) else None)
+    return [compute_logits(states[0] * scale, get_output_layer(model)), logits[2:]]
+
+
+def _is_fatal(error: Exception) -> bool:
+    """Returns whether an error is about the device, so that another attention implementation is no way out."""
+    fatal_classes = (MemoryError, torch.OutOfMemoryError, torch.AcceleratorError, torch.distributed.DistError)
+    return isinstance(error, fatal_classes) or bool(_FATAL.search(str(error)))
+
+
+def _describe(error: Exception) -> str:
+    return f"{type(error).__name__}: {first_line(error).rstrip('.')}"
+
+
+def _is_close(actual: Tensor, expected: Tensor, tolerance: float) -> bool:
+    if actual.shape != expected.shape:
+        return False
+    actual = actual.float()
+    expected = expected.float()
+    return bool((actual - expected).abs().max() <= tolerance * expected.abs().max().clamp(min=1.0))
