@@ -20,7 +20,7 @@ from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
 from raylm.models.attention.state_space import prepare_mixers
 from raylm.models.attention.support import find_unsupported_attention
-from raylm.models.classes import check_decoder_only, get_auto_class
+from raylm.models.classes import check_decoder_only, explain_not_decoder_only, get_auto_class
 from raylm.models.files.dequantize import describe_converted
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import (
@@ -185,8 +185,8 @@ def load_model(
     hf_config = _load_reward_model_config(config) if scores else load_model_config(config)
     text_attention = select_attention(config, hf_config, device, precision=precision)
     attention: str | dict[str, str] = text_attention
-    if accepts_images(hf_config):  # a vision tower is not causal
-        attention = {"": "sdpa", "text_config": text_attention, "vision_config": "sdpa"}
+    if accepts_images(hf_config):  # a vision tower isn't causal, so it keeps Transformers' default
+        attention = {"text_config": text_attention}
     options = {"dtype": torch.float32, "device_map": {"": device}, "attn_implementation": attention, **options}
     load = _load_reward_model if scores else _load_language_model
     model = load(config, hf_config, **options)
@@ -321,12 +321,15 @@ def build_meta_model(
     with torch.device("meta"):
         try:
             auto_class = AutoModelForSequenceClassification if scores else get_auto_class(hf_config)
-            return auto_class.from_config(hf_config, trust_remote_code=config.trust_remote_code)
+            model = auto_class.from_config(hf_config, trust_remote_code=config.trust_remote_code)
         except ValueError as error:
             if scores:
                 problem = f"cannot become a reward model: Transformers has no classifier for {hf_config.model_type}."
                 raise ModelError(config.path, problem, "Use another model.") from None
             raise _make_load_error(config.path, error) from None
+    if not scores and model.get_output_embeddings() is None:
+        raise explain_not_decoder_only(config.path, "has no output layer")
+    return model
 
 
 def load_as_stored(config: ModelConfig, **options: Any) -> "PreTrainedModel":

@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -57,6 +58,15 @@ class PackingError(ModelError):
     """A model can't keep the sequences in a micro-batch apart."""
 
 
+@dataclass(frozen=True, slots=True)
+class _OwnPass:
+    """The results of a model's own forward pass, and the logits that raylm's losses compute from its states."""
+
+    states: Tensor
+    logits: Tensor
+    rebuilt_logits: Tensor
+
+
 class ModelProbe:
     """Tests a model for one use. All ranks must make the same calls, and `check_reference` comes first."""
 
@@ -85,9 +95,7 @@ class ModelProbe:
         has_head = self._model.get_output_embeddings() is not None
         try:
             with self._probing(), self._module.use_reference():
-                ids = torch.from_numpy(first).long()[None].to(self._device)
-                self._expert_choices.set_tokens(ids, torch.arange(len(first))[None])
-                logits = _measure_logits(self._model, ids) if has_head else []
+                own_pass = self._measure_logits(first) if has_head else None
                 self._expected = self._compute_separately(self._sequences)
                 other_states = self._compute_packed([other_ending])
         except Exception as error:
@@ -95,11 +103,13 @@ class ModelProbe:
                 raise
             problem = f"fails on a short text ({_describe(error)})."
             raise ModelError(self._name, problem, "Try it without quantization, or use another model.") from error
-        if not all(output.isfinite().all() for output in (self._expected, *logits[:1])):
+        if not self._expected.isfinite().all() or (own_pass and not own_pass.rebuilt_logits.isfinite().all()):
             raise explain_non_finite(self._name, self._precision, self._use.role.fp32_setting)
         if not _is_close(other_states[:2], self._expected[:2], self._tolerance):
             raise explain_not_decoder_only(self._name, "lets tokens attend to later ones")
-        if has_head and not (logits and _is_close(logits[0], logits[1], self._tolerance / 10)):
+        if own_pass and not _is_close(self._expected[: len(first)], own_pass.states, self._tolerance):
+            raise ModelError(self._name, "gives wrong outputs when its decoder runs alone.", "Use another model.")
+        if own_pass and not _is_close(own_pass.rebuilt_logits, own_pass.logits, self._tolerance / 10):
             problem = "needs more than a linear layer, a scale and a cap to compute its logits."
             raise ModelError(self._name, problem, "Use another model.")
 
@@ -145,6 +155,38 @@ class ModelProbe:
         if fault:
             logger.info("%s %s when prefixes are shared, so it computes each sequence in full", self._name, fault)
         return not fault
+
+    def _measure_logits(self, sequence: np.ndarray) -> _OwnPass:
+        """Sets the model's `LogitTransform` from its own forward pass.
+
+        Hooks plant known values in the first two positions, so the result doesn't depend on the weights: a small logit
+        shows the scale, before or after the output layer, and an infinite one shows the cap.
+        """
+        model = self._model
+        recorded: list[Tensor] = []
+
+        def plant_states(backbone: nn.Module, inputs: tuple[Tensor, ...], output: "ModelOutput") -> None:
+            recorded.append(output.last_hidden_state[0].clone())
+            output.last_hidden_state[0, 0].fill_(1)
+
+        def plant_logits(head: nn.Module, inputs: tuple[Tensor, ...], logits: Tensor) -> Tensor:
+            logits = logits.float()
+            logits[0, 0].fill_(_SMALL_LOGIT * float(inputs[0][0, 0, 0]))
+            logits[0, 1].fill_(math.inf)
+            return logits
+
+        ids = torch.from_numpy(sequence).long()[None]
+        self._expert_choices.set_tokens(ids, torch.arange(len(sequence))[None])
+        head = model.get_output_embeddings()
+        with get_backbone(model).register_forward_hook(plant_states), head.register_forward_hook(plant_logits):
+            logits = model(input_ids=ids.to(self._device), use_cache=False).logits[0]
+        if not recorded:
+            raise NotImplementedError("its forward pass bypasses its decoder")
+        scale = float(logits[0].max()) / _SMALL_LOGIT
+        cap = float(logits[1].max())
+        model.logit_transform = LogitTransform(scale, cap if math.isfinite(cap) else None)
+        states = recorded[0] * scale
+        return _OwnPass(states, logits[2:], compute_logits(states[2:], get_output_layer(model)))
 
     def _find_fallback(self, compute: Callable[[], Tensor]) -> str | None:
         for fallback in list_attention_fallbacks(self._model):
@@ -208,38 +250,6 @@ def find_model_obstacle(model: "PreTrainedModel", max_seq_len: int) -> str:
     if depends_on_batch(model.config, max_seq_len):
         return "RoPE scaling that depends on the sequence length"
     return ""
-
-
-def _measure_logits(model: "PreTrainedModel", input_ids: Tensor) -> list[Tensor]:
-    """Sets a model's `LogitTransform` from one of its own forward passes.
-
-    Hooks plant known values in the first two positions, so the result doesn't depend on the weights: a small logit
-    shows the scale, before or after the output layer, and an infinite one shows the cap.
-
-    Returns:
-        raylm's logits and the model's for the other positions, or neither if the model bypasses its backbone.
-    """
-    states: list[Tensor] = []
-
-    def plant_states(backbone: nn.Module, inputs: tuple[Tensor, ...], output: "ModelOutput") -> None:
-        output.last_hidden_state[0, 0].fill_(1)
-        states.append(output.last_hidden_state[0, 2:].clone())
-
-    def plant_logits(head: nn.Module, inputs: tuple[Tensor, ...], logits: Tensor) -> Tensor:
-        logits = logits.float()
-        logits[0, 0].fill_(_SMALL_LOGIT * float(inputs[0][0, 0, 0]))
-        logits[0, 1].fill_(math.inf)
-        return logits
-
-    head = model.get_output_embeddings()
-    with get_backbone(model).register_forward_hook(plant_states), head.register_forward_hook(plant_logits):
-        logits = model(input_ids=input_ids, use_cache=False).logits[0]
-    if not states:
-        return []
-    scale = float(logits[0].max()) / _SMALL_LOGIT
-    cap = float(logits[1].max())
-    model.logit_transform = LogitTransform(scale, cap if math.isfinite(cap) else None)
-    return [compute_logits(states[0] * scale, get_output_layer(model)), logits[2:]]
 
 
 def _is_fatal(error: Exception) -> bool:

@@ -40,7 +40,8 @@ FIELDS_BY_VALUE = {
     VOCAB_SIZE: "vocab_size vocab_size_per_layer_input",
 }
 SIZES = {name: value for value, names in FIELDS_BY_VALUE.items() for name in names.split()}
-WINDOW_FIELDS = re.compile("(sliding_|attention_|keep_)?window_size|sliding_window|index_topk")
+WINDOW_FIELDS = re.compile("(sliding_|attention_)?window_size|sliding_window|index_topk")
+"""Not Doge's `keep_window_size`: repeated tokens tie in its top-k, so a longer row has no single right result."""
 
 
 def _split_rope(*sections: int, **settings: float) -> dict[str, Any]:
