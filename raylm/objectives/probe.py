@@ -23,7 +23,7 @@ from raylm.errors import ModelError, explain_non_finite, first_line
 from raylm.models.attention.packed import WITH_PREFIXES
 from raylm.models.attention.state_space import find_mixers, has_kept_sequences_apart
 from raylm.models.attention.support import choose_reference_attention, list_attention_fallbacks
-from raylm.models.attention.switch import get_attention, set_attention, shorten_window, use_attention
+from raylm.models.attention.switch import get_attention, get_window, set_attention, use_attention, use_window
 from raylm.models.classes import explain_not_decoder_only
 from raylm.models.experts.routers import ExpertChoices
 from raylm.models.rope import depends_on_batch
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 PROBE_LENGTHS = (5, 30, 17)
-PROBE_WINDOW = 16
+PROBE_WINDOW = 8
 """Sliding windows are shortened to this many tokens, so that the probe reaches beyond them."""
 MIXER_PROBE_LENGTH = 80
 """Longer than the 64-token chunks between which linear-attention kernels carry their state."""
@@ -125,13 +125,13 @@ class ModelProbe:
         if packing and unknown:  # the comparison can miss a leak through a recurrent state in bf16
             problem = f"has layers ({unknown[0]}) that can't keep packed sequences apart."
             raise PackingError(self._name, problem, "Use another model.")
-        compute = partial(self._compute_packed if packing else self._compute_separately, self._sequences)
+        test = partial(self._test_attention, packing=packing)
         attention = get_attention(self._model)
-        fault = self._find_fault(compute, self._expected)
+        fault = self._find_fault(test)
         if not fault:
             return
         problem = f"{fault} with {attention.removeprefix('raylm_')} attention"
-        fallback = self._find_fallback(compute)
+        fallback = self._find_fallback(test)
         if fallback is None and packing:
             raise PackingError(self._name, f"can't keep packed sequences apart: it {problem}.", "Use another model.")
         if fallback is None:
@@ -146,12 +146,7 @@ class ModelProbe:
         """Returns whether a prefix tree has the same hidden states as each of its sequences alone."""
         if find_model_obstacle(self._model, self._use.max_seq_len or 0):
             return False
-        trunk = self._draw_tokens(30)
-        sequences = [trunk, *(np.append(trunk[:fork], self._draw_tokens(15)) for fork in (10, 23))]
-        with torch.compiler.set_stance("force_eager"):
-            with self._probing():
-                expected = self._compute_packed(sequences)
-            fault = self._find_fault(partial(self._compute_packed, sequences, as_tree=True), expected)
+        fault = self._find_fault(self._test_prefix_tree)
         if fault:
             logger.info("%s %s when prefixes are shared, so it computes each sequence in full", self._name, fault)
         return not fault
@@ -188,19 +183,45 @@ class ModelProbe:
         states = recorded[0] * scale
         return _OwnPass(states, logits[2:], compute_logits(states[2:], get_output_layer(model)))
 
-    def _find_fallback(self, compute: Callable[[], Tensor]) -> str | None:
+    def _test_attention(self, *, packing: bool) -> bool:
+        compute = self._compute_packed if packing else self._compute_separately
+        return _is_close(compute(self._sequences), self._expected, self._tolerance) and self._test_window()
+
+    def _test_window(self) -> bool:
+        """Returns whether attention respects a sliding window that real sequences can exceed, but the probe's can't.
+
+        A shortened window makes a trained model far more sensitive to rounding, so an error only counts if it's large
+        compared with the window's effect.
+        """
+        if not PROBE_WINDOW < get_window(self._model) < (self._use.max_seq_len or math.inf):
+            return True
+        with use_window(self._model, PROBE_WINDOW), torch.compiler.set_stance("force_eager"):
+            states = self._compute_separately(self._sequences).float()
+            with self._module.use_reference():
+                expected = self._compute_separately(self._sequences).float()
+        effect = (expected - self._expected).norm()
+        return _is_close(states, expected, self._tolerance) or bool((states - expected).norm() < effect / 2)
+
+    def _test_prefix_tree(self) -> bool:
+        trunk = self._draw_tokens(30)
+        sequences = [trunk, *(np.append(trunk[:fork], self._draw_tokens(15)) for fork in (10, 23))]
+        with torch.compiler.set_stance("force_eager"):
+            expected = self._compute_packed(sequences)
+            return _is_close(self._compute_packed(sequences, as_tree=True), expected, self._tolerance)
+
+    def _find_fallback(self, test: Callable[[], bool]) -> str | None:
         for fallback in list_attention_fallbacks(self._model):
             # Without force_eager, blocks would be compiled for each implementation.
             with use_attention(self._model, fallback), torch.compiler.set_stance("force_eager"):
-                if not self._find_fault(compute, self._expected):
+                if not self._find_fault(test):
                     return fallback
         return None
 
-    def _find_fault(self, compute: Callable[[], Tensor], expected: Tensor) -> str:
-        """Returns what goes wrong when the model computes some hidden states, or an empty string."""
+    def _find_fault(self, test: Callable[[], bool]) -> str:
+        """Returns what goes wrong in a test, or an empty string if it passes."""
         try:
             with self._probing():
-                return "" if _is_close(compute(), expected, self._tolerance) else "gives wrong outputs"
+                return "" if test() else "gives wrong outputs"
         except Exception as error:
             if _is_fatal(error):
                 raise
@@ -221,7 +242,6 @@ class ModelProbe:
                 torch.no_grad(),
                 autocast(self._precision, self._device),
                 self._module.reuse_experts(self._expert_choices),
-                shorten_window(self._model, PROBE_WINDOW, max_seq_len=self._use.max_seq_len),
             ):
                 yield
         finally:

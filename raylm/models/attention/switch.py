@@ -4,7 +4,6 @@ Transformers 5.19 has no public getter, and its `set_attn_implementation` skips 
 switchable. Use the public API once it can do both.
 """
 
-import math
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
@@ -34,15 +33,18 @@ def use_attention(model: "PreTrainedModel", attention: str) -> Iterator[None]:
         set_attention(model, previous)
 
 
+def get_window(model: "PreTrainedModel") -> int:
+    """Returns the sliding window's length in tokens, or 0 if there is none."""
+    return getattr(model.config.get_text_config(), "sliding_window", None) or 0
+
+
 @contextmanager
-def shorten_window(model: "PreTrainedModel", num_tokens: int, *, max_seq_len: int | None) -> Iterator[None]:
-    """Shortens the model's sliding window for the duration of the block, unless no sequence would ever exceed it."""
-    config = model.config.get_text_config()
-    window = getattr(config, "sliding_window", None) or 0
+def use_window(model: "PreTrainedModel", num_tokens: int) -> Iterator[None]:
+    """Changes the sliding window's length for the duration of the block. Masks read the config, but layers copy it."""
+    window = get_window(model)
     with ExitStack() as stack:
-        if num_tokens < window < (max_seq_len or math.inf):
-            for owner in (config, *model.get_decoder().modules()):  # masks read the config, but layers keep a copy
-                if getattr(owner, "sliding_window", None) == window:
-                    stack.callback(setattr, owner, "sliding_window", window)
-                    owner.sliding_window = num_tokens
+        for owner in (model.config.get_text_config(), *model.get_decoder().modules()):
+            if getattr(owner, "sliding_window", None) == window:
+                stack.callback(setattr, owner, "sliding_window", window)
+                owner.sliding_window = num_tokens
         yield
