@@ -154,11 +154,15 @@ def _select_task(models: Mapping[str, Results], task: str) -> Mapping[str, Seque
 def check_results(results: Sequence[TaskResult], unused: Unused) -> Check:
     """Returns the outcome of `--fail-if worse`. Rows that weren't compared could hide a regression."""
     failures = [f"{result.task}: {result.metric} is worse" for result in results if result.verdict == "worse"]
+    if failures:
+        return Check("fails", failures)
     doubts = [f"{task}: not all rows were compared" for task in unused]
     if len(results[0].scores) == 1:
         doubts = ["there is no model to compare with"]
     doubts = _explain_verdicts([result for result in results if result.problem != MAY_NOT_BE_BETTER]) + doubts
-    return Check("fails", failures) if failures else Check("cannot tell" if doubts else "passes", doubts)
+    if doubts:
+        return Check("cannot tell", doubts)
+    return Check("passes", [])
 
 
 def _explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
