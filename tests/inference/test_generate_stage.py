@@ -11,9 +11,11 @@ from PIL import Image
 import raylm
 from raylm.cli import main
 from raylm.config.generate import GenerateConfig
+from raylm.data.schema import IMAGE_MARK
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
+from raylm.inference.backends.protocol import Request
 from raylm.inference.backends.vllm_backend import VllmBackend
 from raylm.inference.backends.vllm_loop import Submission
 from raylm.inference.batches import split_into_batches
@@ -198,3 +200,23 @@ def test_rows_with_images(tmp_path: Path, vision_model_dir: Path) -> None:
     assert loop.images == [(30, 20)]
     assert (good["completion_tokens"], good["messages"]) == (1, [{"role": "user", "content": parts}])
     assert "b.png cannot be read: there is no such file" in bad["error"]
+
+
+def test_a_template_for_text_does_not_drop_images(tmp_path: Path, tokenizer: Any) -> None:
+    Image.new("RGB", (30, 20)).save(tmp_path / "a.png")
+    (line,) = answered(tmp_path, {"a.jsonl": row(image="a.png")}, Loop(), tokenizer)
+    assert line["error_kind"] == "template"
+
+
+def test_images_are_not_all_loaded_at_once(tmp_path: Path, vision_model_dir: Path) -> None:
+    """Requests that are loaded after the first answer see the replaced file."""
+    image = tmp_path / "a.png"
+    Image.new("RGB", (1, 1)).save(image)
+    config = GenerateConfig(model=str(vision_model_dir), prompts=["hi"])
+    request = Request([{"role": "user", "content": IMAGE_MARK, "images": [str(image)]}], config.sampling)
+    loop = Loop()
+    results = VllmBackend(config, loop).generate([request] * 70)  # type: ignore[arg-type]
+    first = next(results)
+    Image.new("RGB", (2, 2)).save(image)
+    assert [index for index, _ in (first, *results)] == list(range(70))
+    assert loop.images == [(1, 1)] * 64 + [(2, 2)] * 6

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
 from raylm.data.formats.images import load_message_images
-from raylm.data.schema import RowProblem
+from raylm.data.schema import IMAGE_MARK, RowProblem
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
@@ -81,6 +81,8 @@ class TextCodec:
             raise
         except Exception as error:  # a template is a program, and can raise any error for a row
             return Refusal("template", f"its template failed: {type(error).__name__}: {first_line(error)}")
+        if IMAGE_MARK in text:
+            return Refusal("template", "it has images, but the model accepts only text with this chat template.")
         return fit_prompt(request, ids, context, images, text)
 
     def has_ended(self, request: Request, token_ids: Sequence[int]) -> bool:

@@ -27,6 +27,8 @@ from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 if TYPE_CHECKING:
     from vllm import CompletionOutput, RequestOutput, TokensPrompt
 
+_MAX_PENDING_IMAGES = 64
+"""vLLM keeps the pixels of every waiting request in memory, at up to 50 MB per image."""
 _MIN_LOGPROB = -9999.0
 """Stands for minus infinity, which JSON lacks, as on vLLM's server."""
 
@@ -42,15 +44,19 @@ class VllmBackend:
     def generate(self, requests: Sequence[Request]) -> Generator[tuple[int, Completion | Refusal], None, None]:
         """See `Engine.generate`."""
         submissions = {}
+        num_images = 0
         for index, request in enumerate(requests):
             prompt = self._codec.encode(request, self._loop.max_model_len)
             if isinstance(prompt, Refusal):
                 yield index, prompt
             else:
                 submissions[index] = self._make_submission(request, prompt, streams=False)
-        with closing(self._run(submissions)) as outputs:
-            for index, output in outputs:
-                yield index, output if isinstance(output, Refusal) else self._read_output(requests[index], output)
+                num_images += len(prompt.images)
+            if num_images >= _MAX_PENDING_IMAGES:
+                yield from self._complete(requests, submissions)
+                submissions = {}
+                num_images = 0
+        yield from self._complete(requests, submissions)
 
     def stream(self, request: Request) -> Generator[Reply, None, None]:
         """See `Engine.stream`."""
@@ -74,6 +80,13 @@ class VllmBackend:
             "logprobs": request.logprobs,
         }
         return Submission(inputs, make_sampling_params(options, request.structured_outputs, streams=streams))
+
+    def _complete(
+        self, requests: Sequence[Request], submissions: Mapping[int, Submission]
+    ) -> Generator[tuple[int, Completion | Refusal], None, None]:
+        with closing(self._run(submissions)) as outputs:
+            for index, output in outputs:
+                yield index, output if isinstance(output, Refusal) else self._read_output(requests[index], output)
 
     def _run(
         self, submissions: Mapping[int, Submission]
