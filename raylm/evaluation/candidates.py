@@ -2,19 +2,22 @@
 
 import logging
 import re
+import sys
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 
 from raylm.config.evaluation import EvaluateConfig
-from raylm.config.inference import InferenceConfig
+from raylm.config.inference import InferenceConfig, SamplingConfig
+from raylm.data.schema import IMAGE_MARK, Message
 from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
 from raylm.errors import ConfigError, ModelError, RaylmError
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import Job, has_chat_task, list_dataset_files
 from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_served_model
 from raylm.inference.backends.client import ApiClient, parse_server_address
-from raylm.inference.backends.codec import locate_tokenizer_files
+from raylm.inference.backends.codec import TextCodec, locate_tokenizer_files
+from raylm.inference.backends.protocol import Refusal, Request
 from raylm.inference.backends.server_backend import ServerBackend
 from raylm.inference.lengths import choose_max_tokens
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, complete_plans, locate_engine
@@ -29,6 +32,7 @@ from raylm.utils.display import warn_once
 logger = logging.getLogger(__name__)
 
 _GENERIC_NAMES = ("runs", "export", "adapter", "best", "")
+_TRIAL_TOKENS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +127,25 @@ def plan_candidates(
     return [_check(config, replace(each, plan=plan), jobs) for each, plan in zip(candidates, plans, strict=True)]
 
 
+def check_image_support(candidate: Candidate, jobs: Sequence[Job], sampling: SamplingConfig) -> None:
+    """Raises ModelError if the jobs ask about images, and the model's server or chat template refuses the first."""
+    question = next((row for job in jobs if job.task for row in job.rows if row.image_digests), None)
+    if question is None:
+        return
+    planned = candidate.plan.config
+    message: Message = {"role": "user", "content": f"{IMAGE_MARK}Say hi.", "images": question.images[:1]}
+    request = Request([message], sampling.model_copy(update={"max_tokens": _TRIAL_TOKENS}), file=question.file)
+    result: object
+    if planned.is_server:
+        with closing(ServerBackend(planned, key_setting=candidate.key_setting)) as server:
+            ((_, result),) = server.generate([request])
+    else:
+        result = TextCodec(planned).encode(request, sys.maxsize)
+    if isinstance(result, Refusal) and result.kind != "too_long":  # other images may be smaller
+        problem = f"refused a question from {format_path(question.file)}: {result.problem}"
+        raise ModelError(candidate.name, problem, "Use a vision-language model with its own chat template.")
+
+
 def _locate_starting_model(config: EvaluateConfig, new: EnginePlan) -> EnginePlan | None:
     if config.adapter and not config.is_server:
         return locate_engine(config.model_copy(update={"adapter": None}))
@@ -182,6 +205,7 @@ def _check_settings(config: EvaluateConfig, candidates: Sequence[Candidate], *, 
 
 def _check(config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job]) -> Candidate:
     """Returns the candidate with its server's scorer, which has passed a trial."""
+    check_image_support(candidate, jobs, config.sampling)
     planned = candidate.plan.config
     scored = [job for job in jobs if not job.is_generative]
     is_compared = config.against not in (None, "auto")

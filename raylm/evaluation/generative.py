@@ -27,7 +27,7 @@ from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.results import RowResult
-from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages
+from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages, format_content
 from raylm.evaluation.truncation import TRUNCATED, is_unfinished, may_become
 from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.inference.backends.protocol import Completion, Refusal, Request, make_row_sampling
@@ -56,7 +56,8 @@ def build_requests(config: EvaluateConfig, job: Job) -> dict[int, Request]:
         (prompt,) = question.prompts
         if task.chat and config.template != PLAIN and not job.source_rows:  # a dataset's text is continued
             prompt = build_messages(prompt, None)
-        requests[question.id] = Request(prompt, make_row_sampling(sampling, question.id), **question.options)
+        row_sampling = make_row_sampling(sampling, question.id)
+        requests[question.id] = Request(prompt, row_sampling, file=question.file, **question.options)
     return requests
 
 
@@ -165,7 +166,7 @@ def _prepare_for_judge(question: Question, completion: Completion) -> RowResult:
     """Returns what the judge will see, which includes no thinking."""
     turns = []
     for message in build_messages(question.prompts[0], None):
-        content = str(message["content"])
+        content = format_content(message)
         turns.append(
             f"{message['role']}: {split_reasoning(content).answer if message['role'] == 'assistant' else content}"
         )
@@ -237,7 +238,7 @@ def _grade_reward(task: TaskConfig, question: Question, completion: Completion, 
     by_source = zip(name_reward_sources(task.rewards), rating.by_source, strict=True)
     return {
         "id": question.id,
-        "question": prompt if isinstance(prompt, str) else prompt[-1]["content"],
+        "question": prompt if isinstance(prompt, str) else format_content(prompt[-1]),
         "expected": question.choices[0],
         "answer": completion.parsed.text,
         "reward": score.reward,

@@ -13,7 +13,6 @@ from raylm.data.cache import compute_key
 from raylm.data.drop_reason import ERROR_REASONS
 from raylm.data.duplicates.texts import read_row_text
 from raylm.data.formats.content import PromptUse
-from raylm.data.formats.images import inspect_image, locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.prompts import is_trained_bare, warn_about_unused_content
@@ -25,7 +24,14 @@ from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.statistics import METRICS, check_metrics
-from raylm.evaluation.tasks import DATASET_PROMPT, SourceRow, build_dataset_questions, load_tasks, read_source_rows
+from raylm.evaluation.tasks import (
+    DATASET_PROMPT,
+    SourceRow,
+    build_dataset_questions,
+    digest_images,
+    load_tasks,
+    read_source_rows,
+)
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_models
 
@@ -58,6 +64,12 @@ class Job:
     def is_generative(self) -> bool:
         """Whether the model generates a completion instead of choosing an answer."""
         return self.task is not None and self.task.choices is None
+
+    @property
+    def image_digests(self) -> dict[int, tuple[str, ...]]:
+        """Question id -> its images' hashes, if it has any. Requests only name the files, whose content can change."""
+        questions = self.rows if self.task else ()
+        return {question.id: question.image_digests for question in questions if question.image_digests}
 
     @property
     def has_pairs(self) -> bool:
@@ -173,6 +185,7 @@ def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None])
     if not job.source_rows:
         return replace(job, digests={question.id: question.digest for question in job.rows})
     digests = {}
+    image_digests = job.image_digests
     vocabularies: list[dict[str, str]] = []
     for row in job.source_rows:
         file = job.files[row.file]
@@ -189,17 +202,17 @@ def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None])
                 "Set data to a file that has the rows as text, or compare models that share a tokenizer.",
             )
         columns = {**file.columns, **{key: name for name, key in file.aliases.items()}}
-        digests[row.number] = compute_key(row.raw.text, columns, *readings, *_digest_images(config, row, file))
+        images = image_digests.get(row.number, ()) if job.task else _digest_scored_images(config, row, file)
+        digests[row.number] = compute_key(row.raw.text, columns, *readings, *images)
     return replace(job, digests=digests)
 
 
-def _digest_images(config: EvaluateConfig, row: SourceRow, file: SourceFile) -> list[str]:
+def _digest_scored_images(config: EvaluateConfig, row: SourceRow, file: SourceFile) -> tuple[str, ...]:
     with suppress(Exception):  # whatever is wrong with the row becomes its result when it's scored
         parsed = parse_text(row.raw.text or "", row.raw.format, file, config.role_map)
         if parsed.kind == "image_text":
-            images = [image for message in parsed.fields["messages"] for image in message.get("images", ())]
-            return [inspect_image(locate_image(image, file.path))[1].partition(" ")[0] for image in images]
-    return []
+            return digest_images(parsed.fields["messages"], file.path)
+    return ()
 
 
 def _check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -> PromptUse:

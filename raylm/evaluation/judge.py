@@ -12,12 +12,14 @@ from dataclasses import replace
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.data.cache import compute_key
+from raylm.data.schema import IMAGE_MARK, Message
 from raylm.errors import ConfigError
 from raylm.evaluation.cache import EvaluationCache, compute_model_key
-from raylm.evaluation.candidates import Candidate
+from raylm.evaluation.candidates import Candidate, check_image_support
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.measure import COMPLETION, generate_with_cache
 from raylm.evaluation.results import Results, RowResult
+from raylm.evaluation.tasks import Question
 from raylm.evaluation.truncation import TRUNCATED
 from raylm.inference.backends.client import ApiClient, strip_url_secrets
 from raylm.inference.backends.protocol import Completion, Refusal, Request, make_row_sampling
@@ -76,10 +78,10 @@ class Judge:
         located = locate_engine(config.judge.model_copy(update=config.model_dump(include=inherited)))
         max_tokens = choose_max_tokens(config.judge.max_tokens, [located])
         self._config = config.judge.model_copy(update={"max_tokens": max_tokens})
-        self._tasks = [job.name for job in jobs if job.is_judged]
+        self._jobs = [job for job in jobs if job.is_judged]
         # Finishing another comparison mustn't delete this one's judgments.
-        self._contest = [strip_url_secrets(config.model), strip_url_secrets(config.against or ""), *self._tasks]
-        num_requests = 2 * sum(len(job.rows) for job in jobs if job.is_judged)
+        self._contest = [strip_url_secrets(config.model), strip_url_secrets(config.against or "")]
+        num_requests = 2 * sum(len(job.rows) for job in self._jobs)
         (plan,) = complete_plans([located], GenerationLoad(num_requests, num_requests * max_tokens))
         self._model = Candidate("the judge", plan, key_setting="judge.api_key_env")
         if self._config.is_server:
@@ -89,10 +91,12 @@ class Judge:
                 raise ConfigError("judge", f"failed a trial request: {reply.problem}", "Try a lower judge.max_tokens.")
             with closing(ApiClient(plan.config)) as client:
                 self._model = replace(self._model, deployment=client.identify_deployment())
+        check_image_support(self._model, self._jobs, self._config.sampling)
 
     def add_wins(self, old: Results, new: Results, cache: EvaluationCache) -> None:
         """Completes both models' results for the judged datasets. Raises RaylmError if the judge fails."""
-        pairs = [pair for task in self._tasks for pair in zip(old[task], new[task], strict=True)]
+        pairs = [pair for job in self._jobs for pair in zip(old[job.name], new[job.name], strict=True)]
+        questions = [question for job in self._jobs for question in job.rows]
         requests = {}
         for index, (before, after) in enumerate(pairs):
             if "error" not in before and "error" not in after:
@@ -101,16 +105,17 @@ class Judge:
                 before["row_digest"] = digest
                 after["row_digest"] = digest
             if not _settle_without_judge(before, after):
-                requests[2 * index] = self._build_request(after, before)
-                requests[2 * index + 1] = self._build_request(before, after)
+                requests[2 * index] = self._build_request(after, before, questions[index])
+                requests[2 * index + 1] = self._build_request(before, after, questions[index])
         model_key = compute_model_key(self._model.plan.config, generates=True, is_chat=True)
-        entry = cache.open(COMPLETION, self._model, model_key, self._contest)
+        datasets = [(job.name, job.image_digests) for job in self._jobs]
+        entry = cache.open(COMPLETION, self._model, model_key, self._contest, datasets)
         (replies,) = generate_with_cache(self._model, [(entry, requests)])
         for index, (before, after) in enumerate(pairs):
             if 2 * index in replies:
                 _apply_replies(before, after, [replies[2 * index], replies[2 * index + 1]])
 
-    def _build_request(self, first: RowResult, second: RowResult) -> Request:
+    def _build_request(self, first: RowResult, second: RowResult, question: Question | None = None) -> Request:
         text = PROMPT.format(
             criteria=self._config.criteria,
             question=first["question"],
@@ -118,7 +123,12 @@ class Judge:
             first=first["answer"],
             second=second["answer"],
         )
-        return Request([{"role": "user", "content": text}], make_row_sampling(self._config, text))
+        sampling = make_row_sampling(self._config, text)
+        if question is None or not question.images:
+            return Request([{"role": "user", "content": text}], sampling)
+        content = IMAGE_MARK * len(question.images) + text.replace(IMAGE_MARK, "")  # an answer can have any character
+        message: Message = {"role": "user", "content": content, "images": question.images}
+        return Request([message], sampling, file=question.file)
 
 
 def _settle_without_judge(old: RowResult, new: RowResult) -> bool:

@@ -80,7 +80,7 @@ class Measurement:
         if not job.is_generative:
             return self._cache.open(value_type, self._candidate, model, job.compute_scoring_key(self._config))
         rows = [_identify(row, request, None) for row, request in build_requests(self._config, job).items()]
-        return self._cache.open(value_type, self._candidate, model, rows)
+        return self._cache.open(value_type, self._candidate, model, rows, job.image_digests)
 
     def _score(self) -> None:
         # Generating a sample takes far longer than scoring a row, so each gets its own estimate of the time left.

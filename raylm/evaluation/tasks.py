@@ -17,8 +17,9 @@ from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskConfig, TaskFil
 from raylm.config.load import load_config
 from raylm.data.cache import compute_key
 from raylm.data.formats.content import PromptUse, format_completion
+from raylm.data.formats.images import PLACEHOLDER, describe_image, inspect_image, locate_image
 from raylm.data.prompts import PromptParser
-from raylm.data.schema import Message, RowProblem, as_row_problem, format_as_text, load_json
+from raylm.data.schema import IMAGE_MARK, Message, RowProblem, as_row_problem, format_as_text, load_json
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.sources.resolve import SourceFile
@@ -52,6 +53,8 @@ class Question:
         row: Arguments of reward functions as JSON text.
         options: `tools` and `chat_template_kwargs` of the row.
         has_end: False for a `text` row, which could be continued forever.
+        file: The dataset file that the prompt's image paths are relative to. Empty without images.
+        image_digests: A hash of each image's content.
     """
 
     id: int
@@ -63,6 +66,13 @@ class Question:
     row: str = "{}"
     options: Mapping[str, Any] = field(default_factory=dict)
     has_end: bool = True
+    file: str = ""
+    image_digests: tuple[str, ...] = ()
+
+    @property
+    def images(self) -> list[str | None]:
+        """The prompt's images, as the row refers to them."""
+        return [image for message in build_messages(self.prompts[0], None) for image in message.get("images", ())]
 
     @property
     def text(self) -> str:
@@ -70,7 +80,7 @@ class Question:
         prompt = self.prompts[0]
         if isinstance(prompt, str):
             return prompt
-        return "\n\n".join(f"{message['role']}: {message['content']}" for message in prompt)
+        return "\n\n".join(f"{message['role']}: {format_content(message)}" for message in prompt)
 
     @property
     def digest(self) -> str:
@@ -81,6 +91,20 @@ class Question:
 def build_messages(prompt: Prompt, system: str | None) -> list[Message]:
     """Returns a prompt as a chat, with `system` unless it has its own system prompt."""
     return add_system_prompt([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt, system)
+
+
+def format_content(message: Message) -> str:
+    """Returns a message's text with the names of its images, which are often all that tells two questions apart."""
+    text = message["content"]
+    for image in message.get("images", ()):
+        text = text.replace(IMAGE_MARK, f"[image {describe_image(str(image))}] ", 1)
+    return text
+
+
+def digest_images(messages: Sequence[Message], dataset: str) -> tuple[str, ...]:
+    """Returns a hash of each image's content. Raises RowProblem if an image can't be read."""
+    locations = [locate_image(str(image), dataset) for message in messages for image in message.get("images", ())]
+    return tuple(inspect_image(location)[1].partition(" ")[0] for location in locations)
 
 
 def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | None = None) -> dict[str, TaskConfig]:
@@ -225,7 +249,7 @@ def build_dataset_questions(
     """Converts a dataset's rows into questions for a generative task.
 
     Raises:
-        DataError: A row is malformed, has images, or already has the chat template applied.
+        DataError: A row is malformed, has an unreadable image, or already has the chat template applied.
     """
     questions = []
     for row in rows:
@@ -247,9 +271,9 @@ def build_dataset_questions(
             loaded = parser.load(row.raw.text)
             dataset_prompt = parser.build_prompt(loaded, row.raw.format)
             has_end = dataset_prompt.text is None or parser.parse(loaded, row.raw.format).kind != "text"
-            if any(message.get("images") for message in dataset_prompt.messages):
-                remedy = "Remove rewards and metrics to measure the loss of a local model, or use raylm generate."
-                raise RowProblem("has images, which an evaluation of generated answers does not support.", remedy)
+            image_digests = digest_images(dataset_prompt.messages, file.path)
+            if image_digests and not all(source.is_function for source in config.rewards):
+                raise RowProblem("has images, which a reward model wouldn't see.", "Use a reward function or a judge.")
             if config.judge and len(dataset_prompt.completion_positions) > 1:
                 raise RowProblem("has several turns to answer, but a judge compares single answers.", "Keep the first.")
             if any(starts_with_markup(message["content"]) for message in dataset_prompt.messages[-1:]):
@@ -263,9 +287,17 @@ def build_dataset_questions(
             "tools": list(dataset_prompt.tools),
             "chat_template_kwargs": dict(dataset_prompt.chat_template_kwargs),
         }
-        arguments = serialize_reward_arguments(loaded, messages, options)
         question = Question(
-            row.number, (prompt,), (), (dataset_prompt.expected,), 0, row=arguments, options=options, has_end=has_end
+            id=row.number,
+            prompts=(prompt,),
+            completions=(),
+            choices=(dataset_prompt.expected,),
+            expected=0,
+            row=serialize_reward_arguments(loaded, messages, options).replace(IMAGE_MARK, PLACEHOLDER),
+            options=options,
+            has_end=has_end,
+            file=file.path if image_digests else "",
+            image_digests=image_digests,
         )
         questions.append(question)
     return questions

@@ -196,12 +196,6 @@ def test_the_secrets_in_a_url_reach_the_server(script: Script, tmp_path: Path) -
     assert script.requests[0]["path"] == "/v1/chat/completions?version=2"
 
 
-def test_rows_with_images_and_unused_request_options_are_refused(
-    script: Script, tiny_model_dir: Path, tmp_path: Path
-) -> None:
-    content = [{"type": "image", "image": "a.png"}, {"type": "text", "text": "What is it?"}]
-    (tmp_path / "rows.jsonl").write_text(json.dumps({"messages": [{"role": "user", "content": content}]}) + "\n")
-    with pytest.raises(DataError, match="has images, which an evaluation of generated answers does not support"):
-        raylm.evaluate({"model": f"{script.url}#m", "data": f"{tmp_path}/rows.jsonl", "rewards": "score.py:one"})
+def test_unused_request_options_are_refused(script: Script, tiny_model_dir: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="request_options:"):
         raylm.evaluate(sums(script, tmp_path) | {"model": str(tiny_model_dir), "request_options": {"temperature": 1}})
