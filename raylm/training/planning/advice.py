@@ -42,6 +42,8 @@ def advise_after_failure(
     if workload.count_micro_batch_tokens(tried) > fewest_tokens and on_host != machines.use_gpu:
         return {"training.micro_batch_tokens": str(fewest_tokens)}
     failed = search_layouts(tried, workload, machines, traces_cpu=True)
+    if failed.estimator.trace_error:  # the advice would overlook whatever saves activations
+        return {}
     if machines.gpu and not on_host:
         num_bytes = min(failed.limit_bytes, round((1 - MARGIN) * failed.peak_bytes))
         machines = replace(machines, gpu=replace(machines.gpu, memory_bytes=num_bytes))

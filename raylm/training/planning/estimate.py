@@ -140,6 +140,7 @@ def plan_training(
         node_bytes=max(best.node_bytes, chosen.exporting),
         node_limit_bytes=0 if memory_gib else machines.host_bytes,
         fitting_settings=" ".join(list_overrides(fitting_settings)),
+        caveat=best.caveat,
     )
 
 

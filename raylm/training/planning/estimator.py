@@ -11,6 +11,7 @@ from functools import lru_cache
 import torch
 
 from raylm.config.train import TrainConfig
+from raylm.errors import first_line
 from raylm.models.attention.packed import resolve_attention
 from raylm.models.attention.sparse import has_sparse_attention
 from raylm.models.experts.quantized import replace_with_nf4_experts
@@ -37,7 +38,7 @@ _SHAPING_SETTINGS: dict[str, bool | set[str]] = {
 
 
 class MemoryEstimator:
-    """A model without weights, prepared for a training method."""
+    """A model without weights, prepared for a training method. After a `trace_error`, it counts no activations."""
 
     def __init__(self, config: TrainConfig, precision: str) -> None:
         """Builds the model on the meta device. `gradient_checkpointing` must already be resolved in `config`.
@@ -47,7 +48,8 @@ class MemoryEstimator:
         """
         self.precision = precision
         self.module, self.num_trainable = build_meta_module(config, precision)
-        self._blocks = list(get_decoder_blocks(self.module.model))
+        self.trace_error = ""
+        self._blocks = get_decoder_blocks(self.module.model)
         self._stored_dtype = read_stored_dtype(config.model, download=False)
         self._converts = precision != "fp32" and not config.method.merges
         self._traces: dict[tuple[MicroBatchShape, bool], TracedMemory] = {}
@@ -62,10 +64,14 @@ class MemoryEstimator:
             tokens: The size of the largest micro-batch, to which the trace is scaled up.
         """
         convert_frozen_matrices(self.module, config, self.precision)
-        if traced and traced.tokens == tokens and config.strategy == "single" and not accumulated:
-            batch_memory = self._trace(traced, tokens, is_whole_step=True)
-        else:
-            batch_memory = self._trace(traced, tokens) if traced else TracedMemory()
+        is_whole_step = bool(traced and traced.tokens == tokens and config.strategy == "single" and not accumulated)
+        batch_memory = TracedMemory()
+        if traced and not self.trace_error:
+            try:
+                batch_memory = self._trace(traced, tokens, is_whole_step=is_whole_step)
+            except Exception as error:  # a model's code may train, but not run without weights
+                self.trace_error = first_line(error)
+        if self.trace_error or not is_whole_step:
             batch_memory = replace(batch_memory, peak=batch_memory.peak + self._count_untraced_bytes(config))
         return estimate_memory(
             config, self.module, batch_memory, precision=self.precision, on_gpu=on_gpu, accumulated=accumulated
@@ -77,17 +83,17 @@ class MemoryEstimator:
             return 0
         weights = {weight for weight in self.module.parameters() if not weight.requires_grad}
         if config.method.quantized:
-            weights -= {weight for block in self._blocks for weight in block.parameters()}
+            weights -= set(self._blocks.parameters())
         return sum(weight.nbytes for weight in weights if weight.dtype == self._stored_dtype)
 
-    def _trace(self, shape: MicroBatchShape, tokens: int, *, is_whole_step: bool = False) -> TracedMemory:
+    def _trace(self, shape: MicroBatchShape, tokens: int, *, is_whole_step: bool) -> TracedMemory:
         if (shape, is_whole_step) not in self._traces:
             self._traces[shape, is_whole_step] = trace_micro_batch(
                 self.module,
                 shape,
                 precision=self.precision,
                 accumulated=not is_whole_step,
-                scattered=[] if is_whole_step else [weight for block in self._blocks for weight in block.parameters()],
+                scattered=[] if is_whole_step else list(self._blocks.parameters()),
                 converted=self._converts,
             )
         traced = self._traces[shape, is_whole_step]
@@ -105,9 +111,10 @@ class MemoryEstimator:
         if config.strategy == "fsdp":
             return 0
         sizes = [sum(weight.nbytes for weight in block.parameters() if weight.requires_grad) for block in self._blocks]
-        extra = 0 if config.strategy == "deepspeed" and config.deepspeed.stage > 1 else sum(sizes)
+        total = sum(weight.nbytes for weight in self._blocks.parameters() if weight.requires_grad)  # some are shared
+        extra = 0 if config.strategy == "deepspeed" and config.deepspeed.stage > 1 else total
         if self._converts:
-            extra += (max(sizes) if config.training.checkpointing_interval == 1 else sum(sizes)) // 2
+            extra += (max(sizes) if config.training.checkpointing_interval == 1 else total) // 2
         return extra
 
 

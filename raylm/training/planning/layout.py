@@ -20,6 +20,7 @@ from raylm.training.planning.advice import Settings, advise_after_failure, advis
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import FP32, estimate_file_bytes
 from raylm.training.planning.search import LayoutEstimate, search_layouts
+from raylm.utils.display import warn_once
 from raylm.utils.formatting import format_count, format_gib, format_labeled
 
 logger = logging.getLogger(__name__)
@@ -67,12 +68,14 @@ def check_memory(
         )
     try:
         estimate = search_layouts(config, workload, machines, fewest=fewest)
-    except Exception as error:  # a model's own code may train, but not run without weights
+    except Exception as error:  # a model's own code may train, but not be prepared without weights
         logger.warning(
             "The run's memory can't be planned, so set cluster.num_workers and training.strategy yourself: %s",
             first_line(error),
         )
         return None
+    if estimate.caveat:
+        warn_once(logger, estimate.caveat)
     if estimate.is_impossible:
         refuse_or_warn(_make_refusal(config, workload, estimate, resumes=resumes), config)
     elif not estimate.has_room():

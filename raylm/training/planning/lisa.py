@@ -19,8 +19,9 @@ def freeze_inactive_blocks(module: LossModule, num_active: int) -> None:
     are still in memory.
     """
     blocks = sorted(get_decoder_blocks(module.model), key=_count_trained_elements)
-    for block in blocks[:-num_active]:
-        block.requires_grad_(False)
+    active = set(nn.ModuleList(blocks[-num_active:]).parameters())  # other blocks may share some of them
+    for parameter in set(nn.ModuleList(blocks).parameters()) - active:
+        parameter.requires_grad_(False)
 
 
 def convert_frozen_matrices(module: LossModule, config: TrainConfig, precision: str) -> None:

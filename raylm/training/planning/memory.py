@@ -158,7 +158,7 @@ def estimate_memory(
         traced: The memory of the largest micro-batch with this strategy.
         accumulated: Whether a step can take several micro-batches, which then accumulate gradients.
     """
-    blocks = list(get_decoder_blocks(module.model))
+    blocks = get_decoder_blocks(module.model)
     is_fsdp = config.strategy == "fsdp"
     stage = _get_zero_stage(config)
     ranks = 1 if config.strategy == "single" else config.cluster.max_workers
@@ -213,7 +213,7 @@ def estimate_memory(
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
     keeps_copies &= not config.offloads_master_weights(precision)  # as in Strategy.keeps_copies
     if keeps_copies and config.training.checkpointing_interval:  # otherwise, `traced` contains the converted weights
-        batch_peak += _count_bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
+        batch_peak += _count_bytes((p for p in blocks.parameters() if p.requires_grad), FP32 // 2)
     if stage == 3 or (shards_state and accumulated):
         batch_peak += device_gradients - (0 if accumulated else zero_gradients)
     if stage == 3:  # other strategies allocate their buckets after they have released the activations
@@ -243,7 +243,7 @@ def estimate_memory(
 def _estimate_loading_bytes(
     config: TrainConfig,
     module: LossModule,
-    blocks: Sequence[nn.Module],
+    blocks: nn.ModuleList,
     *,
     full_bytes: int,
     rank_bytes: int,
@@ -264,7 +264,7 @@ def _estimate_loading_bytes(
     if config.strategy != "fsdp":
         return full_bytes + quantizing
     # FSDP loads the parts outside of the blocks, then one block at a time, mostly in bf16.
-    inside = {id(p) for block in blocks for p in block.parameters()}
+    inside = {id(p) for p in blocks.parameters()}
     outside_bytes = _count_bytes((p for p in module.parameters() if id(p) not in inside), FP32 // 2)
     block_bytes = max(_count_bytes(block.parameters(), FP32 // 2) for block in blocks)
     return max(outside_bytes + outside_bytes // shards, rank_bytes + (quantizing or block_bytes))
@@ -287,7 +287,7 @@ def _count_teacher_bytes(config: ModelConfig, precision: str) -> int:
 
 
 def _estimate_buffers(
-    config: TrainConfig, module: LossModule, blocks: Sequence[nn.Module], precision: str, gathered_bytes: int | None
+    config: TrainConfig, module: LossModule, blocks: nn.ModuleList, precision: str, gathered_bytes: int | None
 ) -> _Buffers:
     """Returns the sizes of the strategy's communication buffers.
 
@@ -298,7 +298,7 @@ def _estimate_buffers(
     trained = _count_bytes(p for p in module.parameters() if p.requires_grad)
     if config.strategy in ("single", "ddp"):
         return _Buffers()
-    inside = {id(p) for block in blocks for p in block.parameters()}
+    inside = {id(p) for p in blocks.parameters()}
     outside = [p for p in module.parameters() if id(p) not in inside]
     sizes = [_count_bytes(block.parameters(), gathered_bytes) for block in blocks]
     in_use = _count_bytes(outside) + 2 * max(sizes)  # the current block and the next one
@@ -326,7 +326,7 @@ def _estimate_buffers(
     return _Buffers(gathered=max(in_use, live), buckets=bucket, update=update)
 
 
-def _count_saved_weight_bytes(config: TrainConfig, blocks: Sequence[nn.Module], precision: str) -> int:
+def _count_saved_weight_bytes(config: TrainConfig, blocks: nn.ModuleList, precision: str) -> int:
     """Returns the size of the gathered matrices that ZeRO-3 can't free, because blocks without checkpointing save them
     for the backward pass. If autocast converts a matrix, its copy is saved instead, and the trace counts that."""
     interval = config.training.checkpointing_interval
@@ -375,8 +375,8 @@ def _get_offloading(config: TrainConfig) -> tuple[bool, bool]:
     return (config.fsdp.cpu_offload,) * 2
 
 
-def _count_nf4_savings(blocks: Iterable[nn.Module]) -> int:
-    linear = [part.weight for block in blocks for part in find_quantizable_linears(block).values()]
+def _count_nf4_savings(blocks: nn.ModuleList) -> int:
+    linear = {part.weight for block in blocks for part in find_quantizable_linears(block).values()}
     return round(sum(weight.numel() * (weight.itemsize - NF4) for weight in linear if not weight.requires_grad))
 
 

@@ -41,6 +41,7 @@ class Plan(ReadableResult):
         node_bytes: Maximum host memory that the workers or the export need on one node.
         node_limit_bytes: A node's host memory; 0 if `memory_gib` is set.
         fitting_settings: If memory is short or tight, command-line overrides that need less.
+        caveat: A warning if the memory leaves out activations, or else an empty string.
 
     Example:
         plan = raylm.plan("run.yaml", memory_gib=80)
@@ -83,6 +84,7 @@ class Plan(ReadableResult):
     node_bytes: int
     node_limit_bytes: int
     fitting_settings: str = ""
+    caveat: str = ""
 
     @property
     def chosen(self) -> Memory:
@@ -153,6 +155,8 @@ def format_plan(plan: Plan) -> list[str]:
         lines.append(f"{plan.engine.describe()}, so a worker's GPU peaks at {peak} GiB")
     if plan.is_online:
         lines.append("The time leaves out generation and rewards, which usually take longer than training.")
+    if plan.caveat:
+        lines.append(plan.caveat)
     if not plan.fits:
         lines.append(f"{plan.strategy} does not fit.")
     if plan.fitting_settings:

@@ -48,7 +48,7 @@ class LayoutEstimate:
 
     Attributes:
         config: With the chosen values.
-        memory: One worker's. It has no activations if `is_impossible`, or if they weren't to be traced.
+        memory: One worker's. It has no activations if `is_impossible`, or if they weren't traced.
         required_bytes: The weights, gradients and optimizer state that must be in the memory of a worker's device.
             An engine on the same GPU counts too.
     """
@@ -95,6 +95,15 @@ class LayoutEstimate:
             return True
         offloads_activations = self.memory.activations and self.config.training.gradient_checkpointing == "offload"
         return self.required_bytes > self.limit_bytes or (self.fills_host and not offloads_activations)
+
+    @property
+    def caveat(self) -> str:
+        """A warning if the activations couldn't be traced, or else an empty string."""
+        error = self.estimator.trace_error
+        return error and (
+            "The memory plan leaves out activations, so the run will need more, and its micro-batches aren't enlarged. "
+            f"The model can't be traced without weights: {error}"
+        )
 
     def has_room(self, share: float = 1 - MARGIN) -> bool:
         """Returns whether the planned peak is within a share of the device's memory."""
@@ -209,7 +218,7 @@ class _Search:
         """Yields the micro-batch sizes to try, largest first, or none if the plan wouldn't cover their memory."""
         config = self._config
         has_images = not config.objective.is_online and self._workload.table.views.has_images.any()
-        if not (self._has_auto_size and self._machines.use_gpu) or has_images:
+        if not (self._has_auto_size and self._machines.use_gpu) or has_images or self._estimator.trace_error:
             return
         attention: str = config.model.attention
         if attention == "auto":  # a model that needs a mask needs it on every device
