@@ -186,7 +186,7 @@ def _make_generation_config(
         generation_config.update(**DEFAULT_SAMPLING)
     ids: list[int] = [tokenizer.convert_tokens_to_ids(token) for token in end_tokens]
     ids += list_eos_token_ids(model.generation_config.eos_token_id)
-    ids += list_eos_token_ids(model.config.get_text_config().eos_token_id)
+    ids += list_eos_token_ids(getattr(model.config.get_text_config(), "eos_token_id", None))
     generation_config.eos_token_id = list(dict.fromkeys(ids))
     return generation_config
 

@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,7 +16,7 @@ from raylm.exporting.base_files import match_base_tensors, read_base_files, repe
 from raylm.models.files.folder import hide_progress_bars
 from raylm.models.files.weight_files import get_file_layout, get_fp32_names
 from raylm.models.mtp import remove_mtp_layers
-from raylm.models.structure import get_decoder_blocks, unwrap_model
+from raylm.models.structure import unwrap_model
 from raylm.utils.device import choose_device_with_room
 
 if TYPE_CHECKING:
@@ -112,28 +113,25 @@ def convert_to_stored_tensors(
 ) -> Iterator[tuple[str, Tensor]]:
     """Converts weights to their on-disk names and shapes, and casts them to `dtype` (fp32 for `get_fp32_names`).
 
-    Transformers fuses the experts of some models when it loads them. They are split again, one decoder block at a time.
+    Transformers fuses or splits some weights when it loads them, such as experts. This undoes it, one block at a time.
 
     Args:
         weights: With the names of the modules, and the weights of a block in sequence.
     """
     unwrapped = unwrap_model(model)
-    blocks = get_decoder_blocks(model)
-    prefix = next(name for name, module in unwrapped.named_modules() if module is blocks)
     fp32_names = get_fp32_names(unwrapped)
-    block_weights: dict[str, Tensor] = {}
-    current_block = ""
-    for name, tensor in weights:
-        block = name  # a weight outside the decoder blocks is converted alone
-        if name.startswith(f"{prefix}."):
-            block = name.removeprefix(f"{prefix}.").split(".")[0]
-        if block_weights and block != current_block:
-            yield from _revert_conversion(unwrapped, block_weights)
-            block_weights = {}
-        current_block = block
-        stored_dtype = torch.float32 if name in fp32_names else dtype
-        block_weights[name] = tensor.detach().to(stored_dtype) if tensor.is_floating_point() else tensor
-    yield from _revert_conversion(unwrapped, block_weights)
+    for _, block in groupby(weights, key=lambda weight: _find_block_name(weight[0])):
+        block_weights: dict[str, Tensor] = {}
+        for name, tensor in block:
+            stored_dtype = torch.float32 if name in fp32_names else dtype
+            block_weights[name] = tensor.detach().to(stored_dtype) if tensor.is_floating_point() else tensor
+        yield from _revert_conversion(unwrapped, block_weights)
+
+
+def _find_block_name(weight_name: str) -> str:
+    """Returns the outermost numbered module around a weight, such as a tower's block, or else its layer's parent."""
+    numbered = re.match(r".*?\.\d+(?=\.)", weight_name)
+    return numbered.group() if numbered else weight_name.rsplit(".", 2)[0]
 
 
 def _check_range(
