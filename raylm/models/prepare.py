@@ -19,7 +19,7 @@ from raylm.models.gradient_checkpointing import enable_checkpointing
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.models.nf4 import adopt_published_quantization
 from raylm.models.structure import get_decoder_blocks, unwrap_model
-from raylm.models.vision import find_audio_modules, get_vision_modules
+from raylm.models.vision import find_audio_modules, find_cross_attention_blocks, get_vision_modules
 from raylm.utils.device import raise_recompile_limit
 from raylm.utils.patterns import matches_name_parts
 
@@ -57,6 +57,7 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
         if vision_modules and not config.training.vision_tower:
             vision_modules[0].requires_grad_(False)  # the tower; the projector is trained
     find_indexers(model).requires_grad_(False)
+    find_cross_attention_blocks(model).requires_grad_(False)
     if config.training.freeze:
         freeze(model, config.training.freeze)
     if config.objective.spec.row_kind != SUPERVISED:

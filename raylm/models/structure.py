@@ -3,6 +3,7 @@
 Model families give these parts different names, so they are found by structure or by the accessors of Transformers.
 """
 
+from collections import Counter
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -45,23 +46,27 @@ def unwrap_model(model: "PreTrainedModel | PeftModel") -> "PreTrainedModel":
 def get_decoder_blocks(model: "PreTrainedModel | PeftModel") -> nn.ModuleList:
     """Returns the decoder blocks of a Transformers or PEFT model.
 
-    They are the largest list of modules of one class with as many entries as the configuration has layers.
+    They are the text decoder's outermost list of modules, and can have different classes. Among several lists, the
+    one with the most submodules wins. Weight sizes play no part, because sharding and quantization change them.
 
     Raises:
-        ModelError: There is no such list.
+        ModelError: The model has no list of modules.
     """
     model = unwrap_model(model)
-    num_layers = getattr(model.config.get_text_config(), "num_hidden_layers", None)
-    candidates = [
-        module
-        for module in model.modules()
-        if isinstance(module, nn.ModuleList) and len(module) == num_layers and len(set(map(type, module))) == 1
-    ]
-    if not candidates:
-        raise ModelError(
-            model.name_or_path, f"has no list of {num_layers} decoder blocks.", "Use training.strategy=ddp."
-        )
-    return max(candidates, key=lambda blocks: sum(parameter.numel() for parameter in blocks.parameters()))
+    for parent in (model.get_decoder(), model):  # in some models, `decoder` is the output layer
+        lists = {name: module for name, module in parent.named_modules() if isinstance(module, nn.ModuleList)}
+        if lists:
+            min_depth = min(name.count(".") for name in lists)
+            outermost = [blocks for name, blocks in lists.items() if name.count(".") == min_depth]
+            return max(outermost, key=lambda blocks: len(list(blocks.modules())))
+    raise ModelError(model.name_or_path, "has no list of decoder blocks.", "Use another model.")
+
+
+def find_tied_linears(model: nn.Module) -> set[nn.Linear]:
+    """Returns the linear modules that share their weight with another one."""
+    linears = [module for module in model.modules() if isinstance(module, nn.Linear)]
+    num_uses = Counter(id(linear.weight) for linear in linears)
+    return {linear for linear in linears if num_uses[id(linear.weight)] > 1}
 
 
 def get_untied_embeddings(model: "PreTrainedModel | PeftModel") -> tuple[nn.Embedding, nn.Linear] | tuple[None, None]:

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from raylm.models.attention.switch import get_attention, set_attention
 from raylm.models.files.download import fetch_model
+from raylm.models.structure import get_decoder_blocks
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
@@ -40,6 +41,13 @@ def find_audio_modules(model: "PreTrainedModel") -> dict[str, nn.Module]:
     """Returns the audio tower and its projector by their names. They are never trained, because no row has audio."""
     parts = [part for name, part in model.base_model.named_children() if "audio" in name]
     return {name: module for name, module in model.named_modules() if module in parts}
+
+
+def find_cross_attention_blocks(model: "PreTrainedModel") -> nn.ModuleList:
+    """Returns the decoder blocks that only run with images (Llama 3.2 Vision). Such models train on text, so these
+    blocks must be frozen: DDP would wait for their gradients, and DeepSpeed would apply weight decay to them."""
+    indices = getattr(model.config.get_text_config(), "cross_attention_layers", None) or ()
+    return nn.ModuleList(get_decoder_blocks(model)[index] for index in indices)
 
 
 def build_image_arguments(

@@ -5,7 +5,6 @@ and the number of the interval. So all ranks select the same blocks, and a run c
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 from torch import nn
@@ -16,10 +15,6 @@ from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks.base import Callback, Run
 from raylm.utils.display import details
 from raylm.utils.formatting import format_count
-
-if TYPE_CHECKING:
-    from transformers import PretrainedConfig
-
 
 _STREAM = 2403  # separates these random numbers from others with the same seed
 
@@ -71,9 +66,9 @@ class Lisa(Callback):
         return frozenset(name for name, block in self._blocks.items() if block in active)
 
 
-def check_lisa(config: LisaConfig, model_config: "PretrainedConfig") -> None:
-    """Raises ConfigError if the model has too few layers."""
-    num_layers = model_config.get_text_config().num_hidden_layers
+def check_lisa(config: LisaConfig, model: nn.Module) -> None:
+    """Raises ConfigError if the model has too few layers. The model needs no weights."""
+    num_layers = len(get_decoder_blocks(model))
     if config.num_active_layers > num_layers:
         problem = f"{config.num_active_layers} is more than the model's {format_count(num_layers, 'layer')}."
         raise ConfigError("lisa.num_active_layers", problem)

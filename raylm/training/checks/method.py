@@ -43,7 +43,7 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
         problem = f"is quantized ({get_quantization_method(quantization_config)}) in a format that can't be trained."
         raise ModelError(config.model.path, problem, "Use the original model.")
     if training.method == "lisa":
-        check_lisa(config.lisa, model_config)
+        check_lisa(config.lisa, build_meta_model(config.model, model_config))
     if training.method == "trainable_tokens":
         check_new_tokens(model_config, config.model.path)
     has_patterns = training.freeze or config.optimizer.learning_rates

@@ -33,7 +33,7 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.errors import ConfigError
 from raylm.models.nf4 import quantize_weights, store_scales_as_parameters
 from raylm.models.precision import convert_weights, select_autocast_matrices
-from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
+from raylm.models.structure import find_tied_linears, get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.load import FrozenModel
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import EMA, State, TensorRange, collect_state, get_shape, read_range, restore_state
@@ -91,6 +91,9 @@ class FsdpStrategy(Strategy):
     ) -> list[FSDPModule]:
         """Shards a module in place. Returns the submodules that stay gathered after a forward pass."""
         blocks = get_decoder_blocks(module.model)
+        if find_tied_linears(blocks):
+            problem = "fsdp can't shard this model, because its decoder blocks share weights."
+            raise ConfigError("training.strategy", problem, "Set training.strategy=ddp.")
         embedding, head = get_untied_embeddings(module.model)
 
         def select_matrices(block: nn.Module) -> set[nn.Parameter]:

@@ -12,7 +12,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LisaConfig, OptimizerConfig
 from raylm.data.batching.batch import collate
 from raylm.errors import ConfigError
-from raylm.models.load import load_model, load_model_config
+from raylm.models.load import build_meta_model, load_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
@@ -56,9 +56,9 @@ def test_blocks_are_drawn_alike_by_all_and_evenly(deep_model: Path) -> None:
 
 
 def test_settings_that_do_not_fit_the_model_are_refused(deep_model: Path) -> None:
-    config = load_model_config(ModelConfig(path=str(deep_model)))
+    model = build_meta_model(ModelConfig(path=str(deep_model)))
     with pytest.raises(ConfigError, match="6 is more than the model's 5 layers"):
-        check_lisa(LisaConfig(num_active_layers=6), config)
+        check_lisa(LisaConfig(num_active_layers=6), model)
 
 
 def _walk(
