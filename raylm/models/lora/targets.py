@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import torch
 from torch import nn
 
 from raylm.config.trainer import LoraConfig
@@ -19,8 +20,8 @@ from raylm.errors import ModelError
 from raylm.models.attention.sparse import find_indexers
 from raylm.models.experts.products import find_experts, get_matrix_names
 from raylm.models.sizes import get_experts_per_token
-from raylm.models.structure import get_head
-from raylm.models.vision import build_audio_pattern, build_non_decoder_pattern
+from raylm.models.structure import find_tied_linears, get_head
+from raylm.models.vision import build_audio_pattern, build_non_decoder_pattern, find_cross_attention_blocks
 from raylm.utils.patterns import matches_name_parts
 
 if TYPE_CHECKING:
@@ -57,17 +58,24 @@ def select_targets(model: "PreTrainedModel", config: LoraConfig, *, vision_tower
         ModelError: A name in `config` has no effect, or the model does not support the settings.
     """
     outside = build_audio_pattern(model) if vision_tower else build_non_decoder_pattern(model)
-    excluded = {get_head(model), *find_indexers(model).modules()}
+    excluded = {get_head(model), *find_indexers(model).modules(), *find_cross_attention_blocks(model).modules()}
     linear = [name for name, module in model.named_modules() if _is_linear(module) and module not in excluded]
     entries = _exclude_from_default(model, linear, has_expert_adapters=bool(config.expert_rank))
+    unsupported = _find_unsupported(model, linear)
+    entries = [name for name in entries if name not in unsupported]
     linear = [name for name in linear if not (outside and re.match(outside, name))]
     if config.target_modules != "all-linear":
         has_tower = outside is not None and not vision_tower
         entries = _match_patterns(model, config.target_modules, linear, set(entries), has_tower=has_tower)
+    for name in linear:
+        if name in unsupported and matches_target(name, entries):
+            raise ModelError("lora.target_modules", f"{name} {unsupported[name]}.", "Remove it, or use all-linear.")
     module_entries = [entry for entry in entries if not _is_taken_for_experts(model, entry)]
     modules = [name for name in linear if matches_target(name, module_entries)]
     others = [name for name in linear if matches_target(name, entries) and name not in modules]
     experts = _list_expert_matrices(model) if config.expert_rank else []
+    if not (modules or others or experts):
+        raise ModelError("lora.target_modules", "the model has no module to adapt.", "Set training.method=full.")
     _check_patterns(config, modules, [*others, *experts])
     if others and (config.dropout or config.use_dora):
         raise ModelError(
@@ -124,15 +132,41 @@ def _is_linear(module: nn.Module) -> bool:
     return isinstance(module, (nn.Linear, Conv1D))
 
 
+def _find_unsupported(model: "PreTrainedModel", linear: Sequence[str]) -> dict[str, str]:
+    """Returns the names of the linear modules whose adapters couldn't be trained or merged, each with the reason."""
+    tied = find_tied_linears(model)
+    reasons = {}
+    for name in linear:
+        module = model.get_submodule(name)
+        if module in tied:
+            reasons[name] = "shares its weight with another module, so its adapter couldn't be merged"
+        elif isinstance(module, nn.Linear) and not _has_plain_output(module):
+            reasons[name] = "isn't a plain matrix product, so PEFT can't adapt it"
+    return reasons
+
+
+def _has_plain_output(linear: nn.Linear) -> bool:
+    """Returns whether a module's output has the shape of an adapter's. Subclasses are tried out without weights."""
+    if type(linear) is nn.Linear:
+        return True
+    weights = {name: torch.empty(weight.shape, device="meta") for name, weight in linear.named_parameters()}
+    try:
+        output = torch.func.functional_call(linear, weights, torch.empty(1, linear.in_features, device="meta"))
+    except RuntimeError:  # it needs another input shape
+        return False
+    return isinstance(output, torch.Tensor) and output.shape == (1, linear.out_features)
+
+
 def _exclude_from_default(model: "PreTrainedModel", linear: Sequence[str], *, has_expert_adapters: bool) -> list[str]:
     """Returns the names of the linear modules that `all-linear` means.
 
-    Routers get no adapters. The other feed-forward layers of a model with experts get them only if the experts do. The
-    output projection of Mamba is excluded because fused kernels use its weight without the adapter.
+    Routers get no adapters. Modules next to experts, and modules that PEFT takes for experts, get them only if the
+    experts do. Mamba's output projection is excluded because fused kernels use its weight without the adapter.
     """
     modules = dict(model.named_modules())
-    experts = [name for name, parameter in model.named_parameters() if ".experts." in name and parameter.ndim == 3]
-    feed_forward = {name.split(".experts.")[0].rpartition(".")[2] for name in experts}
+    parents = [name.rpartition(".")[0] for name, module in modules.items() if _holds_experts(module)]
+    # A numbered parent is a whole decoder block, which includes the attention (Gemma 4).
+    mixtures = tuple(f"{parent}." for parent in parents if not parent.rpartition(".")[2].isdigit())
     mambas = [module for module in modules.values() if isinstance(getattr(module, "D", None), nn.Parameter)]
     mamba_outputs = {getattr(module, "out_proj", None) for module in mambas}
 
@@ -140,11 +174,16 @@ def _exclude_from_default(model: "PreTrainedModel", linear: Sequence[str], *, ha
         parts = name.split(".")
         if "router" in parts or modules[name] in mamba_outputs:
             return False
-        if not any(part in feed_forward and not part.isdigit() for part in parts):
-            return True
-        return has_expert_adapters and not any(part.endswith("gate") for part in parts)
+        if mixtures and (name.startswith(mixtures) or _is_taken_for_experts(model, name)):
+            return has_expert_adapters and not any(part.endswith("gate") for part in parts)
+        return True
 
     return list(filter(is_adapted, linear))
+
+
+def _holds_experts(module: nn.Module) -> bool:
+    """Returns whether a module has a matrix for each expert, with or without Transformers' experts interface."""
+    return hasattr(module, "num_experts") and any(weight.ndim == 3 for weight in module.parameters(recurse=False))
 
 
 def _is_taken_for_experts(model: "PreTrainedModel", entry: str) -> bool:
