@@ -108,7 +108,8 @@ def report_unquantized_weights(model: "PreTrainedModel") -> None:
 def find_quantizable_linears(blocks: nn.Module) -> dict[str, nn.Linear]:
     """Returns the linear modules of decoder blocks that QLoRA quantizes if they are frozen, by name."""
     # Indexers (attention/sparse.py) cast their inputs to their weights' data type, which would become uint8.
-    excluded = {"indexer", *(_ROUTER_NAMES if list_expert_matrices(blocks) else ())}
+    # Mamba reads the weights of two small projections directly.
+    excluded = {"indexer", "x_proj", "dt_proj", *(_ROUTER_NAMES if list_expert_matrices(blocks) else ())}
     return {
         name: module
         for name, module in blocks.named_modules()

@@ -161,18 +161,18 @@ def _exclude_from_default(model: "PreTrainedModel", linear: Sequence[str], *, ha
     """Returns the names of the linear modules that `all-linear` means.
 
     Routers get no adapters. Modules next to experts, and modules that PEFT takes for experts, get them only if the
-    experts do. Mamba's output projection is excluded because fused kernels use its weight without the adapter.
+    experts do. Mamba adapts only its input projection, because its kernels read the other weights directly.
     """
     modules = dict(model.named_modules())
     parents = [name.rpartition(".")[0] for name, module in modules.items() if _holds_experts(module)]
     # A numbered parent is a whole decoder block, which includes the attention (Gemma 4).
     mixtures = tuple(f"{parent}." for parent in parents if not parent.rpartition(".")[2].isdigit())
     mambas = [module for module in modules.values() if isinstance(getattr(module, "D", None), nn.Parameter)]
-    mamba_outputs = {getattr(module, "out_proj", None) for module in mambas}
+    bypassed = {getattr(mamba, name, None) for mamba in mambas for name in ("x_proj", "dt_proj", "out_proj")}
 
     def is_adapted(name: str) -> bool:
         parts = name.split(".")
-        if "router" in parts or modules[name] in mamba_outputs:
+        if "router" in parts or modules[name] in bypassed:
             return False
         if mixtures and (name.startswith(mixtures) or _is_taken_for_experts(model, name)):
             return has_expert_adapters and not any(part.endswith("gate") for part in parts)

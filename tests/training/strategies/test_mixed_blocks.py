@@ -44,6 +44,15 @@ def test_two_workers_export_the_same_model_as_one(model_type: str, strategy: str
     assert not any(change for key, change in changes.items() if "cross_attn" in key)
 
 
+@pytest.mark.parametrize("method", ["lora", "qlora"])
+@pytest.mark.parametrize("model_type", ["mllama", "jamba", "nemotron_h"])
+def test_every_default_adapter_learns(model_type: str, method: str, pool: Ranks, tmp_path: Path) -> None:
+    model = save_tiny_model(model_type, tmp_path / "model")
+    config = make_config(model, tmp_path / "run", *COMMON, *STRATEGIES["ddp"], f"training.method={method}")
+    pool.run(2, train_rank, config, ROWS)
+    assert all(weight.any() for weight in load_file(tmp_path / "run/adapter/adapter_model.safetensors").values())
+
+
 def test_fsdp_refuses_blocks_that_share_weights(pool: Ranks, tmp_path: Path) -> None:
     config = make_config(save_tiny_model("zamba", tmp_path / "model"), tmp_path / "run", *STRATEGIES["fsdp"])
     with pytest.raises(ConfigError, match=r"^training\.strategy: "):
