@@ -95,8 +95,10 @@ def get_output_layer(model: "PreTrainedModel") -> OutputLayer:
 
 
 def get_logit_transform(model: "PreTrainedModel") -> LogitTransform:
-    """Returns what `load_checked` has measured. Reward models and models without weights have the default."""
-    return getattr(model, "logit_transform", LogitTransform())
+    """Returns what `load_checked` has measured. Without weights, it guesses the cap, which matters for memory plans."""
+    if hasattr(model, "logit_transform"):
+        return model.logit_transform
+    return LogitTransform(cap=getattr(model.config.get_text_config(), "final_logit_softcapping", None))
 
 
 def get_backbone(model: "PreTrainedModel") -> nn.Module:
