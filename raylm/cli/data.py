@@ -60,6 +60,7 @@ def _load_config(options: Namespace) -> "TrainConfig":
     from raylm.config.train import TrainConfig
     from raylm.data.sources.resolve import list_files, log_layouts
     from raylm.data.thinking import resolve_thinking
+    from raylm.models.image_options import check_image_options
     from raylm.rollouts.lengths import choose_rollout_lengths
     from raylm.training.resolve import find_context, make_inputs_absolute, resolve_lengths
 
@@ -72,6 +73,7 @@ def _load_config(options: Namespace) -> "TrainConfig":
     config = make_inputs_absolute(load_config(TrainConfig, first, overrides))
     files = list_files(config.data.train, by_line=config.objective.is_online)
     log_layouts(files)
+    check_image_options(config.model)
     source = _locate_tokenizer(config)
     tokenizer = source.load()
     config = resolve_thinking(config, files, source, tokenizer)
@@ -189,4 +191,4 @@ def _locate_tokenizer(config: "TrainConfig") -> "TokenizerSource":
 
     model = config.model
     folder = resolve_model_folder(model.path)
-    return TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
+    return TokenizerSource(folder, model.path, model.revision, model.trust_remote_code, model.image_processor)

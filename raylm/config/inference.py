@@ -91,6 +91,8 @@ class InferenceConfig(ActorPlacementConfig):
     """Context length in tokens (prompt plus completion). Default: the model's own, or as much as fits in memory."""
     rope: RopeConfig | None = None
     """Extends the context length with RoPE scaling; see `model.rope`. Default: the model's own scaling."""
+    image_processor: dict[str, Any] = {}
+    """Image processor options; see `model.image_processor`. Default: the options used in training."""
     speculation: SpeculationConfig | None = None
     """Speculative decoding with vLLM: the method, and a draft model if it needs one (docs/speculative-decoding.md)."""
     kv_cache_gib: float = Field(default=1.0, gt=0)
@@ -124,7 +126,11 @@ class InferenceConfig(ActorPlacementConfig):
     def source(self) -> ModelConfig:
         """The model as raylm's loaders take it."""
         return ModelConfig(
-            path=self.model, revision=self.revision, trust_remote_code=self.trust_remote_code, rope=self.rope
+            path=self.model,
+            revision=self.revision,
+            trust_remote_code=self.trust_remote_code,
+            rope=self.rope,
+            image_processor=self.image_processor,
         )
 
     @property

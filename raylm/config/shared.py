@@ -1,6 +1,6 @@
 """The `run`, `model` and `cluster` sections."""
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -71,6 +71,9 @@ class ModelConfig(BaseConfig):
     """Run Python code from the model repository. Enable it only for authors you trust."""
     rope: RopeConfig | None = None
     """Extends the context length with RoPE scaling. Default: the model's own scaling."""
+    image_processor: dict[str, Any] = {}
+    """Options for a vision-language model's image processor, such as `do_image_splitting` or `max_pixels`. The export
+    keeps them (docs/vision.md#image-resolution). Default: the options that the model or adapter was trained with."""
     attention: Attention = "auto"
     """Attention implementation for packed sequences. `auto` picks and logs the first that works. On a GPU, it tries
     flash_attention_3, flash_attention_2, `varlen` (PyTorch's FlashAttention kernels) and `flex_attention`. The fallback

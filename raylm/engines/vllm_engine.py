@@ -184,8 +184,15 @@ def make_model_options(config: ModelConfig, options: Mapping[str, Any]) -> dict[
         ConfigError: vLLM does not support `model.rope`.
     """
     source = {"trust_remote_code": config.trust_remote_code, "revision": config.revision}
-    arguments = {**source, **options, "revision": config.revision}
+    arguments = add_image_options({**source, **options, "revision": config.revision}, config.image_processor)
     return add_hf_overrides(arguments, load_rope_overrides(config.path, config.rope, source))
+
+
+def add_image_options(engine: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns vLLM's arguments with image processor options. The user's own `mm_processor_kwargs` win."""
+    if not options:
+        return dict(engine)
+    return {**engine, "mm_processor_kwargs": {**options, **(engine.get("mm_processor_kwargs") or {})}}
 
 
 def load_rope_overrides(model: str, rope: RopeConfig | None, engine: Mapping[str, Any]) -> dict[str, Any]:

@@ -63,11 +63,11 @@ def locate_models(config: EvaluateConfig) -> list[EnginePlan]:
         return [new]
     if config.against == "auto":
         old = _locate_starting_model(config, new)
-        return [old, new] if old else [new]
+        return [_share_image_options(old, new), new] if old else [new]
     is_other_server = config.is_server and parse_server_address(config.model) != parse_server_address(config.against)
     key = config.against_api_key_env or (None if is_other_server else config.api_key_env)
     changes = {"model": config.against, "adapter": None, "revision": None, "api_key_env": key}
-    return [locate_engine(config.model_copy(update=changes)), new]
+    return [_share_image_options(locate_engine(config.model_copy(update=changes)), new), new]
 
 
 def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) -> Candidate:
@@ -159,6 +159,17 @@ def _locate_starting_model(config: EvaluateConfig, new: EnginePlan) -> EnginePla
     except RaylmError as error:
         warn_once(logger, f"No comparison, unless you set against. {error.where}: {error.problem}")
         return None
+
+
+def _share_image_options(old: EnginePlan, new: EnginePlan) -> EnginePlan:
+    """Shows a run's base the same pixels as the run. Any other model keeps its own options, which are made for it."""
+    if not (new.model and new.model.image_processor and new.model.base):
+        return old
+    if old.config.adapter or old.config.model not in (new.model.base, new.config.model):
+        return old
+    options = new.model.image_processor | new.config.image_processor
+    logger.info("both models get image_processor=%s", options)
+    return replace(old, config=old.config.model_copy(update={"image_processor": options}))
 
 
 def _is_reward_model(config: InferenceConfig) -> bool:

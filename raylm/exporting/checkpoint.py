@@ -36,6 +36,7 @@ from raylm.models.load import load_for_sharding, read_stored_dtype
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
+from raylm.models.vision import write_image_options
 from raylm.objectives.module import LossModule
 from raylm.reports.model_card import write_model_card
 from raylm.runs.attempts import find_first_comparable_step, pin_defaults
@@ -276,7 +277,13 @@ def _export_model(
                 config, run, model, num_in_experts * read_stored_dtype(config.model).itemsize, step=meta.step
             )
         base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
-    record = ExportRecord(run=run.path.name, started=read_start_time(run.path), step=meta.step, last_step=last_step)
+    record = ExportRecord(
+        run=run.path.name,
+        started=read_start_time(run.path),
+        step=meta.step,
+        last_step=last_step,
+        image_processor=config.model.image_processor,
+    )
     trained = TrainedModel(
         unwrap_model(model),
         weights=partial(_iterate_trained_weights, config, model, state, _Progress(run)),
@@ -289,6 +296,7 @@ def _export_model(
         try:
             with write_model_folder(run.adapter) as scratch:  # a server must not see it without its record
                 export_adapter(model, tokenizer, scratch, end_tokens)
+                write_image_options(scratch, record.image_processor)
                 trained.record.write(scratch)
                 if base is not None:
                     read_back_adapter(trained.model, base, scratch, str(run.adapter))

@@ -30,7 +30,7 @@ from raylm.models.files.weight_files import get_fp32_names
 from raylm.models.load import load_for_sharding
 from raylm.models.lora.load import load_exact_weights, read_peft_config
 from raylm.models.precision import overflows_in_fp16
-from raylm.models.vision import accepts_images
+from raylm.models.vision import accepts_images, write_image_options
 from raylm.utils.display import details
 from raylm.utils.dtypes import DTYPES
 from raylm.utils.formatting import format_percent
@@ -113,6 +113,7 @@ def export_and_read_back(
             del written  # its mapped files would stay on the disk while the next ones are written
             if fractions.get(name, 1.0) >= MIN_KEPT_RATIO:
                 break
+        write_image_options(scratch, trained.record.image_processor)
         replace(trained.record, kept_ratio=kept_ratio, dtype_ratios=fractions).write(scratch)
     size = f"{sum(file.stat().st_size for file in target.glob('*.safetensors')) / 1e6:,.1f} MB"
     if name != requested:

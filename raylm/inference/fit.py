@@ -181,7 +181,8 @@ def _as_trained(model: ResolvedModel, config: InferenceConfig) -> InferenceConfi
     ):
         return config
     files = {"model": model.base, "adapter": model.adapter, "revision": model.base_revision}
-    return config.model_copy(update={**files, "rope": config.rope or model.rope})
+    image_options = model.image_processor | config.image_processor
+    return config.model_copy(update={**files, "rope": config.rope or model.rope, "image_processor": image_options})
 
 
 def _set_precision(

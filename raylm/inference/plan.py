@@ -19,6 +19,7 @@ from raylm.inference.backends.server_backend import select_body_options
 from raylm.inference.checks import check_engine, check_vllm_adapter
 from raylm.inference.fit import explain_need_for_vllm, fit_models, fit_to_vllm
 from raylm.models.files.folder import locate_model, read_config_json, resolve_commit, resolve_model_folder
+from raylm.models.image_options import check_image_options
 from raylm.models.lora.files import locate_adapter
 from raylm.models.resolved import ResolvedModel
 from raylm.models.template_defaults import read_default_system, read_default_variables
@@ -137,6 +138,7 @@ def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> l
     plans = []
     for model, config in zip(models, fitted, strict=True):
         planned = _add_trained_prompt(config.model_copy(update={"backend": backend}))
+        check_image_options(planned.source, "image_processor")
         check_engine(planned, generates=load.num_requests > 0, is_here=is_here)
         plans.append(EnginePlan(model, planned, in_process, reason))
     return plans
@@ -174,6 +176,7 @@ def locate_engine(config: InferenceConfig) -> EnginePlan:
         "adapter": None if model.weights else to_location(locate_adapter(str(model.adapter))),
         "revision": resolve_commit(path, revision),
         "rope": config.rope if model.weights else config.rope or model.rope,
+        "image_processor": ({} if model.weights else model.image_processor) | config.image_processor,
         "template": make_yaml_absolute(config.template),
         "engine": make_engine_paths_absolute(config.engine),
         "speculation": config.speculation and make_draft_path_absolute(resolve_models(config.speculation)),

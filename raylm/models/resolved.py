@@ -1,7 +1,8 @@
 """What a model's name stands for. `resolve_model` in runs/resolve.py builds these values."""
 
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError
@@ -39,6 +40,8 @@ class ResolvedModel:
     """The commit of `base` on the Hub."""
     rope: RopeConfig | None = None
     """The scaling that training applied to `base`. `weights` already have it."""
+    image_processor: dict[str, Any] = field(default_factory=dict)
+    """The image processor options that training applied to `base`. `weights` already have them."""
     is_qlora: bool = False
     """Whether `base` was in 4 bits during training."""
     run: str | None = None

@@ -1,6 +1,7 @@
 """Loads tokenizers, and the processors of vision-language models."""
 
 from collections.abc import Mapping
+from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import TORCHVISION, ModelError, first_line
@@ -50,12 +51,17 @@ def _adopt_special_tokens(tokenizer: "PreTrainedTokenizerFast", config: Mapping[
 
 
 def load_processor(
-    folder: str, *, revision: str | None = None, trust_remote_code: bool = False
+    folder: str,
+    *,
+    revision: str | None = None,
+    trust_remote_code: bool = False,
+    image_options: Mapping[str, Any] | None = None,
 ) -> "ProcessorMixin | PreTrainedTokenizerBase":
     """Returns the processor of a vision-language model, or the tokenizer of another model.
 
     Args:
         folder: See load_tokenizer.
+        image_options: See `model.image_processor`.
 
     Raises:
         ModelError: It cannot be loaded.
@@ -64,7 +70,24 @@ def load_processor(
 
     local = fetch_model(folder, weights=False)
     try:
-        return AutoProcessor.from_pretrained(local, revision=revision, trust_remote_code=trust_remote_code)
+        processor = AutoProcessor.from_pretrained(local, revision=revision, trust_remote_code=trust_remote_code)
     except (ImportError, OSError, ValueError) as error:
         problem = f"cannot load the image processor: {first_line(error)}"
         raise ModelError(folder, problem, "Some models need torchvision: see docs/vision.md.") from None
+    if image_options:  # AutoProcessor would also pass them to the tokenizer and the video processor
+        settings = {**read_image_settings(folder, revision), **deepcopy(image_options)}  # Qwen-VL edits `size` in place
+        processor.image_processor = processor.image_processor.from_dict(settings)
+    return processor
+
+
+def read_image_settings(folder: str, revision: str | None) -> dict[str, Any]:
+    """Returns the image processor's settings as a model's files have them."""
+    from transformers import ImageProcessingMixin
+
+    settings, _ = ImageProcessingMixin.get_image_processor_dict(fetch_model(folder, weights=False), revision=revision)
+    return dict(settings)
+
+
+def get_placeholder_token(processor: "ProcessorMixin") -> str:
+    """Returns the token that chat templates write in place of an image."""
+    return str(getattr(processor, "boi_token", None) or processor.image_token)

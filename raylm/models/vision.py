@@ -1,10 +1,11 @@
 """Finds the parts of vision-language models, and the processor files next to their weights."""
 
+import json
 import re
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -137,7 +138,7 @@ def build_audio_pattern(model: "PreTrainedModel") -> str | None:
 
 
 def copy_processor(folder: str, revision: str | None, target: Path) -> None:
-    """Copies the settings of the image processor from a model to an export. Training does not change them.
+    """Copies the settings of the image processor from a model to an export.
 
     Args:
         folder: Hub ID or folder.
@@ -149,3 +150,17 @@ def copy_processor(folder: str, revision: str | None, target: Path) -> None:
         options = {"revision": revision, "_raise_exceptions_for_missing_entries": False}
         if path := cached_file(folder, name, **options):
             shutil.copyfile(path, target / name)
+
+
+def write_image_options(folder: Path, options: Mapping[str, Any]) -> None:
+    """Adds `model.image_processor` to an export's processor files, where Transformers and vLLM find it."""
+    if not options:
+        return
+    separate = folder / "preprocessor_config.json"
+    if separate.is_file():
+        separate.write_text(json.dumps({**json.loads(separate.read_bytes()), **options}, indent=2))
+    combined = folder / "processor_config.json"
+    settings = json.loads(combined.read_bytes()) if combined.is_file() else {}
+    if "image_processor" in settings:
+        settings["image_processor"].update(options)
+        combined.write_text(json.dumps(settings, indent=2))

@@ -184,7 +184,7 @@ def freeze_model(model: "PreTrainedModel", precision: str) -> FrozenModel:
 def locate_tokenizer(config: ModelConfig) -> TokenizerSource:
     """Returns where to load a model's tokenizer from, with its revision and remote code setting."""
     folder = resolve_model_folder(config.path, needs_weights=False)
-    return TokenizerSource(folder, config.path, config.revision, config.trust_remote_code)
+    return TokenizerSource(folder, config.path, config.revision, config.trust_remote_code, config.image_processor)
 
 
 def _check_config(use: ModelUse, model_config: "PretrainedConfig") -> None:

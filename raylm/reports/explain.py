@@ -142,7 +142,9 @@ def _explain_rows(
 def _read_spans(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> dict[bytes, list[Span]]:
     """Reads and tokenizes rows again. Returns their texts by their records, if the tokens are still the same."""
     model = config.model
-    source = TokenizerSource(resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code)
+    source = TokenizerSource(
+        resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code, model.image_processor
+    )
     files = list_files(config.data.train)
     tokenizer = source.load()
     texts = dict[bytes, list[Span]]()

@@ -132,6 +132,8 @@ def _read_model(name: str, folder: AnyPath, location: str) -> ResolvedModel:
             base = None
         model = ResolvedModel(name, None, location, base, peft_config.get("revision"))
     record = read_record(folder)
+    if record:
+        model = replace(model, image_processor=record.image_processor)
     run = folder.parent
     started = _identify_run(run)
     if started is not None and (record is None or record.started == started):

@@ -7,12 +7,15 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.config.serving import ModelArgs
+from raylm.config.shared import ModelConfig
 from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.tool_parsers import make_tool_options
-from raylm.engines.vllm_engine import choose_engine_dtype, load_engine_tokenizer
+from raylm.engines.vllm_engine import add_image_options, choose_engine_dtype, load_engine_tokenizer
 from raylm.models.files.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
 from raylm.models.files.generation_config import list_eos_token_ids
+from raylm.models.image_options import check_image_options
+from raylm.runs.resolve import resolve_model
 from raylm.serving.lora.checks import make_lora_options
 from raylm.serving.thinking import make_thinking_options
 
@@ -45,6 +48,17 @@ def is_pooling(args: ModelArgs) -> bool:
 def get_served_name(args: ModelArgs) -> str:
     """Returns the name that clients send as `model`: `name` if set, otherwise the folder, file or run name."""
     return args.name or derive_model_name(args.model)
+
+
+def add_adapter_image_options(args: ModelArgs) -> ModelArgs:
+    """Adds the image processor options that `adapter` was trained with. Raises ConfigError if they don't fit."""
+    options = resolve_model(args.adapter).image_processor if args.adapter else {}
+    source = {name: args.engine[name] for name in ("revision", "trust_remote_code") if name in args.engine}
+    if options:
+        check_image_options(
+            ModelConfig(path=args.model, image_processor=options, **source), "adapter's image_processor"
+        )
+    return args.model_copy(update={"engine": add_image_options(args.engine, options)})
 
 
 def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:

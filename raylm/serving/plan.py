@@ -44,7 +44,13 @@ from raylm.serving.checks import (
     check_weights_fit,
     warn_about_model,
 )
-from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name, resolve_template
+from raylm.serving.engine_args import (
+    RESERVED,
+    add_adapter_image_options,
+    build_vllm_argv,
+    get_served_name,
+    resolve_template,
+)
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.storage.urls import LOOPBACK
@@ -255,7 +261,7 @@ def _plan_model(
     check_hub_weights(folder, entry.engine)
     rope_overrides = load_rope_overrides(folder, entry.rope, entry.engine)
     check_lengths(folder, entry.max_model_len, entry.engine, rope_overrides)
-    args = resolve_template(entry, folder)
+    args = add_adapter_image_options(resolve_template(entry, folder))
     args = args.model_copy(update={"engine": add_hf_overrides(args.engine, rope_overrides)})
     warn_about_model(args, folder)
     engine_gpus = count_engine_gpus(entry.engine)

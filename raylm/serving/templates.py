@@ -1,6 +1,10 @@
-"""Compares a server's chat template and system prompt with the ones that a model or adapter was trained with."""
+"""Compares a server's chat template, system prompt and image options with a model's or an adapter's training."""
+
+import json
+import shlex
 
 from raylm.config.serving import ModelArgs
+from raylm.engines.precision import find_record
 from raylm.engines.tool_parsers import find_tokenizer_folder, read_chat_template
 from raylm.models.files.export_record import ExportRecord, digest_template
 from raylm.models.files.folder import read_config_json, resolve_model_folder
@@ -28,3 +32,15 @@ def describe_template_mismatch(args: ModelArgs, record: ExportRecord | None, whe
     return (
         f"{where} was trained with a system prompt (data.system) that the server won't add. Send it with each request."
     )
+
+
+def describe_image_mismatch(args: ModelArgs, record: ExportRecord | None, where: str) -> str | None:
+    """Returns a warning if the server lacks an adapter's image options. An engine has only one image processor."""
+    if not (record and record.image_processor):
+        return None
+    base = find_record(resolve_model_folder(args.model), args.engine.get("revision")) or ExportRecord()
+    served = base.image_processor | (args.engine.get("mm_processor_kwargs") or {})
+    if record.image_processor.items() <= served.items():
+        return None
+    setting = shlex.quote(f"engine.mm_processor_kwargs={json.dumps(record.image_processor)}")
+    return f"{where} was trained with different image processor options from the server's. Set {setting}."

@@ -117,7 +117,7 @@ def resolve(
         config = resolve_lengths(config)
     model = config.model
     folder = resolve_model_folder(model.path, needs_weights=needs_weights)
-    tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
+    tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code, model.image_processor)
     names = {"model.path": model.path, "lora.adapter": config.lora.adapter}
     parents = {setting: resolve_model(name) for setting, name in names.items() if name}
     for parent in parents.values():
@@ -217,11 +217,14 @@ def make_paths_absolute(config: TrainConfig) -> TrainConfig:
 
 
 def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration with absolute paths of the files that a run reads, and the LoRA settings of
-    `lora.adapter`. For callers that do not use the run directory."""
+    """Returns the configuration with absolute paths of the files that a run reads, and the settings that it inherits
+    from its model and `lora.adapter`. For callers that do not use the run directory."""
     config = resolve_models(config)
     if config.lora.adapter:
         config = config.model_copy(update={"lora": adopt_adapter_settings(config.lora)})
+    inherited = resolve_model(config.lora.adapter or config.model.path).image_processor
+    if inherited and not config.model.image_processor:
+        config = config.model_copy(update={"model": config.model.model_copy(update={"image_processor": inherited})})
     config = map_marked(config, Mark.MODEL | Mark.PATH | Mark.CODE, make_path_absolute)
     config = map_marked(config, Mark.YAML, make_yaml_absolute)
     config = map_marked(config, Mark.DATASET, _make_dataset_absolute)

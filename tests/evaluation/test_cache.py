@@ -56,6 +56,7 @@ def test_each_engine_starts_once_and_a_shared_base_is_reused(
         ({"chat_template_kwargs": {"enable_thinking": False}}, True, True),
         ({"max_model_len": 16}, True, True),
         ({"rope": {"type": "yarn", "factor": 2}}, True, True),
+        ({"image_processor": {"max_pixels": 1024}}, True, True),
         ({"backend": "vllm"}, False, True),
         ({"engine": {"kv_cache_dtype": "fp8"}}, False, True),
         ({"num_replicas": 2, "num_cpus": 2}, False, False),

@@ -110,7 +110,7 @@ class BatchReader:
         """Returns an unlabeled batch with a small image's tokens and pixels."""
         from PIL import Image
 
-        from raylm.data.formats.images import get_placeholder_token
+        from raylm.models.tokenizer import get_placeholder_token
 
         processor = self._processor
         inputs = processor(
@@ -130,4 +130,9 @@ class BatchReader:
 
         model_config = self._model_config
         folder = resolve_model_folder(model_config.path)
-        return load_processor(folder, revision=model_config.revision, trust_remote_code=model_config.trust_remote_code)
+        return load_processor(
+            folder,
+            revision=model_config.revision,
+            trust_remote_code=model_config.trust_remote_code,
+            image_options=model_config.image_processor,
+        )

@@ -25,6 +25,7 @@ from pydantic import JsonValue
 from raylm.data.schema import IMAGE_MARK, Message, RowProblem, parse_image_reference
 from raylm.data.templates.segments import Segment
 from raylm.errors import ModelError, RaylmError, first_line, join_names
+from raylm.models.tokenizer import get_placeholder_token
 from raylm.storage.files import LFS_POINTER, is_lfs_pointer
 from raylm.storage.filesystem import describe_io_error, format_path, get_object_key, get_scheme, with_key
 from raylm.storage.streams import open_object
@@ -189,11 +190,6 @@ class ImageTokenExpander:
         images = [[Image.new("RGB", size)]]
         written = self._processor(text=texts, images=images, text_kwargs=options)
         return str(written["text_replacement_offsets"][0][0]["replacement"])
-
-
-def get_placeholder_token(processor: "ProcessorMixin") -> str:
-    """Returns the token that chat templates write in place of an image."""
-    return str(getattr(processor, "boi_token", None) or processor.image_token)
 
 
 def locate_image(reference: str, dataset: str) -> str:

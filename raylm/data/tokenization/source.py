@@ -1,8 +1,8 @@
 """Loads the tokenizer and chat template for a dataset."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import SourceFile
@@ -28,6 +28,7 @@ class TokenizerSource:
     name: str
     revision: str | None = None
     trust_remote_code: bool = False
+    image_options: Mapping[str, Any] = field(default_factory=dict)
 
     def load(self) -> "PreTrainedTokenizerBase":
         """Returns the tokenizer."""
@@ -43,7 +44,12 @@ class TokenizerSource:
         if model_type in _UNSUPPORTED_VISION_TYPES:
             problem = f"raylm cannot train or score {model_type} models on images."
             raise ModelError(self.name, problem, "Remove the images, or use a model that docs/vision.md lists.")
-        return load_processor(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
+        return load_processor(
+            self.folder,
+            revision=self.revision,
+            trust_remote_code=self.trust_remote_code,
+            image_options=self.image_options,
+        )
 
 
 def build_row_tokenizer(

@@ -68,6 +68,11 @@ class TokenTable:
         """Returns the number of tokens that carry loss."""
         return int(pc.sum(self.stored["loss_tokens"]).as_py() or 0)
 
+    def count_tokens_per_image(self, image_token_id: int) -> float:
+        """Returns the average over the table's images, without the markers around them. It must have an image."""
+        num_images = pc.sum(pc.list_value_length(self.stored["images"])).as_py()
+        return float(np.count_nonzero(self.views.ids == image_token_id) / num_images)
+
     def sum_weighted(self, amounts: np.ndarray) -> float:
         """Returns an average epoch's total of (n,) amounts, such as the lengths."""
         return float((self.weights.by_source[self.weights.sources] * amounts).sum())

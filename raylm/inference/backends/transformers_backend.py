@@ -103,7 +103,12 @@ class TransformersBackend:
     @hide_transformers_warnings()
     def _processor(self) -> "ProcessorMixin":
         config = self._config
-        processor = load_processor(config.model, revision=config.revision, trust_remote_code=config.trust_remote_code)
+        processor = load_processor(
+            config.model,
+            revision=config.revision,
+            trust_remote_code=config.trust_remote_code,
+            image_options=config.image_processor,
+        )
         if config.adapter:
             processor.tokenizer = self._codec.tokenizer
         return processor

@@ -7,7 +7,7 @@ import hashlib
 import json
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -42,6 +42,8 @@ class ExportRecord:
     """`digest_template` of the chat template used in training."""
     system: str | None = None
     """The default system prompt that the export added to this template."""
+    image_processor: dict[str, Any] = field(default_factory=dict)
+    """The run's `model.image_processor`, which its base model needs in order to see the same images."""
 
     def write(self, folder: Path) -> None:
         """Writes the file into the folder of a model or adapter."""

@@ -21,7 +21,7 @@ from raylm.models.lora.files import (
 )
 from raylm.runs.resolve import resolve_model
 from raylm.serving.lora.store import AdapterStore
-from raylm.serving.templates import describe_template_mismatch
+from raylm.serving.templates import describe_image_mismatch, describe_template_mismatch
 from raylm.storage.filesystem import describe_io_error, format_path
 from raylm.storage.remote_path import parse_path, to_location
 
@@ -125,8 +125,9 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
         problem = f"none of them fits {args.model}: {errors[0].where} {errors[0].problem}"
         raise ModelError(where, problem, "Serve the model that they were trained on.")
     for name, record in zip(names, records, strict=True):
-        if warning := describe_template_mismatch(args, record, f"adapter {name}"):
-            logger.warning("%s", warning)
+        for describe in (describe_template_mismatch, describe_image_mismatch):
+            if warning := describe(args, record, f"adapter {name}"):
+                logger.warning("%s", warning)
     for outcome in errors:
         logger.warning("%s Other adapters are still served.", outcome)
     ranks = [outcome for outcome in (*results, *run_ranks) if isinstance(outcome, int)]

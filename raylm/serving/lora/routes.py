@@ -29,7 +29,7 @@ from raylm.serving.lora.checks import DEFAULT_RANK, open_adapter_store
 from raylm.serving.lora.generation import AdapterSampling
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
 from raylm.serving.lora.store import AdapterStore
-from raylm.serving.templates import describe_template_mismatch
+from raylm.serving.templates import describe_image_mismatch, describe_template_mismatch
 from raylm.serving.thinking import add_adapter_variables
 
 if TYPE_CHECKING:
@@ -53,9 +53,10 @@ def _is_replaced(name: str, record: ExportRecord | None, planned: Mapping[str, s
     return record is not None and name in planned and planned[name] != identify_export(record)
 
 
-def _warn_about_template(args: ModelArgs, name: str, folder: Path) -> None:
-    if warning := describe_template_mismatch(args, read_record(folder), f"adapter {name}"):
-        logger.warning("%s", warning)
+def _warn_about_mismatches(args: ModelArgs, name: str, folder: Path) -> None:
+    for describe in (describe_template_mismatch, describe_image_mismatch):
+        if warning := describe(args, read_record(folder), f"adapter {name}"):
+            logger.warning("%s", warning)
 
 
 async def serve_adapters(
@@ -90,7 +91,7 @@ async def serve_adapters(
         base=base,
         linear=linear,
         max_rank=max_rank,
-        on_load=partial(_warn_about_template, args),
+        on_load=partial(_warn_about_mismatches, args),
     )
     if args.adapter is not None:
         [name] = store.list_names()

@@ -9,6 +9,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
+from raylm.models.image_options import check_image_options
 from raylm.models.load import build_meta_model
 from raylm.models.rope import build_rope_overrides
 from raylm.models.template_defaults import find_default_system, remove_defaults
@@ -27,7 +28,7 @@ logger = logging.getLogger(__name__)
 def check_models(config: TrainConfig) -> "PretrainedConfig":
     """Returns the policy's Transformers config.
 
-    Doesn't read weights or tokenizers.
+    Doesn't read weights.
 
     Raises:
         RaylmError: The policy is incompatible with the run.
@@ -38,6 +39,7 @@ def check_models(config: TrainConfig) -> "PretrainedConfig":
     if config.loss.router_aux_loss_coef:
         check_balancing(build_meta_model(config.model, model_config), config.model.path)
     check_method(config, model_config)
+    check_image_options(config.model)
     if config.rollout and config.model.rope:
         build_rope_overrides(model_config)  # raises ConfigError if the engines cannot have the same positions
     return model_config

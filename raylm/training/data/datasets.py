@@ -200,6 +200,11 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, run: Run
     )
     part = "" if data.is_fully_read else f"window 1 of {len(dataset.windows):,}: "
     logger.info("%s", format_labeled([("data", part + data.report.describe())]))
+    if not config.objective.is_online and data.table.views.has_images.any():
+        num_tokens = data.table.count_tokens_per_image(resolved.tokenizer.load_processor().image_token_id)
+        logger.info(
+            "%s", format_labeled([("images", f"{num_tokens:,.0f} tokens per image (see model.image_processor)")])
+        )
     log_layouts(resolved.train_files + resolved.eval_files)
     if data_config.train_ratio < 1:
         if len(dataset.windows) == 1 and not len(data.table.lengths):

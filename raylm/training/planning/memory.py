@@ -173,7 +173,8 @@ def estimate_memory(
     parts = _compute_shard_shapes(module.parameters(), shards if shards_weights else 1, by_rows=is_fsdp)
     weights = sum(math.prod(part) * p.itemsize for part, p in zip(parts, module.parameters(), strict=True))
     if config.objective.teacher:
-        weights += _count_teacher_bytes(make_teacher_use(config).config, precision) // (shards if is_fsdp else 1)
+        teacher_json = make_teacher_use(config).config.model_dump_json()
+        weights += _count_teacher_bytes(teacher_json, precision) // (shards if is_fsdp else 1)
     if config.method.quantized:
         saved = _count_nf4_savings(blocks)
         full_bytes -= saved
@@ -280,9 +281,9 @@ def _estimate_quantizing_bytes(config: TrainConfig, block: nn.Module, *, on_gpu:
 
 
 @cache
-def _count_teacher_bytes(config: ModelConfig, precision: str) -> int:
+def _count_teacher_bytes(config_json: str, precision: str) -> int:
     """Returns the size of the weights of a teacher, without reading them."""
-    model = build_meta_model(config)
+    model = build_meta_model(ModelConfig.model_validate_json(config_json))
     return _count_bytes(model.parameters(), FP32 if precision == "fp32" else FP32 // 2)
 
 
