@@ -6,6 +6,7 @@ import json
 import sys
 import textwrap
 from argparse import Namespace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import raylm
@@ -60,6 +61,7 @@ def _load_config(options: Namespace) -> "TrainConfig":
     from raylm.config.train import TrainConfig
     from raylm.data.sources.resolve import list_files, log_layouts
     from raylm.data.thinking import resolve_thinking
+    from raylm.models.files.folder import has_vision_tower
     from raylm.models.image_options import check_image_options
     from raylm.rollouts.lengths import choose_rollout_lengths
     from raylm.training.resolve import find_context, make_inputs_absolute, resolve_lengths
@@ -71,7 +73,8 @@ def _load_config(options: Namespace) -> "TrainConfig":
         overrides = [format_override("data", first), *overrides]
         first = None
     config = make_inputs_absolute(load_config(TrainConfig, first, overrides))
-    files = list_files(config.data.train, by_line=config.objective.is_online)
+    accepts_images = partial(has_vision_tower, config.model.path, config.model.revision)
+    files = list_files(config.data.train, by_line=config.objective.is_online, accepts_images=accepts_images)
     log_layouts(files)
     check_image_options(config.model)
     source = _locate_tokenizer(config)

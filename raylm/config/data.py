@@ -51,7 +51,7 @@ class SourceConfig(BaseConfig):
     ignore a column with content. `lines` reads a text file as one example per line."""
     columns: ColumnNames = {}
     """Maps the format's keys to your column names, such as {question: problem, answer: solution}. List several columns
-    to join them, skipping any that a row lacks: {question: [context, problem]}."""
+    to join them, skipping any that a row lacks: {question: [context, problem]}. {images: []} ignores images."""
     weight: float = Field(default=1.0, gt=0, le=1000)
     """How many times each row is used per epoch. 2 uses every row twice; 0.5 uses half the rows in one epoch and the
     rest in the next. Only for `data.train`."""
@@ -64,6 +64,8 @@ class SourceConfig(BaseConfig):
     """Branch, tag or commit of a Hub dataset."""
     sheet: str | None = Field(default=None, min_length=1)
     """Name of the sheet to read, if an Excel workbook has several with data."""
+    image_folder: Annotated[Location | None, Mark.PATH] = None
+    """Folder that relative image paths start from. Default: the folder of the file that lists them."""
 
     @property
     def stem(self) -> str:

@@ -83,7 +83,7 @@ class TaskFile(BaseConfig):
             task.data.refuse("format", "columns", "weight", "name", reason=f"in the data of the task {name}")
             if task.data.path.startswith(HARNESS):
                 reason = f"on {task.data.path}, which loads its own data"
-                task.data.refuse("config", "split", "revision", "sheet", reason=reason)
+                task.data.refuse("config", "split", "revision", "sheet", "image_folder", reason=reason)
         return self
 
 

@@ -40,7 +40,8 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
         raise DataError(str(target), "already exists.", "Remove it, or choose another name.")
     if any(source.weight != 1 for source in config.train):
         raise DataError("weight", "has no effect on a conversion.", "Remove it.")
-    files = [replace(file, column_syntax=_COLUMN_SYNTAX) for file in list_files(config.train, for_training=False)]
+    listed = list_files(config.train, for_training=False, accepts_images=lambda: True)
+    files = [replace(file, column_syntax=_COLUMN_SYNTAX) for file in listed]
     check_unused_content(files, config.role_map)
     log_layouts(files)
     file_rows = (row for file in files for row in iterate_file(file, config.role_map))

@@ -112,7 +112,7 @@ def estimate_dataset(
         DataError: The data can't be read or used.
         ModelError: The tokenizer or its template can't be used.
     """
-    files = list_files(sources, by_line=prompts is not None)
+    files = list_files(sources, by_line=prompts is not None, accepts_images=tokenizer_source.accepts_images)
     if where == "data.eval":
         config = config.model_copy(update={"train_ratio": 1.0})
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as folder:

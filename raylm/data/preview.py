@@ -60,7 +60,7 @@ def preview_rows(
     """
     limits = {"max_seq_len": 2**31 - 1, "chunk_len": None, "max_rows": min(count, config.max_rows or count)}
     config = config.model_copy(update=limits)
-    files = list_files(config.train, by_line=prompts is not None)
+    files = list_files(config.train, by_line=prompts is not None, accepts_images=source.accepts_images)
     tokenizer = source.load()
     warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
     row_tokenizer = choose_row_tokenizer(files, config, source, tokenizer, prompts)
@@ -96,7 +96,7 @@ def check_dataset(
         DataError: Training on these rows would stop.
     """
     data = config.data
-    files = list_files(sources, by_line=prompts is not None)
+    files = list_files(sources, by_line=prompts is not None, accepts_images=tokenizer.accepts_images)
     if max_rows:
         if any(read.row and read.row.has_images for read in islice(iterate_file(files[0], data.role_map), max_rows)):
             max_rows = min(max_rows, _MAX_IMAGE_ROWS)

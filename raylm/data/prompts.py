@@ -12,6 +12,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.data.formats.content import PromptUse
+from raylm.data.formats.images import IGNORE_IMAGES
 from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.parse_prompts import (
     choose_prompt_format,
@@ -123,6 +124,8 @@ class PromptParser:
             raise add_advice(problem, row, self.file, self.use) from None
         except RowProblem as problem:
             raise name_columns_in(problem, {**own_names, **self.columns}) from None
+        if self.file:
+            parsed = self.file.apply_image_folder(parsed)
         return replace(parsed, ignored_columns=tuple(own_names.get(key, key) for key in parsed.ignored_columns))
 
     def build_prompt(self, row: Mapping[str, Any], declared_format: str = "") -> DatasetPrompt:
@@ -142,7 +145,8 @@ class PromptParser:
         if self.template == PLAIN or (parsed.kind == "text" and self.use.has_rewards and not wants_chat):
             return replace(prompt, text=_get_plain_text(parsed), expected=expected)
         if parsed.has_images and not self.accepts_images:
-            raise RowProblem("has images, which online training does not support.", "Use objective.name=sft or dpo.")
+            remedy = f"Use objective.name=sft or dpo. {IGNORE_IMAGES}"
+            raise RowProblem("has images, which online training does not support.", remedy)
         messages, tools = _get_conversation(parsed)
         if messages[0]["role"] != "system" and self.system:
             messages = [{"role": "system", "content": self.system}, *messages]

@@ -71,7 +71,7 @@ def compute_data_stats(
         ModelError: The tokenizer or its template can't be used.
     """
     is_online = prompts is not None
-    files = list_files(config.train, by_line=is_online)
+    files = list_files(config.train, by_line=is_online, accepts_images=source.accepts_images)
     if not is_online:
         check_unused_content(files, config.role_map)
     warn_about_unknown_variables(config.template, source.load(), source.name, config.chat_template_kwargs)
@@ -80,7 +80,8 @@ def compute_data_stats(
     table, report = make_table([metadata], files, config.train)
     if not is_online and config.eval:
         with suppress(DataError):  # the search for near duplicates reports it
-            _read_metadata(config.eval, list_files(config.eval, "data.eval"), config, source, show_progress)
+            eval_files = list_files(config.eval, "data.eval", accepts_images=source.accepts_images)
+            _read_metadata(config.eval, eval_files, config, source, show_progress)
     report.warn_about_internal_error()
     counts = {**report.summarize(), "rejected_examples": _group_by_problem(metadata, files)}
     del counts["for_evaluation"]  # these statistics are computed before the split
@@ -96,7 +97,7 @@ def compute_data_stats(
     if report.used or is_online:
         show_phase("searching for near duplicates", "")
         used = None if is_online else table
-        near_duplicates = _count_near_duplicates(files, config, used, tasks or {}, address=address)
+        near_duplicates = _count_near_duplicates(files, config, source, used, tasks or {}, address=address)
         counts["near_duplicates"] = {name: _summarize(duplicates) for name, duplicates in near_duplicates.items()}
     if not report.used:
         return counts
@@ -195,6 +196,7 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
 def _count_near_duplicates(
     files: Sequence[SourceFile],
     config: DataConfig,
+    source: TokenizerSource,
     table: TokenTable | None,
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError],
     *,
@@ -219,7 +221,7 @@ def _count_near_duplicates(
         keys = None if table is None else make_row_keys(table.stored["file"], table.stored["index"])
         results = {TRAIN: search.find_within(keys)}
         if config.eval:
-            others = {**_read_evaluation_rows(config, address, by_line=table is None), **others}
+            others = {**_read_evaluation_rows(config, source, address, by_line=table is None), **others}
         elif table is not None and keys is not None and config.eval_ratio:
             is_held_out = select_held_out(table, config.eval_ratio)[0].find(table)
             others = {"data.eval_ratio": texts.read_rows(keys[is_held_out]), **others}
@@ -233,13 +235,14 @@ def _count_near_duplicates(
 
 
 def _read_evaluation_rows(
-    config: DataConfig, address: str | None, *, by_line: bool
+    config: DataConfig, source: TokenizerSource, address: str | None, *, by_line: bool
 ) -> Mapping[str, Sequence[ComparedRow] | RaylmError]:
     """Returns the rows of each dataset of data.eval, or the error of reading them."""
     names = [f"data.eval {name}" for name in config.eval_names] or ["data.eval"]
     datasets: dict[str, list[ComparedRow]] = {name: [] for name in names}
     try:
-        with open_texts(list_files(config.eval, "data.eval", by_line=by_line), config, address=address) as texts:
+        files = list_files(config.eval, "data.eval", by_line=by_line, accepts_images=source.accepts_images)
+        with open_texts(files, config, address=address) as texts:
             for row in texts.read_rows():
                 datasets[names[texts.get_file(row.id).source]].append(row)
     except RaylmError as error:

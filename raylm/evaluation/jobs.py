@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from raylm.config.data import EvalSourceConfig
@@ -32,6 +33,7 @@ from raylm.evaluation.tasks import (
     load_tasks,
     read_source_rows,
 )
+from raylm.models.files.folder import has_vision_tower
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_models
 
@@ -116,11 +118,12 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
     return jobs
 
 
-def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list[Job]:
+def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: str | None = None) -> list[Job]:
     """Reads all datasets.
 
     Args:
         folder: The model's tokenizer. Without it, it's assumed to have a chat template.
+        model: Its weights, or an adapter's base. Without them, it's assumed to accept images.
 
     Raises:
         RaylmError: For missing files and rows that do not fit.
@@ -128,8 +131,9 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None) -> list
     jobs = []
     num_files = 0
     has_only_prompts = bool(config.rewards) or not (config.scores_rows or config.scores_answers)
+    accepts_images = partial(has_vision_tower, model, config.revision)
     for source in config.data:
-        files = list_files([source], "the data setting", by_line=has_only_prompts)
+        files = list_files([source], "the data setting", by_line=has_only_prompts, accepts_images=accepts_images)
         log_layouts(files)
         source_rows = read_source_rows(files, config.max_rows)
         first = None if config.rewards else _read_first_row(config, files, is_needed=not has_only_prompts)

@@ -7,6 +7,7 @@ data files, which must be unchanged.
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
@@ -20,6 +21,7 @@ from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.errors import DataError, RaylmError, RunDirError
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.tasks import Question, SourceRow, load_tasks, read_source_rows
+from raylm.models.files.folder import has_vision_tower
 from raylm.models.resolved import Ancestor
 from raylm.runs.row_log import Stage, list_row_files, list_stages, read_trained_rows
 from raylm.runs.run_dir import RunDir
@@ -96,7 +98,10 @@ def search_training_rows(
 def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | None) -> dict[str, NearDuplicates]:
     stages = _list_complete_stages(run)
     config = run.find_snapshots(stages[-1].attempt.load_config())
-    files = list_files(config.data.train, "the run's data.train", by_line=config.objective.is_online)
+    accepts_images = partial(has_vision_tower, config.model.path, config.model.revision)
+    files = list_files(
+        config.data.train, "the run's data.train", by_line=config.objective.is_online, accepts_images=accepts_images
+    )
     with open_texts(files, config.data, address=address) as texts:
         _check_unchanged(run, stages, texts)
         logger.info("%s: searching its training rows for near duplicates", run.store)

@@ -15,6 +15,7 @@ import warnings
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from functools import partial
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from queue import SimpleQueue
@@ -58,7 +59,7 @@ from raylm.inference.plan import (
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
 from raylm.inference.result_log import ResultLog
-from raylm.models.files.folder import resolve_model_folder
+from raylm.models.files.folder import has_vision_tower, resolve_model_folder
 from raylm.models.rope import check_lengths
 from raylm.runs.resolve import resolve_model
 from raylm.storage.filesystem import format_path, get_scheme
@@ -152,9 +153,11 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     """
     check_output(config.output)
     check_settings_apply(config)
+    model = None if config.is_server else resolve_model(config.model)
+    accepts_images = partial(has_vision_tower, (model.weights or model.base) if model else None, config.revision)
     if not config.is_server:
         config = read_like_run(config, resolve_model(config.adapter or config.model), as_prompts=True)
-    files = list_files(config.data, "the data setting", for_training=False, by_line=True)
+    files = list_files(config.data, "the data setting", for_training=False, by_line=True, accepts_images=accepts_images)
     _check_output_is_no_input(config, files)
     log_layouts(files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)

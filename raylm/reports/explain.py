@@ -145,7 +145,7 @@ def _read_spans(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
     source = TokenizerSource(
         resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code, model.image_processor
     )
-    files = list_files(config.data.train)
+    files = list_files(config.data.train, accepts_images=source.accepts_images)
     tokenizer = source.load()
     texts = dict[bytes, list[Span]]()
     encoder = build_row_tokenizer(files, config.data, source, tokenizer)

@@ -99,8 +99,8 @@ def resolve(
     if earlier:
         config = pin_defaults(config, earlier)
     pins = HubPins(earlier.commits if earlier else commits or {})
-    train_sources, train_files = pins.pin_datasets(config.data.train, "data.train", by_line=config.objective.is_online)
-    eval_sources, eval_files = pins.pin_datasets(config.data.eval, "data.eval", by_line=config.objective.is_online)
+    train_sources, train_files = pins.pin_datasets(config.data.train, "data.train", config)
+    eval_sources, eval_files = pins.pin_datasets(config.data.eval, "data.eval", config)
     data = config.data.model_copy(update={"train": train_sources, "eval": eval_sources})
     config = config.model_copy(update={"data": data})
     check_optimizer_use(config)

@@ -24,7 +24,9 @@ MARKED = {
     Mark.NEWLINES: "",
     Mark.CODE: "training.callbacks objective.function rollout.rewards.*.path rollout.environment rollout.agent",
     Mark.OWN_CHECK: "rollout.rewards.*.path rollout.environment rollout.agent",
-    Mark.PATH: "rollout.rewards.*.path lora.adapter evaluation.task_data",
+    Mark.PATH: (
+        "rollout.rewards.*.path lora.adapter evaluation.task_data data.train.*.image_folder data.eval.*.image_folder"
+    ),
     Mark.MODEL: "model.path objective.teacher rollout.rewards.*.path",
     Mark.ADAPTER: "lora.adapter",
     Mark.DATASET: "data.train.*.path data.eval.*.path",

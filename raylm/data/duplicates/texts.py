@@ -68,7 +68,7 @@ def read_row_text(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) ->
         row = parse_prompt_row(rename_columns(load_json(raw.text), file.columns, file.aliases), format_name, role_map)
     except (RowProblem, RecursionError, ValueError, TypeError, LookupError, AttributeError):
         return None  # the commands that use the row report its problem
-    return _extract_text(row, file.path)
+    return _extract_text(row, file.image_folder or file.path)
 
 
 def read_compared_row(number: int, raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> ComparedRow | None:

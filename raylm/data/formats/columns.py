@@ -3,7 +3,7 @@
 The result is applied without asking, so only clear cases get one.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
@@ -31,7 +31,6 @@ from raylm.data.formats.labels import is_row_id
 from raylm.data.formats.parse import FORMATS, find_content, parse_row
 from raylm.data.formats.parse_prompts import PROMPT_COLUMN_KEYS
 from raylm.data.formats.renaming import (
-    IMAGE_KEYS,
     PROMPT_SOURCE_KEYS,
     Aliases,
     Columns,
@@ -41,15 +40,17 @@ from raylm.data.formats.renaming import (
 from raylm.data.schema import LayoutProblem, RowProblem
 
 Rows = Sequence[Mapping[str, Any]]
-_KEYS = {"history", "functions", "margin", *PROMPT_COLUMN_KEYS}.union(*(spec.keys for spec in FORMATS.values()))
+FORMAT_KEYS = {"history", "functions", "margin", *PROMPT_COLUMN_KEYS}.union(*(spec.keys for spec in FORMATS.values()))
 
 
 def match_spelling(rows: Rows, columns: Columns) -> Aliases:
     """Returns aliases for the columns that are a format's keys but for case and spaces, unless `columns` maps them."""
     if columns.keys() & PROMPT_SOURCE_KEYS and any(columns.keys() >= set(spec.keys) for spec in FORMATS.values()):
         return {}  # the user's mapping is complete
-    taken = _KEYS | get_mapped_columns(columns) | columns.keys()
-    aliases = {name: fold_name(name) for row in rows for name in row if name not in taken and fold_name(name) in _KEYS}
+    taken = FORMAT_KEYS | get_mapped_columns(columns) | columns.keys()
+    aliases = {
+        name: fold_name(name) for row in rows for name in row if name not in taken and fold_name(name) in FORMAT_KEYS
+    }
     return {name: key for name, key in aliases.items() if key not in columns}
 
 
@@ -65,7 +66,7 @@ def guess_roles(rows: Rows) -> Aliases:
         for prompt, response in (names, names[::-1]):
             if _is_turn(prompt, response, rows, is_in_order=prompt == names[0]):
                 roles = {prompt: "prompt", response: "response"}
-    values = ((name, value) for name in roles for value in _collect_values(name, rows))
+    values = ((name, value) for name in roles for value in collect_values(name, rows))
     if not roles or any(isinstance(value, list | dict) or is_media(name, value) for name, value in values):
         return {}
     return roles if 2 * sum(map(_has_known_format, rows)) < len(rows) else {}
@@ -80,6 +81,31 @@ def guess_response(rows: Rows, columns: Columns) -> Aliases:
     return {name: "response" for name in names if _can_be_turn(name, values[name])}
 
 
+def guess_caption(rows: Rows) -> Aliases:
+    """Returns an alias for the only text column of rows that have images but no prompt."""
+    values = _find_longest_values(rows)
+    if any(fold_name(name) in PROMPT_SOURCE_KEYS for name in values):
+        return {}
+    texts = [name for name, value in values.items() if _can_be_turn(name, value) and _is_words(value)]
+    names = [name for name in values if _has_content(name, rows)] or texts
+    if len(names) != 1 or names[0] not in texts:
+        return {}
+    is_prompt = _read_role(names[0]) == PROMPT or all(
+        str(text).endswith("?") for text in collect_values(names[0], rows)
+    )
+    return {names[0]: "prompt" if is_prompt else "text"}
+
+
+def drop_columns(rows: Rows, names: Collection[str]) -> Rows:
+    """Returns the rows without these columns."""
+    return [{name: value for name, value in row.items() if name not in names} for row in rows]
+
+
+def collect_values(name: str, rows: Rows) -> list[JsonValue]:
+    """Returns a column's non-empty values."""
+    return [row[name] for row in rows if has_value(row.get(name))]
+
+
 def list_columns(rows: Rows) -> list[str]:
     """Returns the rows' column names in order of first appearance."""
     return list(dict.fromkeys(name for row in rows for name in row))
@@ -87,7 +113,7 @@ def list_columns(rows: Rows) -> list[str]:
 
 def _is_id_or_blank(name: str, rows: Rows) -> bool:
     """Whether a column has an ID's name, numbers the rows under any name, or is empty."""
-    values = [str(value) for value in _collect_values(name, rows)]
+    values = [str(value) for value in collect_values(name, rows)]
     if is_row_id(name):
         return not any(is_content("", value) for value in values)
     is_counter = any(values == [str(first + offset) for offset in range(len(rows))] for first in (0, 1))
@@ -131,10 +157,10 @@ def _has_known_format(row: Mapping[str, Any]) -> bool:
 
 
 def _find_longest_values(rows: Rows) -> dict[str, Any]:
-    """Returns the longest value of each column, apart from images, with JSON texts of messages parsed."""
+    """Returns the longest value of each column, with JSON texts of messages parsed."""
     values: dict[str, Any] = {}
-    for name in (name for name in list_columns(rows) if fold_name(name) not in IMAGE_KEYS):
-        longest = max(_collect_values(name, rows), key=lambda value: len(str(value)), default="")
+    for name in list_columns(rows):
+        longest = max(collect_values(name, rows), key=lambda value: len(str(value)), default="")
         container = parse_container(longest)
         if is_messages(container) or read_name(name).part == HISTORY:
             values[name] = container
@@ -143,13 +169,9 @@ def _find_longest_values(rows: Rows) -> dict[str, Any]:
     return values
 
 
-def _collect_values(name: str, rows: Rows) -> list[JsonValue]:
-    return [row[name] for row in rows if has_value(row.get(name))]
-
-
 def _has_content(name: str, rows: Rows) -> bool:
     """Whether a column has content. A column with a clear name can have it in rows that were not read."""
-    values = _collect_values(name, rows)
+    values = collect_values(name, rows)
     if not values:
         return read_name(name).is_clear
     return is_frequent(sum(is_content(name, value) for value in values), len(values))

@@ -74,11 +74,9 @@ _HEADING_WORDS = ("title", "subject")
 _SIDE_METADATA = "model generator source reward rank logp logps logprob logprobs length len id"
 """Words that make `chosen` and `rejected` after them metadata, as in `model_chosen`."""
 _OTHER_SYSTEMS = (("source", "system"), ("target", "system"), ("operating", "system"))
-_IMAGE_WORDS = frozenset(("image", "images", "img", "imgs", "photo", "photos", "picture", "pictures", "screenshot"))
-_MEDIA_WORDS = _IMAGE_WORDS | {"video", "videos", "audio", "audios", "speech", "wav"}
+_MEDIA_WORDS = frozenset(("video", "videos", "audio", "audios", "speech", "wav"))
 _MEDIA_FILE = re.compile(
-    r"^data:(image|video|audio)/|\.(jpe?g|png|gif|webp|bmp|tiff?|mp4|avi|mov|mkv|webm|wav|mp3|flac|ogg|m4a)(\?|$)",
-    re.IGNORECASE,
+    r"^data:(video|audio)/|\.(gif|jpe?g|png|mp4|avi|mov|mkv|webm|wav|mp3|flac|ogg|m4a)(\?|$)", re.I
 )
 _ROLE_NAMES = (*ROLES, *ROLE_ALIASES)
 _YEAR = re.compile(r"\b(19|20)\d\d\b")
@@ -114,11 +112,6 @@ class ColumnName:
     is_metadata: bool
     is_short_metadata: bool
     stem: tuple[str, ...]
-
-    @property
-    def names_images(self) -> bool:
-        """Whether the name refers to images."""
-        return not _IMAGE_WORDS.isdisjoint(self.stem)
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +217,7 @@ def is_content(name: str, value: JsonValue) -> bool:
 
 
 def is_media(name: str, value: JsonValue) -> bool:
-    """Returns whether a column holds images, video or audio, as file names or Hub media objects."""
+    """Returns whether a column holds video or audio, as file names or Hub media objects."""
     if _MEDIA_WORDS.isdisjoint(read_name(name).stem):
         return False
     value = parse_container(value)

@@ -13,6 +13,7 @@ import hashlib
 import io
 import os
 import posixpath
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -40,9 +41,19 @@ MAX_BYTES = 64 * 2**20
 MAX_PIXELS = 100_000_000
 PLACEHOLDER = "<image>"
 """The image placeholder used by LLaVA and LLaMA-Factory."""
+IGNORE_IMAGES = "To use only the text, set 'columns.images=[]'."
+IMAGE_SUFFIX = re.compile(r"\.(jpe?g|jfif|jp2|png|gif|webp|bmp|tiff?|p[gp]m|heic|avif)\b", re.IGNORECASE)
+_IMAGE_FILE = re.compile(rf".+{IMAGE_SUFFIX.pattern}(\?\S+)?\Z", re.IGNORECASE)
+_EMBEDDED_IMAGE = re.compile(r"data:(image/|;base64,(iVBORw|/9j/|R0lGOD|Qk|SUkq|TU0AK|UklGR.{6}XRUJQ))")
+"""Binary cells have no media type, so this matches how PNG, JPEG, GIF, BMP, TIFF and WebP files start."""
 _EXIF_ORIENTATION = 0x0112
 _TRANSPOSED = (5, 6, 7, 8)
 """EXIF orientations that exchange width and height."""
+
+
+def is_image(text: str) -> bool:
+    """Returns whether a text is an embedded image, or a path or URL with an image's extension."""
+    return bool(_EMBEDDED_IMAGE.match(text) or _IMAGE_FILE.match(text))
 
 
 def place_images(messages: Sequence[Message], images: Sequence[JsonValue]) -> list[Message]:
@@ -99,10 +110,10 @@ class ImageTokenExpander:
     @cached_property
     def _processor(self) -> "ProcessorMixin":
         if self._load_processor is None:
-            raise RowProblem("has images, but servers and reward models can score only text.", "Remove the images.")
+            raise RowProblem("has images, but servers and reward models can score only text.", IGNORE_IMAGES)
         processor = self._load_processor()
         if not hasattr(processor, "image_processor"):
-            raise RowProblem("has images, but the model accepts only text.", "Use a vision-language model.")
+            raise RowProblem("has images, but the model accepts only text.", f"Use a vision model. {IGNORE_IMAGES}")
         return processor
 
     @cached_property
@@ -199,6 +210,20 @@ def locate_image(reference: str, dataset: str) -> str:
     if get_scheme(dataset):
         return with_key(dataset, posixpath.join(posixpath.dirname(get_object_key(dataset)), reference))
     return os.path.abspath(os.path.join(os.path.dirname(dataset), os.path.expanduser(reference)))
+
+
+def locate_folder(folder: str) -> str:
+    """Returns a folder in the form that `locate_image` accepts in place of a dataset file."""
+    if get_scheme(folder):
+        return with_key(folder, posixpath.join(get_object_key(folder), ""))
+    return os.path.join(os.path.abspath(os.path.expanduser(folder)), "")
+
+
+def locate_message_images(message: Mapping[str, Any], dataset: str) -> Mapping[str, Any]:
+    """Returns a message with `locate_image` applied to its images."""
+    if "images" not in message:
+        return message
+    return {**message, "images": [locate_image(image, dataset) for image in message["images"]]}
 
 
 def as_content_parts(message: Mapping[str, Any]) -> dict[str, Any]:
@@ -318,6 +343,11 @@ def _read(location: str) -> bytes:
         raise RowProblem("is not valid base64.") from None
     except RaylmError as error:
         raise RowProblem(error.problem) from None
+    except FileNotFoundError as error:
+        remedy = (
+            f"If a dataset's images are elsewhere, use 'data={{path: FILE, image_folder: FOLDER}}'. {IGNORE_IMAGES}"
+        )
+        raise RowProblem(f"cannot be read: {describe_io_error(error)}.", remedy) from None
     except OSError as error:
         raise RowProblem(f"cannot be read: {describe_io_error(error)}.") from None
     if is_lfs_pointer(data):

@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.data.formats.content import has_value, is_content, read_name
+from raylm.data.formats.images import IMAGE_SUFFIX, is_image
 from raylm.data.formats.renaming import fold_name
 from raylm.data.schema import parse_if_json
 
@@ -68,4 +69,5 @@ def _may_be_label(name: str, row: Mapping[str, Any]) -> bool:
         return True
     if meaning.stem[-1] in _CORPUS_WORDS.split() or (meaning.is_metadata and len(row) > 2):
         return False
-    return not _DATE_OR_URL.match(str(row[name]))
+    value = str(row[name])
+    return not (_DATE_OR_URL.match(value) or IMAGE_SUFFIX.search(value) or is_image(value))

@@ -22,7 +22,6 @@ from raylm.data.formats.content import (
     is_label,
     is_media,
     is_repeated,
-    read_name,
 )
 from raylm.data.formats.images import place_images
 from raylm.data.formats.labels import find_label_columns, find_option_columns
@@ -271,9 +270,8 @@ def find_content(row: ParsedRow, instance: Mapping[str, Any], prompt_use: Prompt
     if options := find_option_columns(unused):
         prompt = "\n".join(used.prompt)
         names += [name for name in options if str(unused[name]).strip() not in prompt]
-    if row.kind != "text":  # articles and web pages are complete without their images
-        media = [name for name, value in unused.items() if is_media(name, value)]
-        names += [name for name in media if not (row.has_images and read_name(name).names_images)]
+    if row.kind != "text":  # a transcript is complete without its recording
+        names += [name for name, value in unused.items() if is_media(name, value)]
     elif not names and not prompt_use:
         texts = [name for name in instance if fold_name(name) == "text"]
         names = [name for text in texts for name in find_label_columns(instance, text) if name in unused]
@@ -311,7 +309,7 @@ def _attach_images(row: ParsedRow, images: Sequence[JsonValue] | None) -> Parsed
         completions = [*row.fields["chosen"], *row.fields["rejected"]]
     if key is None or any("images" in message for message in completions):
         problem = "has images, which are supported only in conversations and in preference prompts."
-        raise RowProblem(problem, "Convert the row to one of these (objective.name=sft or dpo), or remove the images.")
+        raise RowProblem(problem, "Convert it to one of these (objective.name=sft or dpo), or set 'columns.images=[]'.")
     value = {**row.fields, key: place_images(row.fields[key], images or [])}
     if row.kind == "conversation":
         return ParsedRow("image_text", value)

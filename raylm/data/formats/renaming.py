@@ -39,7 +39,7 @@ PROMPT_SOURCE_KEYS = (
     "turns",
 )
 """Keys that can hold the prompt, across all formats."""
-_NO_TEXT_KEYS = (*IMAGE_KEYS, "history", "tools", "functions", "label")
+_NO_TEXT_KEYS = ("history", "tools", "functions", "label")
 
 
 def rename_columns(
@@ -132,7 +132,11 @@ def find_ignored_keys(instance: Mapping[str, Any]) -> tuple[str, ...]:
 def _apply_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]:
     mapped = get_mapped_columns(columns)
     row = {key: value for key, value in instance.items() if key not in mapped}
+    if not columns.keys().isdisjoint(IMAGE_KEYS):  # either key replaces both
+        row = {key: value for key, value in row.items() if key not in IMAGE_KEYS}
     for key, names in columns.items():
+        if names == () and key in IMAGE_KEYS:
+            continue
         if not isinstance(names, str):
             values = [instance[name] for name in names if instance.get(name) not in (None, "", [])]
             if key in COMPLETION_KEYS and len(names) == 1:
@@ -146,11 +150,13 @@ def _apply_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]
 
 
 def _join(key: str, values: Sequence[JsonValue]) -> JsonValue:
-    """Returns the values of several columns as one: lists of messages are concatenated, and other values become
+    """Returns the values of several columns as one: messages and images are concatenated, and other values become
     paragraphs of a text."""
     if key in _NO_TEXT_KEYS and len(values) == 1:
         return values[0]
     containers = [parse_container(value) for value in values]
+    if key in IMAGE_KEYS:
+        return [image for cell in containers for image in (cell if isinstance(cell, list) else [cell])]
     if not any(map(is_messages, containers)):
         return "\n\n".join(map(_format_lines, values))
     if len(containers) == 1:

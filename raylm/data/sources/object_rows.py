@@ -5,6 +5,7 @@ the file.
 """
 
 import json
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -14,7 +15,9 @@ import pyarrow as pa
 from pydantic import JsonValue
 
 from raylm.config.data import find_object_type
-from raylm.data.formats.images import locate_image
+from raylm.data.formats.columns import FORMAT_KEYS
+from raylm.data.formats.image_columns import find_image_columns
+from raylm.data.formats.images import is_image, locate_image
 from raylm.data.formats.renaming import IMAGE_KEYS, Columns, fold_name, get_mapped_columns
 from raylm.data.schema import IMAGE_PART_KEYS, RowProblem, parse_if_json
 from raylm.data.sources.table_rows import (
@@ -46,8 +49,9 @@ def encode_object(value: object, columns: Columns, working_dir: str) -> Iterator
         RowProblem: A row can't be encoded.
     """
     image_columns = get_mapped_columns({key: columns[key] for key in IMAGE_KEYS if key in columns})
-    image_columns |= set(IMAGE_KEYS) - set(map(fold_name, get_mapped_columns(columns)))
-    locator = _ImageLocator(frozenset(map(fold_name, image_columns)), working_dir)
+    mapped_columns = frozenset(map(fold_name, get_mapped_columns(columns)))
+    image_columns |= set(IMAGE_KEYS) - mapped_columns
+    locator = _ImageLocator(frozenset(map(fold_name, image_columns)), mapped_columns, working_dir)
     for row in _iterate_rows(value):
         if not isinstance(row, Mapping):
             raise RowProblem(f"has the type {type(row).__name__}.", "Each row must be a dict.")
@@ -106,17 +110,28 @@ class _ImageLocator:
     """Makes image paths absolute, in image columns and in messages."""
 
     image_columns: frozenset[str]
+    mapped_columns: frozenset[str]
     working_dir: str
 
     def locate(self, column: str, value: JsonValue) -> JsonValue:
         """Returns a column's value with absolute image paths."""
-        if fold_name(column) in self.image_columns:
+        if fold_name(column) in self.image_columns or self._names_images(column, value):
             return self._locate_images(value)
         if isinstance(value, str) and value[:1] == "[" and '"image' in value:  # messages as JSON text
             parsed = parse_if_json(value)
             located = self._locate_in_messages(parsed)
             return value if located == parsed else json.dumps(located, ensure_ascii=False)
         return self._locate_in_messages(value)
+
+    def _names_images(self, column: str, value: JsonValue) -> bool:
+        """Whether a cell names image files that exist. It's judged alone, so any other cell may be text."""
+        paths = value if isinstance(value, list) else [value]
+        if fold_name(column) in self.mapped_columns or not paths or not isinstance(paths[0], str):
+            return False
+        if not is_image(paths[0]) or fold_name(column) in FORMAT_KEYS:
+            return False
+        folder = f"{self.working_dir}/"
+        return os.path.isfile(locate_image(paths[0], folder)) and bool(find_image_columns([{column: value}], folder))
 
     def _locate_in_messages(self, value: JsonValue) -> JsonValue:
         if isinstance(value, list):

@@ -166,9 +166,9 @@ class _ObjectFinder:
         if isinstance(value, Mapping):  # a DatasetDict
             remedy = f"Choose one, such as dataset[{str(next(iter(value), 'train'))!r}]."
             raise ConfigError(data_object.where, f"has the splits {join_names(map(str, value))}.", remedy)
-        for name in ("config", "split", "revision", "sheet"):
+        for name in ("config", "split", "revision", "sheet", "image_folder"):
             if section.get(name) is not None:
-                remedy = "Remove it, and select the rows in Python."
+                remedy = "Remove it, and prepare the rows in Python."
                 raise ConfigError(data_object.where, f"`{name}` has no effect on a Python object.", remedy)
         self.objects[data_object.placeholder] = data_object
         section["path"] = data_object.placeholder

@@ -83,6 +83,8 @@ class ReadOptions:
     sheet: str | None = None
     by_line: bool = False
     """Whether a text file has one row per line, instead of being a document."""
+    image: str = ""
+    """Name of the image next to a text file, if the file is its caption."""
 
 
 def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
@@ -262,7 +264,12 @@ def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
 
 
 def _read_text(path: str, options: ReadOptions) -> Iterator[RawRow]:
-    """Yields a document's blocks, of which only the last gets an end token, or else each line that is not blank."""
+    """Yields a document's blocks, of which only the last gets an end token, or its non-blank lines, or a caption."""
+    if options.image:
+        with open_bytes(path) as stream:
+            caption = stream.read().decode("utf-8-sig").strip()
+        yield RawRow(0, 1, json.dumps({"images": [options.image], "text": caption}), format="image_text")
+        return
     if options.by_line:
         for row in _read_lines(path, options):
             yield replace(row, text=row.text and json.dumps({"text": row.text}), format=LINES)

@@ -2,25 +2,37 @@
 
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from difflib import get_close_matches
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import groupby, islice, pairwise
 from typing import Any
 
 from raylm.config.data import SourceConfig
-from raylm.data.formats.columns import guess_response, guess_roles, list_columns, match_spelling
-from raylm.data.formats.parse import check_format
-from raylm.data.formats.renaming import IMAGE_KEYS, Aliases, Columns, get_mapped_columns, respell_columns
-from raylm.data.schema import parse_if_json
+from raylm.data.formats.columns import (
+    Rows,
+    collect_values,
+    drop_columns,
+    guess_caption,
+    guess_response,
+    guess_roles,
+    list_columns,
+    match_spelling,
+)
+from raylm.data.formats.image_columns import find_image_columns, select_nearest_images
+from raylm.data.formats.images import IGNORE_IMAGES, IMAGE_SUFFIX, locate_folder, locate_message_images
+from raylm.data.formats.parse import LINES, ParsedRow, check_format
+from raylm.data.formats.renaming import IMAGE_KEYS, Aliases, Columns, get_mapped_columns, name_columns, respell_columns
+from raylm.data.schema import MESSAGE_LISTS, parse_if_json
 from raylm.data.sources.files import check_readable, fingerprint_file, get_suffix
 from raylm.data.sources.readers import TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.sources.selection import select_files
 from raylm.data.sources.snapshots import reject_incomplete_snapshot
-from raylm.errors import DataError, suggest_name
+from raylm.errors import DataError, join_names, suggest_name
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.hub_files import HUB_SCHEME
+from raylm.utils.display import warn_once
 from raylm.utils.formatting import format_count, format_labeled
 
 logger = logging.getLogger(__name__)
@@ -43,10 +55,11 @@ class SourceFile:
     Attributes:
         source: Index of the dataset in the configuration.
         format: The dataset's `format` setting.
-        columns: Its `columns` setting.
+        columns: Its `columns` setting, plus the image column that `decide_columns` has found.
         weight: Its `weight` setting.
         column_syntax: The `columns` syntax that errors show, if the objective or command has its own.
         aliases: The columns that `decide_columns` has mapped.
+        image_folder: Its `image_folder` setting, made absolute and ending with a slash, or empty.
     """
 
     path: str
@@ -57,6 +70,21 @@ class SourceFile:
     options: ReadOptions = field(default_factory=ReadOptions)
     column_syntax: str = field(default="", compare=False)
     aliases: Aliases = field(default_factory=dict)
+    image_folder: str = ""
+
+    def apply_image_folder(self, row: ParsedRow) -> ParsedRow:
+        """Returns a row whose image paths lead to `image_folder`."""
+        if not (self.image_folder and row.has_images):
+            return row
+        fields = dict(row.fields)
+        for key in fields.keys() & MESSAGE_LISTS:
+            fields[key] = [locate_message_images(message, self.image_folder) for message in fields[key]]
+        return replace(row, value=fields)
+
+    @property
+    def may_find_images(self) -> bool:
+        """Whether the user has neither chosen the images nor asked for plain text."""
+        return self.format not in ("text", LINES) and self.columns.keys().isdisjoint(IMAGE_KEYS)
 
     def is_guessed(self, declared_format: str) -> bool:
         """Returns whether the format of the rows is a guess: neither the user nor the file itself names it."""
@@ -75,6 +103,7 @@ def list_files(
     *,
     for_training: bool = True,
     by_line: bool = False,
+    accepts_images: Callable[[], bool] | None = None,
 ) -> list[SourceFile]:
     """Returns the files of all datasets, in order, with their columns decided.
 
@@ -82,42 +111,83 @@ def list_files(
         setting: Name of the setting, for messages.
         for_training: False accepts a folder that holds only a test or validation split without an explicit `split`.
         by_line: Whether text files have one row per line, as prompts do, instead of being documents.
+        accepts_images: Whether the model does. It's only called for data with images, since it may need a download.
+            Without it, nothing looks for images.
 
     Raises:
         DataError: For files that are missing, unreadable or listed twice, for a setting that would have no effect, and
             for a column in a list of `columns` that no row has.
     """
     files: list[SourceFile] = []
+    accepts_images = cache(accepts_images) if accepts_images else None
     for number, source in enumerate(sources):
         reject_incomplete_snapshot(source.path)
         check_format(source.format, format_path(source.path))
-        parts = select_files(source, setting, for_training=for_training, by_line=by_line).parts
-        for position, (path, options) in enumerate(parts):
+        selection = select_files(source, setting, for_training=for_training, by_line=by_line)
+        image_folder = locate_folder(source.image_folder) if source.image_folder else ""
+        template = SourceFile("", number, source.format, source.columns, source.weight, image_folder=image_folder)
+        has_captions = selection.captions and template.may_find_images and accepts_images and accepts_images()
+        for position, (path, options) in enumerate(selection.parts):
             if position == 0 or get_scheme(path) != HUB_SCHEME:  # the Hub grants access to a whole repository
                 check_readable(path)
-            file = SourceFile(path, number, source.format, source.columns, source.weight, options)
+            image = selection.captions.get(path, "") if has_captions else ""
+            file = replace(template, path=path, options=replace(options, image=image))
             if _is_sampled(file, position):
-                files.append(decide_columns(file))
+                files.append(decide_columns(file, accepts_images))
             else:
-                files.append(replace(files[-1], path=path, options=options))
+                files.append(replace(files[-1], path=path, options=file.options))
+        if accepts_images and selection.images and template.may_find_images and not has_captions:
+            _warn_of_unnamed_images(source, files[-len(selection.parts)], selection.images)
     _check_no_overlap(files)
     for number, source in enumerate(sources):
         _check_listed_columns(source, [file for file in files if file.source == number])
     return files
 
 
-def decide_columns(file: SourceFile) -> SourceFile:
-    """Returns a file with its column mapping, which depends only on its settings and its first rows.
+def decide_columns(file: SourceFile, accepts_images: Callable[[], bool] | None = None) -> SourceFile:
+    """Returns a file with its column mapping, which depends only on its settings, its first rows and the kind of model.
 
     Every command therefore reads a file the same way, and so does a resumed run.
+
+    Raises:
+        DataError: The file can't be read, or it's unclear which column holds the images.
     """
     sample = read_sample(file)
     rows = [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
     columns = respell_columns(file.columns, set(list_columns(rows)))
-    roles = guess_roles(rows) if rows and file.is_guessed(sample[0].format) else {}
+    unmapped = drop_columns(rows, get_mapped_columns(columns))
+    images = find_image_columns(unmapped, file.image_folder or file.path)
+    has_image_key = any(collect_values(key, unmapped) for key in IMAGE_KEYS)
+    if images and accepts_images and file.may_find_images and not has_image_key:
+        if accepts_images():
+            columns = {**columns, "images": (_choose_image_column(images, rows, file.path),)}
+        else:
+            warn_once(logger, f"The model accepts only text, so it won't see the images in {join_names(images)}.")
+    chosen = {key: columns[key] for key in IMAGE_KEYS if key in columns}
+    has_images = any(chosen.values()) if chosen else has_image_key
+    texts = drop_columns(rows, {*images, *get_mapped_columns(chosen), *IMAGE_KEYS})
+    spelling = match_spelling(texts if chosen else rows, columns)
+    roles: Aliases = {}
+    if rows and file.is_guessed(sample[0].format):
+        roles = guess_roles(texts)
+        if has_images and not roles:
+            roles = guess_caption(texts)
     if file.format == "auto" and columns.keys() - NEUTRAL_KEYS == {"prompt"}:
-        roles = {**match_spelling(rows, columns), **guess_response(rows, columns)}
-    return replace(file, columns=columns, aliases=roles or match_spelling(rows, columns))
+        roles = {**spelling, **guess_response(texts, columns)}
+    return replace(file, columns=columns, aliases=roles or spelling)
+
+
+def _choose_image_column(names: Sequence[str], rows: Rows, path: str) -> str:
+    names = select_nearest_images(names, rows)
+    if len(names) > 1:
+        remedy = f"Choose one with columns.images={names[0]}, or all with columns.images={','.join(names)}."
+        raise DataError(format_path(path), "has several columns with images.", f"{remedy} {IGNORE_IMAGES}")
+    return names[0]
+
+
+def _warn_of_unnamed_images(source: SourceConfig, first: SourceFile, images: Sequence[str]) -> None:
+    if not any(IMAGE_SUFFIX.search(raw.text or "") for raw in read_sample(first)):
+        warn_once(logger, f"{format_path(source.path)}: these images aren't used: {join_names(images)}.")
 
 
 def read_sample(file: SourceFile) -> list[RawRow]:
@@ -157,12 +227,19 @@ def _is_sampled(file: SourceFile, position: int) -> bool:
 
 def log_layouts(files: Sequence[SourceFile]) -> None:
     """Logs the header lines with the column mappings that raylm has chosen, and with how it reads text files."""
-    mappings = (", ".join(f"{key}: {name.strip()}" for name, key in file.aliases.items()) for file in files)
-    for mapping in filter(None, dict.fromkeys(mappings)):
+    for mapping in filter(None, dict.fromkeys(map(_describe_mapping, files))):
         logger.info("%s", format_labeled([("columns", mapping)]))
-    if count := sum(get_suffix(file.path) in TEXT_SUFFIXES for file in files if not file.options.by_line):
+    texts = [file.options for file in files if get_suffix(file.path) in TEXT_SUFFIXES]
+    if count := sum(not (options.by_line or options.image) for options in texts):
         text = f"{format_count(count, 'document')}, read in blocks. For one example per line, use"
         logger.info("%s", format_labeled([("text", text), ("", "'data={path: FILE, format: lines}'")]))
+
+
+def _describe_mapping(file: SourceFile) -> str:
+    if file.options.image:
+        return "images: the image next to each text file"
+    images = [f"images: {name_columns('images', file.columns)}"] if file.columns.get("images") else []
+    return ", ".join([*images, *(f"{key}: {name.strip()}" for name, key in file.aliases.items())])
 
 
 def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:

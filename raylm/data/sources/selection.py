@@ -6,11 +6,12 @@ Each of these settings either takes effect or is refused. After this step, nothi
 import logging
 import posixpath
 import sys
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache
 
 from raylm.config.data import EvalSourceConfig, SourceConfig
+from raylm.data.formats.images import is_image
 from raylm.data.formats.parse import LINES
 from raylm.data.sources.files import Listing, expand_path, fingerprint_file, get_suffix
 from raylm.data.sources.readers import READERS, TEXT_SUFFIXES, WORKBOOK_SUFFIXES, ReadOptions, count_rows
@@ -32,6 +33,10 @@ class Selection:
 
     parts: list[FilePart]
     split: str | None = None
+    images: Sequence[str] = ()
+    """The names of the folder's image files."""
+    captions: Mapping[str, str] = field(default_factory=dict)
+    """The name of the image next to each caption file, by the caption's path."""
 
 
 def select_files(source: SourceConfig, setting: str, *, for_training: bool = True, by_line: bool = False) -> Selection:
@@ -44,7 +49,8 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
             remedy = f"Remove `{name}`, or use the dataset's top folder. To limit training rows, set data.max_rows."
             raise DataError(listing.where, f"has no {name}s.", remedy)
     layout = read_layout(listing, source.config) if listing.is_folder else FolderLayout({}, list(listing.paths))
-    if unread := sorted([*listing.unread, *layout.unread]):
+    images = list(filter(is_image, listing.unread))
+    if unread := sorted({*listing.unread, *layout.unread}.difference(images)):
         remedy = f"To choose files, use a pattern such as {posixpath.join(listing.where, '**/*.md')}."
         warn_once(logger, f"{listing.where}: these files aren't read as data: {join_names(unread)}. {remedy}")
     options = _choose_options(source, listing, by_line=by_line or source.format == LINES)
@@ -69,7 +75,17 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
         )
     _warn_of_exports([path for path, _ in selection.parts])
     prepare_dataset([path for path, _ in selection.parts])
-    return selection
+    return replace(selection, images=images, captions=_pair_captions(listing, images))
+
+
+def _pair_captions(folder: Listing, images: Sequence[str]) -> dict[str, str]:
+    """Pairs `0.txt` with `0.png`, if most text files have an image. The others are then reported as missing theirs."""
+    suffixes = dict(map(posixpath.splitext, images))
+    stems = {path: name.removesuffix(".txt") for name, path in folder.paths.items() if name.endswith(".txt")}
+    found = [suffixes[stem] for stem in stems.values() if stem in suffixes]
+    if 2 * len(found) < len(stems):
+        return {}
+    return {path: posixpath.basename(stem) + suffixes.get(stem, found[0]) for path, stem in stems.items()}
 
 
 def _choose_options(source: SourceConfig, listing: Listing, *, by_line: bool) -> dict[str, ReadOptions]:

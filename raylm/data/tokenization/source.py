@@ -5,12 +5,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig
+from raylm.data.formats.images import IGNORE_IMAGES
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.errors import ModelError
-from raylm.models.files.folder import read_config_json
+from raylm.models.files.folder import has_vision_tower, read_config_json
 from raylm.models.tokenizer import load_processor, load_tokenizer
 
 if TYPE_CHECKING:
@@ -34,6 +35,10 @@ class TokenizerSource:
         """Returns the tokenizer."""
         return load_tokenizer(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
 
+    def accepts_images(self) -> bool:
+        """Returns whether it's a vision-language model."""
+        return has_vision_tower(self.folder, self.revision)
+
     def load_processor(self) -> "ProcessorMixin | PreTrainedTokenizerBase":
         """Returns a vision-language model's processor, or any other model's tokenizer.
 
@@ -43,7 +48,7 @@ class TokenizerSource:
         model_type = read_config_json(self.folder, self.revision).get("model_type")
         if model_type in _UNSUPPORTED_VISION_TYPES:
             problem = f"raylm cannot train or score {model_type} models on images."
-            raise ModelError(self.name, problem, "Remove the images, or use a model that docs/vision.md lists.")
+            raise ModelError(self.name, problem, f"Use a model that docs/vision.md lists. {IGNORE_IMAGES}")
         return load_processor(
             self.folder,
             revision=self.revision,

@@ -169,7 +169,7 @@ def tokenize_files(
     Raises:
         DataError: A file cannot be read.
     """
-    files = files or list_files(sources)
+    files = files or list_files(sources, accepts_images=source.accepts_images)
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch:
         dataset = open_dataset(
             sources, files, config, source, scratch=Path(scratch), prompts=prompts, in_one_window=True

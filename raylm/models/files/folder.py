@@ -253,6 +253,13 @@ def read_config_json(model: str, revision: str | None = None) -> dict[str, Any]:
     return read_json(Path(fetch_model_files(["config.json"], model, revision)) / "config.json")
 
 
+def has_vision_tower(path: str | None, revision: str | None = None) -> bool:
+    """Returns whether a model accepts images. None stands for an unknown model, such as a server's, which might."""
+    if path is None:
+        return True
+    return read_config_json(resolve_model_folder(path, needs_weights=False), revision).get("vision_config") is not None
+
+
 def read_hidden_size(path: str, revision: str | None = None) -> int | None:
     """Returns the width of a model's text decoder, or None if its config.json doesn't say."""
     config = read_config_json(resolve_model_folder(path, needs_weights=False), revision)

@@ -1,13 +1,14 @@
 """Pins a run's Hub commits, which could otherwise drift between its attempts."""
 
 from collections.abc import Mapping
+from functools import partial
 
 from raylm.config.base import BaseConfig
 from raylm.config.data import SourceConfig
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.models.files.folder import resolve_commit
+from raylm.models.files.folder import has_vision_tower, resolve_commit
 from raylm.storage.hub_files import get_commit
 
 
@@ -19,14 +20,17 @@ class HubPins:
         self.commits = dict(commits)
 
     def pin_datasets(
-        self, sources: tuple[SourceConfig, ...], setting: str, *, by_line: bool
+        self, sources: tuple[SourceConfig, ...], setting: str, config: TrainConfig
     ) -> tuple[tuple[SourceConfig, ...], tuple[SourceFile, ...]]:
         """Returns the datasets with their revisions pinned to commits, along with their files.
 
         Raises:
             DataError: A file is missing, unreadable or listed twice, or a dataset's settings don't match its files.
         """
-        files = list_files(self._apply(sources), setting, by_line=by_line)
+        model = config.model
+        accepts_images = partial(has_vision_tower, model.path, self._look_up(model.path, model.revision))
+        by_line = config.objective.is_online
+        files = list_files(self._apply(sources), setting, by_line=by_line, accepts_images=accepts_images)
         for file in files:
             source = sources[file.source]
             self._record(source.path, source.revision, get_commit(file.path))

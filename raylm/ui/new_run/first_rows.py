@@ -73,6 +73,8 @@ def read_upload_start(path: Path) -> FirstRows:
         problem = f"has {len(names_in_file):,} columns, but the web UI can only show {_MAX_COLUMNS}."
         raise DataError(path.name, problem, "Remove the columns you don't need and upload it again.")
     file = decide_columns(SourceFile(str(path)))
+    with suppress(DataError):  # the model isn't chosen yet, and only a vision model needs a single image column
+        file = decide_columns(file, lambda: True)
     parsed_rows = _parse_first_rows(file)
     roles = {}
     if not parsed_rows:

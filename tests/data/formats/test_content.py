@@ -9,7 +9,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
-from raylm.data.formats.parse import find_content, parse_row
+from raylm.data.formats.parse import parse_row
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.run import run_evaluation
 from raylm.inference.generate import run_generation
@@ -128,13 +128,6 @@ def test_content_can_have_the_name_of_metadata(row: Row, tokenizer: Any, tmp_pat
 def test_metadata_can_have_the_name_of_content(row: Row, tokenizer: Any, tmp_path: Path) -> None:
     for name in ("a.jsonl", "a.csv"):
         assert train_on(write(tmp_path / name, [row]), tokenizer)
-
-
-@pytest.mark.parametrize("column", [{"image_path": "a.jpg"}, {"img": "b/a.PNG"}, {"photos": ["a.jpg"]}], ids=name_of)
-def test_images_under_another_name_are_content(column: Row, tokenizer: Any, tmp_path: Path) -> None:
-    assert f"the column {name_of(column)}," in refuse(write(tmp_path / "a.jsonl", [{**PAIR, **column}]), tokenizer)
-    row = {**PAIR, **column, "image": "a.jpg"}
-    assert not find_content(parse_row(row, "auto", {}, {}), row)
 
 
 @pytest.mark.parametrize("column", [{"videos": ["1.mp4"]}, {"audio": {"path": "1.wav"}}], ids=name_of)

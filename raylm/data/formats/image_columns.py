@@ -1,0 +1,72 @@
+"""Recognizes the columns that hold images by their values: embedded files, paths and links.
+
+A path counts even if its file is missing, so a wrong folder is reported instead of training on the text alone.
+"""
+
+import os
+import statistics
+from collections.abc import Sequence
+
+from pydantic import JsonValue
+
+from raylm.data.formats.columns import FORMAT_KEYS, Rows, collect_values, list_columns
+from raylm.data.formats.content import COMPLETION_PARTS, is_content, is_frequent, parse_container, read_name
+from raylm.data.formats.images import is_image, locate_image
+from raylm.data.formats.renaming import IMAGE_KEYS, fold_name
+from raylm.storage.filesystem import WEB_SCHEMES, get_scheme
+
+_LINK_WORDS = frozenset(("image", "images", "img", "photo", "picture"))
+"""A link without an extension could lead to anything, so only its column's name can tell."""
+_MIN_IMAGE_RATIO = 0.8
+"""A few bad cells don't hide an image column, and a few images in a list of files don't make one."""
+_MIN_ARTICLE_CHARS = 500
+
+
+def find_image_columns(rows: Rows, dataset: str) -> list[str]:
+    """Returns the columns whose values are images. Relative paths start from the `dataset` file's folder."""
+    return [name for name in list_columns(rows) if _holds_images(name, rows, dataset)]
+
+
+def select_nearest_images(names: Sequence[str], rows: Rows) -> list[str]:
+    """Keeps embedded images over paths, and paths over links, because datasets often record where an image is from."""
+    first_images = {name: _get_first_reference(collect_values(name, rows)[0]) for name in names}
+    embedded = [name for name in names if first_images[name].startswith("data:")]
+    paths = [name for name in names if get_scheme(first_images[name]) not in WEB_SCHEMES]
+    return embedded or paths or list(names)
+
+
+def _holds_images(name: str, rows: Rows, dataset: str) -> bool:
+    meaning = read_name(name)
+    schemes = WEB_SCHEMES if _LINK_WORDS.intersection(meaning.stem) else ()
+    references = list(map(_get_first_reference, collect_values(name, rows)))
+    images = [text for text in references if is_image(text) or get_scheme(text) in schemes]
+    if not images or len(images) < _MIN_IMAGE_RATIO * len(references):
+        return False
+    if fold_name(name) in IMAGE_KEYS or images[0].startswith("data:"):
+        return True
+    if meaning.part in COMPLETION_PARTS and meaning.is_clear:
+        return False  # the model is meant to write the file's name
+    names_text = fold_name(name) in FORMAT_KEYS or (meaning.part in COMPLETION_PARTS and len(meaning.stem) == 1)
+    if names_text or is_frequent(sum(is_content(name, text) for text in images), len(images)):
+        return any(_is_in_folder(image, dataset) for image in images)  # or it's a text that ends with a name
+    return not (get_scheme(images[0]) in WEB_SCHEMES and _are_articles(rows))
+
+
+def _get_first_reference(cell: JsonValue) -> str:
+    value = parse_container(cell)
+    if isinstance(value, list) and value:
+        value = value[0]
+    if isinstance(value, dict) and value.keys() <= {"bytes", "path", "url"}:
+        value = value.get("bytes") or value.get("path") or value.get("url")
+    return value if isinstance(value, str) else ""
+
+
+def _is_in_folder(image: str, dataset: str) -> bool:
+    """Never looks outside the dataset's folder, since the data may be untrusted."""
+    path = locate_image(image, dataset)
+    return path.startswith(os.path.join(os.path.dirname(dataset), "")) and os.path.isfile(path)
+
+
+def _are_articles(rows: Rows) -> bool:
+    """Whether the texts are too long for captions. A scraped page is complete without the picture it links to."""
+    return statistics.median(len(str(row.get("text"))) for row in rows) >= _MIN_ARTICLE_CHARS
