@@ -105,7 +105,7 @@ def train(rank: int, world_size: int, model: Path, folder: Path, fault: Any, *se
         pretended_gpu(),
         record_messages() as messages,
         mock.patch.object(FLA, "chunk_gated_delta_rule", side_effect=call) as kernel,
-        mock.patch.object(logging.getLogger("raylm.objectives.module"), "warning") as warn,
+        mock.patch.object(logging.getLogger("raylm.objectives.probe"), "warning") as warn,
     ):
         found = run("gpu", GPU, ONE_MICRO_BATCH, "training.precision=bf16", *settings)
     np.testing.assert_allclose(found, expected, rtol=3e-2)
