@@ -144,7 +144,7 @@ def run_zero_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
                     super()._start_engine()
 
         module = load_module(config)
-        section = build_deepspeed_config(config, hidden_size=1024)
+        section = build_deepspeed_config(config, hidden_size=1024, precision="fp32")
         strategy = Measured(module, lambda named, c=config: build_optimizer(named, c.optimizer), cpu, section)
     share = sum(p.ds_tensor.nbytes for p in strategy.module.parameters()) / MIB
     dist.barrier()

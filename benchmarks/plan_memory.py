@@ -341,11 +341,13 @@ def main() -> None:
 def _bucket_bytes(config: "TrainConfig", size: str) -> int:
     """ZeRO-3's bucket lies beside weights, gradients and state; the plan has it under communication."""
     from raylm.config.deepspeed import build_deepspeed_config
+    from raylm.utils.dtypes import DTYPES
 
     if config.strategy != "deepspeed" or not config.shards_weights:
         return 0
-    zero = build_deepspeed_config(config, hidden_size=SIZES[size]["hidden_size"])["zero_optimization"]
-    return 4 * int(zero["reduce_bucket_size"])
+    precision = config.training.precision
+    engine = build_deepspeed_config(config, hidden_size=SIZES[size]["hidden_size"], precision=precision)
+    return DTYPES[precision].itemsize * int(engine["zero_optimization"]["reduce_bucket_size"])
 
 
 if __name__ == "__main__":

@@ -25,6 +25,10 @@ logger = logging.getLogger(__name__)
 AUTO = "auto"
 SUB_GROUP_SIZE = 100_000_000
 """Number of gradients that ZeRO-3 copies at a time for the update. DeepSpeed's own default, 1e9, takes 3.7 GiB."""
+GATHER_LIMITS = ("stage3_max_reuse_distance", "stage3_max_live_parameters")
+"""Keys for how many parameters ZeRO-3 keeps for reuse, and how many it prefetches. Either can gather a whole model."""
+MAX_GATHERED = 1_000_000_000
+"""DeepSpeed's default for both limits, and raylm's cap: files are tuned for 16-bit weights, but ours take fp32."""
 NO_CLIPPING = 1e30
 """The `optimizer.max_grad_norm` for `gradient_clipping: 0`, which disables clipping."""
 _ZERO = "zero_optimization."
@@ -49,7 +53,7 @@ _PASSED_ON = {
     },
     "": {"comms_logger", "dump_state", "flops_profiler", "memory_breakdown", "steps_per_print", "wall_clock_breakdown"},
 }
-"""Keys that DeepSpeed gets unchanged, by the prefix of their section. It also accepts them without `stage3_`."""
+"""Keys that are passed to DeepSpeed, by the prefix of their section. It also accepts them without `stage3_`."""
 _WITHOUT_EFFECT = (
     # raylm writes checkpoints, exports and metrics itself, and recomputes activations itself.
     f"{_ZERO}gather_",
@@ -84,12 +88,12 @@ _NEUTRAL_VALUES = {
     f"{_ZERO}zero_hpz_partition_size": 1,
     f"{_ZERO}ignore_unused_parameters": True,
     "data_types.grad_accum_dtype": "fp32",
-    "communication_data_type": "fp32",
     "gradient_predivide_factor": 1,
     "tensor_parallel.autotp_size": 1,
 }
 """Dotted key -> the only supported value. For other unknown keys, that is false, 0 or null."""
 _CHOICES = {
+    "communication_data_type": ("bf16", "fp32"),  # fp16 would need loss scaling
     "torch_autocast.dtype": ("bfloat16", "torch.bfloat16", "bf16"),
     **{f"{_ZERO}{kind}.device": ("cpu", "none") for kind in _OFFLOADED},
 }
@@ -178,7 +182,7 @@ def forget_replaced_json(tree: dict[str, Any], overrides: Mapping[str, Any]) -> 
 
 def check_deepspeed_json(config: TrainConfig) -> None:
     """Raises ConfigError if `deepspeed.config` needs a feature that raylm lacks, or sets hyperparameters. Warns if the
-    run overrides the file's stage, offloading, precision or schedule."""
+    run overrides the file's stage, offloading, precision or schedule, and logs the limits that it caps."""
     values = _flatten_json(_get_content(config))
     hyperparameters = {key: value for key, value in values.items() if key.partition(".")[0] in _HYPERPARAMETERS}
     unsupported = {
@@ -190,6 +194,8 @@ def check_deepspeed_json(config: TrainConfig) -> None:
     _check_hyperparameters(hyperparameters, config)
     if overridden := find_overridden_settings(config):
         logger.warning("deepspeed.config: the run overrides the file with %s.", _format_settings(overridden))
+    if config.shards_weights and (capped := _cap_gather_limits(values)):
+        logger.info("deepspeed.config: capped at %s, because gathered weights take fp32.", _format_settings(capped))
 
 
 def find_overridden_settings(config: TrainConfig) -> dict[str, JsonValue]:
@@ -198,11 +204,12 @@ def find_overridden_settings(config: TrainConfig) -> dict[str, JsonValue]:
     return {name: actual[name] for name, value in _read_settings(_get_content(config)).items() if actual[name] != value}
 
 
-def build_deepspeed_config(config: TrainConfig, *, hidden_size: int) -> dict[str, Any]:
+def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, precision: str) -> dict[str, Any]:
     """Returns the configuration for `deepspeed.initialize`.
 
     Args:
         hidden_size: The model's width, which determines the size of the buckets.
+        precision: The run's resolved precision. Gradients are sent in it, unless the file says otherwise.
     """
     deepspeed = config.deepspeed
     content = _get_content(config)
@@ -215,6 +222,7 @@ def build_deepspeed_config(config: TrainConfig, *, hidden_size: int) -> dict[str
         "stage3_param_persistence_threshold": hidden_size * 10,
         "sub_group_size": SUB_GROUP_SIZE,
         **{name: values[_ZERO + name] for name in sorted(_PASSED_ON[_ZERO]) if _ZERO + name in values},
+        **_cap_gather_limits(values),
     }
     for kind in _OFFLOADED:
         if getattr(deepspeed, kind):
@@ -227,10 +235,16 @@ def build_deepspeed_config(config: TrainConfig, *, hidden_size: int) -> dict[str
         # DeepSpeed requires these, but raylm scales the loss and decides where a step ends.
         _MICRO_BATCH: 1,
         _ACCUMULATION: 1,
+        "communication_data_type": values.get("communication_data_type", precision).lower(),
         "zero_optimization": zero,
         "zero_allow_untested_optimizer": True,
         "zero_force_ds_cpu_optimizer": False,
     }
+
+
+def _cap_gather_limits(values: Mapping[str, Any]) -> dict[str, int]:
+    """Returns replacements for the limits that a file sets too high."""
+    return {name: MAX_GATHERED for name in GATHER_LIMITS if float(values.get(_ZERO + name) or 0) > MAX_GATHERED}
 
 
 def _read_json(path: str) -> dict[str, Any]:

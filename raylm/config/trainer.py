@@ -317,6 +317,14 @@ class FsdpConfig(BaseConfig):
     gradients, once per step. Must divide `cluster.num_workers`. Default: all ranks."""
     cpu_offload: bool = False
     """Keep weights, gradients and optimizer state in host memory. The GPU holds only the current block."""
+    reduce_in_fp32: bool = False
+    """Send a bf16 run's gradients in fp32, which doubles their traffic but matches DDP's results. They're accumulated
+    in fp32 either way. fp16 runs and HSDP always send fp32."""
+
+    def choose_reduce_precision(self, precision: str, world_size: int) -> str:
+        """Returns the precision that gradients are sent in. HSDP also accumulates in it, so it needs fp32."""
+        is_hybrid = self.shard_size not in (None, world_size)
+        return "fp32" if self.reduce_in_fp32 or is_hybrid or precision == "fp16" else precision
 
 
 class DeepspeedConfig(BaseConfig):

@@ -60,7 +60,8 @@ def test_a_file_of_another_trainer_needs_no_other_setting(tmp_path: Path, caplog
     config = load(str(path))
     assert config == load(FROM_ANOTHER_TRAINER)
     assert (config.strategy, config.training.precision, caplog.text) == ("deepspeed", "auto", "")
-    assert build_deepspeed_config(config, hidden_size=4096) == {
+    assert build_deepspeed_config(config, hidden_size=4096, precision="bf16") == {
+        "communication_data_type": "bf16",
         "steps_per_print": None,
         "wall_clock_breakdown": True,
         "train_micro_batch_size_per_gpu": 1,
@@ -78,6 +79,26 @@ def test_a_file_of_another_trainer_needs_no_other_setting(tmp_path: Path, caplog
         "zero_allow_untested_optimizer": True,
         "zero_force_ds_cpu_optimizer": False,
     }
+
+
+@pytest.mark.parametrize(
+    ("given", "precision", "expected"), [("auto", "fp32", "fp32"), ("FP32", "bf16", "fp32"), ("bf16", "fp32", "bf16")]
+)
+def test_a_file_can_choose_the_communication_type(given: str, precision: str, expected: str) -> None:
+    config = load({"zero_optimization": {"stage": 2}, "communication_data_type": given})
+    assert build_deepspeed_config(config, hidden_size=8, precision=precision)["communication_data_type"] == expected
+
+
+@pytest.mark.parametrize("key", ["max_reuse_distance", "stage3_max_reuse_distance", "stage3_max_live_parameters"])
+@pytest.mark.parametrize(("given", "expected"), [(0, 0), (1e9, 1e9), (2e10, 1e9)])
+def test_a_high_limit_on_gathered_weights_is_capped_and_logged(
+    key: str, given: float, expected: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    with caplog.at_level("INFO", "raylm.config.deepspeed"):
+        config = load({"zero_optimization": {"stage": 3, key: given}})
+    zero = build_deepspeed_config(config, hidden_size=8, precision="bf16")["zero_optimization"]
+    assert zero["stage3_" + key.removeprefix("stage3_")] == expected
+    assert (key in caplog.text) == (given != expected)
 
 
 @pytest.mark.parametrize(
@@ -178,6 +199,7 @@ def test_one_error_has_all_keys_of_features_that_raylm_lacks() -> None:
         },
         "curriculum_learning": {"enabled": True},
         "tensor_parallel": {"autotp_size": 2},
+        "communication_data_type": "fp16",
     }
     with pytest.raises(ConfigError) as caught:
         load({**lacking, "steps_per_print": 5})
@@ -300,6 +322,6 @@ def test_a_scheduler_with_auto_values_selects_the_schedule(
     config = load(content)
     reference = load(FROM_ANOTHER_TRAINER, *expected)
     assert (config.schedule, config.optimizer, caplog.text) == (reference.schedule, reference.optimizer, "")
-    assert "scheduler" not in build_deepspeed_config(config, hidden_size=8)
+    assert "scheduler" not in build_deepspeed_config(config, hidden_size=8, precision="fp32")
     assert load(content, "schedule=wsd").schedule.name == "wsd"
     assert "overrides the file with schedule.name=wsd" in caplog.text

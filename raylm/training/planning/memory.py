@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import nn
 
-from raylm.config.deepspeed import build_deepspeed_config
+from raylm.config.deepspeed import GATHER_LIMITS, MAX_GATHERED, build_deepspeed_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import DeepspeedConfig, FsdpConfig
@@ -296,7 +296,6 @@ def _estimate_buffers(
         gathered_bytes: Bytes per element of gathered blocks. Default: as in the parameters.
     """
     stage = _get_zero_stage(config)
-    trained = _count_bytes(p for p in module.parameters() if p.requires_grad)
     if config.strategy in ("single", "ddp"):
         return _Buffers()
     inside = {id(p) for p in blocks.parameters()}
@@ -310,21 +309,26 @@ def _estimate_buffers(
             outside = [p for p in outside if p is not embedding.weight and p is not head.weight]
             in_use = _count_bytes(outside) + 2 * max(sizes) + _count_bytes([head.weight], gathered_bytes)
         reduced = [*outside, embedding.weight] if embedding else outside
-        last_reduction = _count_bytes(outside) + 2 * _count_bytes(p for p in reduced if p.requires_grad)
+        sent_bytes = DTYPES[config.fsdp.choose_reduce_precision(precision, config.cluster.max_workers)].itemsize
+        last_reduction = _count_bytes(outside) + _count_bytes(
+            (p for p in reduced if p.requires_grad), FP32 + sent_bytes
+        )
         return _Buffers(gathered=in_use + kept, last_reduction=last_reduction)
     hidden_size = module.model.config.get_text_config().hidden_size
-    zero_settings = build_deepspeed_config(config, hidden_size=hidden_size)["zero_optimization"]
-    bucket = int(zero_settings["reduce_bucket_size"]) * FP32
-    if stage < 3:
+    engine_config = build_deepspeed_config(config, hidden_size=hidden_size, precision=precision)
+    zero_settings = engine_config["zero_optimization"]
+    sent_bytes = DTYPES[engine_config["communication_data_type"]].itemsize
+    bucket_size = int(zero_settings["reduce_bucket_size"])
+    if stage < 3:  # these stages fill their buckets in fp32, and send a converted copy
+        num_trained = sum(p.numel() for p in module.parameters() if p.requires_grad)
+        copy_bytes = 0 if sent_bytes == FP32 else sent_bytes
         num_buckets = 2 if zero_settings.get("overlap_comm") else 1
-        return _Buffers(buckets=min(bucket, trained) * num_buckets)
-    # ZeRO-3 keeps a gathered weight if it needs it again within this many parameters. `max_live_parameters` only limits
-    # prefetching.
-    reuse_distance = int(zero_settings.get("stage3_max_reuse_distance", 10**9))
-    live = max(in_use, reuse_distance * FP32) + _count_saved_weight_bytes(config, blocks, precision)
+        return _Buffers(buckets=min(bucket_size, num_trained) * (num_buckets * FP32 + copy_bytes))
+    num_gathered = max(int(zero_settings.get(name, MAX_GATHERED)) for name in GATHER_LIMITS)
+    live = max(in_use, num_gathered * FP32) + _count_saved_weight_bytes(config, blocks, precision)
     live = min(live, _count_bytes(outside) + sum(sizes))
     update = _estimate_zero_update_bytes(config, module, int(zero_settings["sub_group_size"]))
-    return _Buffers(gathered=max(in_use, live), buckets=bucket, update=update)
+    return _Buffers(gathered=max(in_use, live), buckets=bucket_size * sent_bytes, update=update)
 
 
 def _count_saved_weight_bytes(config: TrainConfig, blocks: nn.ModuleList, precision: str) -> int:

@@ -24,7 +24,7 @@ def build_strategy(
         from raylm.training.strategies.deepspeed import DeepspeedStrategy
 
         hidden_size = module.model.config.get_text_config().hidden_size
-        engine_config = build_deepspeed_config(config, hidden_size=hidden_size)
+        engine_config = build_deepspeed_config(config, hidden_size=hidden_size, precision=precision)
         blank_image = BatchReader(config.model).make_blank_image_batch
         return DeepspeedStrategy(module, build_optimizer, device, engine_config, precision, blank_image)
     master_weights = None

@@ -11,6 +11,7 @@ Its gradient buffers have the size of all trainable parameters, including those 
 interval would save this memory, but DeepSpeed leaves many parts of an old engine in the module.
 
 Trainable weights are fp32, with autocast, as in other strategies. They are updated in place, without a second copy.
+Gradients are sent in `communication_data_type`, and accumulated in fp32.
 """
 
 import contextlib
@@ -31,7 +32,7 @@ from torch import Tensor, nn
 
 from raylm.data.batching.batch import PackedBatch, append_sequences
 from raylm.models.precision import select_weights_kept_as_stored
-from raylm.models.structure import get_decoder_blocks, unwrap_model
+from raylm.models.structure import get_decoder_blocks, get_untied_embeddings, unwrap_model
 from raylm.models.vision import get_vision_modules
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import (
@@ -117,6 +118,9 @@ class DeepspeedStrategy(Strategy):
             if all(parameter.requires_grad for parameter in matrices):  # adapters are gathered in fp32, see fsdp.py
                 for parameter in matrices:
                     parameter.comm_dtype = DTYPES[precision]  # data type in which DeepSpeed gathers it
+        _, head = get_untied_embeddings(self.module.model)
+        if head and head.weight.requires_grad:  # the loss rounds it anyway
+            head.weight.comm_dtype = DTYPES[precision]
         # It is not used as a context manager, because it would then patch the constructors of modules.
         init = init_deepspeed(self.device).zero.Init(config_dict_or_path=self._config, dtype=torch.float32)
         for parameter in self.module.parameters():

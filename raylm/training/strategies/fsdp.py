@@ -4,8 +4,8 @@ A decoder block's matrices are gathered in the autocast dtype for its forward pa
 embedding (in its shards' dtype) and for the output layer during the loss. Norms, biases and tied embeddings are
 gathered in fp32 and stay gathered until the backward pass. Models use these without autocast, so results match DDP.
 
-Gradients are reduced in fp32 after every micro-batch. Reducing once per step would cut traffic, but each rank would
-need memory for full gradients.
+Gradients are reduced after every micro-batch, usually in bf16, and accumulated in fp32. Reducing once per step would
+cut traffic, but each rank would need memory for full gradients.
 """
 
 import math
@@ -95,6 +95,8 @@ class FsdpStrategy(Strategy):
             problem = "fsdp can't shard this model, because its decoder blocks share weights."
             raise ConfigError("training.strategy", problem, "Set training.strategy=ddp.")
         embedding, head = get_untied_embeddings(module.model)
+        reduce_dtype = DTYPES[self._config.choose_reduce_precision(precision, dist.get_world_size())]
+        unrounded = MixedPrecisionPolicy(reduce_dtype=reduce_dtype)
 
         def select_matrices(block: nn.Module) -> set[nn.Parameter]:
             if master_weights and not _is_fully_trained(block):  # the other matrices of such a block are not rounded
@@ -105,14 +107,15 @@ class FsdpStrategy(Strategy):
         fully_shard(
             module,
             mesh=self._mesh,
+            mp_policy=unrounded,
             offload_policy=self._offload,
             ignored_params={layer.weight for layer in (embedding, head) if layer}.union(*map(select_matrices, blocks)),
         )
         if embedding:
-            fully_shard(embedding, mesh=self._mesh, offload_policy=self._offload)
+            fully_shard(embedding, mesh=self._mesh, mp_policy=unrounded, offload_policy=self._offload)
             embedding.set_unshard_in_backward(False)
         if head:
-            policy = MixedPrecisionPolicy(DTYPES[precision], torch.float32, cast_forward_inputs=False)
+            policy = MixedPrecisionPolicy(DTYPES[precision], reduce_dtype, cast_forward_inputs=False)
             ignored = {head.bias} if head.bias is not None else None
             fully_shard(
                 head,
@@ -134,7 +137,7 @@ class FsdpStrategy(Strategy):
             fully_shard(
                 block,
                 mesh=self._mesh,
-                mp_policy=MixedPrecisionPolicy(gather_dtype, torch.float32, cast_forward_inputs=False),
+                mp_policy=MixedPrecisionPolicy(gather_dtype, reduce_dtype, cast_forward_inputs=False),
                 offload_policy=self._offload,
                 reshard_after_forward=self._config.reshard_after_forward,
                 ignored_params=set(block.parameters()) - select_matrices(block),

@@ -233,7 +233,7 @@ def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(
     """With eight tokens and few gathered weights, the update is the peak."""
     short = tmp_path / "short.jsonl"
     short.write_text('{"text": "yes"}\n')
-    small = "max_reuse_distance: 0, reduce_bucket_size: 1000"
+    small = "max_reuse_distance: 0, max_live_parameters: 0, reduce_bucket_size: 1000"
     settings = [
         "training.method=lisa",
         "lisa.num_active_layers=1",

@@ -18,7 +18,8 @@ from tests.training.support import ONE_MICRO_BATCH, Rows, make_config
 
 ZERO_3 = (
     "cluster.num_workers=2",
-    "deepspeed.config={zero_optimization: {stage: 3, max_reuse_distance: 0, param_persistence_threshold: 0}}",
+    "deepspeed.config={zero_optimization: {stage: 3, max_reuse_distance: 0, param_persistence_threshold: 0, "
+    "max_live_parameters: 0}}",
 )
 BLOCK_BYTES = 2 * 4096 * (2 * 4096 + 2 * 1024 + 3 * 14336)
 """The matrices of a Llama 3 8B block in bf16."""
@@ -62,3 +63,15 @@ def test_the_plan_counts_the_other_blocks(method: str, setting: int, num_blocks:
     memory = plan_memory(config.replace_checkpointing(setting))
     assert (memory.communication - checkpointed.communication) / BLOCK_BYTES == pytest.approx(num_blocks, abs=0.1)
     assert memory.peak - checkpointed.peak >= num_blocks * BLOCK_BYTES
+
+
+def test_the_plan_follows_the_capped_limits_and_the_communication_type(tmp_path: Path) -> None:
+    model = save_without_weights(LlamaConfig(num_hidden_layers=5, **LLAMA_3_8B), tmp_path)
+
+    def plan(content: str) -> int:
+        settings = ("cluster.num_workers=2", "training.strategy=deepspeed", "data.max_seq_len=8")
+        return plan_memory(make_config(model, tmp_path, *settings, f"deepspeed.config={content}")).communication
+
+    default = plan("{zero_optimization: {stage: 3}}")
+    assert plan("{zero_optimization: {max_reuse_distance: 2e10, max_live_parameters: 2e10}}") == default
+    assert plan("{communication_data_type: fp32}") == default + 2 * 4096**2

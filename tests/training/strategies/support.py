@@ -9,6 +9,12 @@ from tests.support.tiny_model import build_tokenizer
 
 BLOCK = 2 * 32 * 32 + 2 * 16 * 32 + 3 * 64 * 32
 """Elements of the matrices in a block of the tiny model."""
+SEND_FP32 = {
+    "ddp": [],
+    "fsdp": ["fsdp.reduce_in_fp32=true"],
+    "deepspeed": ["deepspeed.config={communication_data_type: fp32}"],
+}
+"""Strategy -> the settings that make a bf16 run send its gradients in fp32."""
 
 
 def save_model_with_experts(folder: Path, dtype: torch.dtype = torch.float32) -> None:

@@ -20,7 +20,7 @@ from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
 from tests.support.published_models import build_published
 from tests.support.ranks import Ranks, train_rank
-from tests.training.strategies.support import save_model_with_experts
+from tests.training.strategies.support import SEND_FP32, save_model_with_experts
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 
@@ -55,7 +55,7 @@ def test_ranks_train_the_adapters_of_experts_as_one_process(
     settings += ["optimizer.name=sgd", "optimizer.weight_decay=0", "schedule.name=constant"]
     settings += ["training.micro_batch_tokens=1"]
     run_in_process(make_config(base, tmp_path / "one", *settings), Rows())
-    settings += [f"training.strategy={strategy}", "cluster.num_workers=[1,2]"]
+    settings += [f"training.strategy={strategy}", "cluster.num_workers=[1,2]", *SEND_FP32[strategy]]
     pool.run(2, train_rank, make_config(base, tmp_path / "two", *settings), Rows())
     expected, state = (read_checkpoint(list_checkpoints(tmp_path / run / "checkpoints")[-1]) for run in ("one", "two"))
     names = [name for name in expected if name.startswith("model/") and "experts" in name and "lora_B" in name]

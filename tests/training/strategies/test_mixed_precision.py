@@ -1,4 +1,4 @@
-"""FSDP gathers weights in the precision of a step, with the same results as DDP."""
+"""Sharded runs communicate in the step's precision. With gradients sent in fp32, the results match DDP."""
 
 from collections import Counter
 from pathlib import Path
@@ -10,15 +10,23 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AutoModelForCausalLM
 
-from raylm.runs.checkpoints.layout import find_newest_checkpoint
+from raylm.config.trainer import FsdpConfig
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tiny_model
-from tests.training.strategies.support import BLOCK
+from tests.training.strategies.support import BLOCK, SEND_FP32
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 FAST_TOLERANCE = 2**-7
 """One bf16 rounding step. Fast layers sum some gradients in bf16, and we've seen 1.2e-3 with other CPU kernels."""
+TWO_STEPS = (
+    *("cluster.num_workers=2", "training.precision=bf16", "training.max_steps=2", "checkpoint.interval_steps=1"),
+    "optimizer={name: sgd, options: {momentum: 0.9}, weight_decay: 0, max_grad_norm: 1000}",
+    "schedule.name=constant",
+    f"training.callbacks=[{__name__}:ForgetStart]",
+)
+"""The first checkpoint's momentum is the first step's gradient."""
 
 
 SENT: dict[str, set[Any]] = {}
@@ -52,7 +60,7 @@ def test_matrices_are_gathered_in_bf16_and_steps_are_those_of_ddp(
         settings += ["training.num_epochs=2", "optimizer.learning_rate=3e-3", f"training.fast_layers={fast_layers}"]
         settings += ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=2"]
         settings.append(f"training.callbacks=[{__name__}:ForgetStart]")
-        config = make_config(tiny_model_dir, tmp_path / strategy, *settings)
+        config = make_config(tiny_model_dir, tmp_path / strategy, *settings, *SEND_FP32[strategy])
         (lines, sent), _ = pool.run(2, _train_and_record, config)
         curves.append(_curve(lines))
     np.testing.assert_allclose(curves[1][:4], curves[0][:4], rtol=tolerance)  # then some weights round differently
@@ -81,7 +89,7 @@ def test_a_separate_output_layer_is_gathered_for_the_loss(
     for strategy in ("ddp", "fsdp"):
         settings = [f"training.strategy={strategy}", "cluster.num_workers=2", f"training.precision={precision}"]
         settings += ["training.num_epochs=2", "optimizer.learning_rate=1e-3", "training.eval_interval_steps=2"]
-        settings += ["data.eval=x.json", f"training.fast_layers={fast_layers}"]
+        settings += ["data.eval=x.json", f"training.fast_layers={fast_layers}", *SEND_FP32[strategy]]
         (lines, sent), _ = pool.run(2, _train_and_record, make_config(model, tmp_path / strategy, *settings))
         curves.append([*_curve(lines), *((line["eval/loss"], 0) for line in lines if "eval/loss" in line)])
     assert len(curves[0]) > len(_curve(lines))
@@ -89,6 +97,52 @@ def test_a_separate_output_layer_is_gathered_for_the_loss(
     expected = {(torch.float32, 288 * 32), (torch.float32, 5 * 32)}
     product = torch.bfloat16 if precision == "bf16" else torch.float32
     assert sent["_allgather_base_.default"] == expected | {(product, 288 * 32), (product, BLOCK)}
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        ["strategy=fsdp"],
+        ["strategy=deepspeed"],
+        *(pytest.param(["strategy=deepspeed", f"deepspeed.stage={stage}"], marks=pytest.mark.slow) for stage in (1, 2)),
+        *(
+            pytest.param(
+                ["strategy=deepspeed", f"deepspeed.stage={stage}", "deepspeed.offload_optimizer=true"],
+                marks=pytest.mark.slow,
+            )
+            for stage in (1, 2, 3)
+        ),
+    ],
+    ids=" ".join,
+)
+def test_gradients_are_sent_in_bf16_and_the_run_resumes_exactly(layout: list[str], pool: Ranks, tmp_path: Path) -> None:
+    model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False)
+    (lines, sent), _ = pool.run(2, _train_and_record, make_config(model, tmp_path / "whole", *TWO_STEPS, *layout))
+    reduced = sent.get("_reduce_scatter_base_.default", set()) | sent["allreduce_.default"]
+    assert {dtype for dtype, size in reduced if size > 64} == {torch.bfloat16}  # smaller tensors are metrics
+    first, last = list_checkpoints(tmp_path / "whole/checkpoints")
+    gradient = next(value for name, value in read_checkpoint(first).items() if "up_proj" in name and "momentum" in name)
+    if "deepspeed.stage=1" not in layout:  # which accumulates before it sends
+        assert not torch.equal(gradient, gradient.bfloat16().float()), "micro-batches are added up in fp32"
+    pool.run(2, train_rank, make_config(model, tmp_path / "same", *TWO_STEPS, *layout), Rows(40), 1, first)
+    resumed = read_checkpoint(tmp_path / "same/checkpoints" / last.name)
+    torch.testing.assert_close(resumed, read_checkpoint(last), rtol=0, atol=0)
+    other = make_config(
+        model, tmp_path / "other", *TWO_STEPS, "strategy=ddp" if "strategy=fsdp" in layout else "strategy=fsdp"
+    )
+    np.testing.assert_allclose(
+        _curve(pool.run(2, train_rank, other, Rows(40), 1, first)[0]), _curve(lines)[1:], rtol=2e-3
+    )
+    resumed = read_checkpoint(tmp_path / "other/checkpoints" / last.name)
+    for name, expected in read_checkpoint(last).items():
+        assert (resumed[name] - expected).norm() <= FAST_TOLERANCE * expected.norm(), name
+
+
+@pytest.mark.parametrize(
+    ("precision", "shard_size", "expected"), [("bf16", 4, "bf16"), ("bf16", 2, "fp32"), ("fp16", None, "fp32")]
+)
+def test_hsdp_and_fp16_send_gradients_in_fp32(precision: str, shard_size: int | None, expected: str) -> None:
+    assert FsdpConfig(shard_size=shard_size).choose_reduce_precision(precision, world_size=4) == expected
 
 
 def test_weights_are_converted_once_for_all_micro_batches(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -114,6 +168,8 @@ def _train_and_record(rank: int, world_size: int, config: Any) -> tuple[list[dic
         def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
             if "_base_" in function.__name__:
                 SENT.setdefault(function.__name__, set()).add((args[0].dtype, args[0].numel()))
+            elif function is torch.ops.c10d.allreduce_.default:
+                SENT.setdefault(function.__name__, set()).update((part.dtype, part.numel()) for part in args[0])
             return function(*args, **(kwargs or {}))
 
     with Recorder():
@@ -135,7 +191,7 @@ def test_frozen_weights_stay_in_bf16(
     settings.append("training.micro_batch_tokens=1")
     settings.append(f"training.callbacks=[{__name__}:FrozenBytes]")
     expected = run_in_process(make_config(model, tmp_path / "one", *settings), Rows(20))
-    settings += [f"training.strategy={strategy}", "cluster.num_workers=2"]
+    settings += [f"training.strategy={strategy}", "cluster.num_workers=2", *SEND_FP32[strategy]]
     lines = pool.run(2, train_rank, make_config(model, tmp_path / "two", *settings), Rows(20))[0]
     np.testing.assert_allclose(_curve(lines)[:2], _curve(expected)[:2], rtol=tolerance)  # then roundings differ
     alone, shared = (next(line["frozen_bytes"] for line in run if "frozen_bytes" in line) for run in (expected, lines))

@@ -17,6 +17,7 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tiny_model
+from tests.training.strategies.support import SEND_FP32
 from tests.training.support import Rows, make_config, num_elements, read_checkpoint, run_in_process
 
 ROWS = Rows(60)
@@ -193,7 +194,7 @@ def test_zero_with_an_output_layer_of_its_own(pool: Ranks, tmp_path: Path, metho
     """The loss reads the weight of the output layer directly, and not in the forward pass of that layer."""
     model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False, **{NEW_TOKENS_KEY: [200, 80]})
     found = []
-    for number, strategy in enumerate([DDP, _zero("stage=3")]):
+    for number, strategy in enumerate([DDP, [*_zero("stage=3"), *SEND_FP32["deepspeed"]]]):
         settings = [*COMMON, *strategy, "cluster.num_workers=2", f"training.method={method[0]}", *method[1:]]
         lines = pool.run(2, train_rank, make_config(model, tmp_path / str(number), *settings), ROWS)[0]
         found.append((_curve(lines), _state(tmp_path / str(number))))
@@ -391,7 +392,7 @@ def _held_by_zero(rank: int, world_size: int, model_dir: str) -> tuple[int, int,
 
     settings = ["training.strategy=deepspeed", f"cluster.num_workers={world_size}", "training.global_batch_size=2"]
     config = make_config(Path(model_dir), Path("unused"), *settings)
-    strategy = _stepped(model_dir, DeepspeedStrategy, build_deepspeed_config(config, hidden_size=32))
+    strategy = _stepped(model_dir, DeepspeedStrategy, build_deepspeed_config(config, hidden_size=32, precision="fp32"))
     zero = strategy._engine.optimizer
     flats = zero.fp32_partitioned_groups_flat
     shared = {part.data_ptr() for part in zero.fp16_partitioned_groups_flat}
