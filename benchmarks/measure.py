@@ -61,6 +61,7 @@ RUNS = {
     "sequence_parallel": "",
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
     "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3",
+    "zero_vs_stock": "",
     "large_models": "",
     "export_time": "--rounds 3",
     "gpu_fit": "",
@@ -107,7 +108,7 @@ small updates would be rounded away. [Details](#gpu_estimatepy)
 
 The times come from counting the FLOPs and bytes of the 32 decoder blocks for 2,048 tokens with gradient checkpointing,
 assuming 700 TFLOP/s and 2.8 TB/s for the H100, and 150 TFLOP/s and 0.9 TB/s for the RTX 4090. They leave out attention
-scores, the loss, the optimizer, kernel launches and communication, where raylm's fp32 gradients are twice as large.
+scores, the loss, the optimizer, kernel launches and communication.
 """
 DETAILS = """\
 ## All results

@@ -1,9 +1,10 @@
-"""DeepSpeed's batch sizes are constants, so they must not affect the gradient."""
+"""ZeRO takes stock DeepSpeed's steps, and the constant batch sizes that it gets don't affect the gradient."""
 
 from pathlib import Path
 
 import pytest
 
+from benchmarks.zero_vs_stock import LMFLOW, ZeroCase, run_case, save_model
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
@@ -31,3 +32,24 @@ def test_the_gradient_keeps_its_scale_when_the_number_of_rounds_varies(
     for name in ("train/loss", "train/grad_norm"):
         found, wanted = ([line[name] for line in run if name in line] for run in (lines, expected))
         assert found == pytest.approx(wanted, rel=1e-4)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("precision", "tolerance"), [("fp32", 2e-6), ("bf16", 2e-3)])
+def test_losses_match_stock_deepspeed(precision: str, tolerance: float, tmp_path: Path) -> None:
+    model = save_model(tmp_path, num_layers=2)
+    stock = run_case(ZeroCase("stock", model, precision))
+    ours = run_case(ZeroCase("deepspeed", model, precision))
+    assert ours.losses == pytest.approx(stock.losses, abs=tolerance)
+    assert stock.losses[0] - stock.losses[-1] > 10 * tolerance, "a missing update would show"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("tuning", "quantity", "max_ratio"), [({}, "sent_bytes", 1.05), (LMFLOW, "peak_bytes", 1.1)])
+def test_an_8b_model_sends_and_holds_about_what_stock_deepspeed_does(
+    tuning: dict[str, float], quantity: str, max_ratio: float, tmp_path: Path
+) -> None:
+    model = save_model(tmp_path, num_layers=32)
+    stock = run_case(ZeroCase("stock", model, world_size=8, num_micro_batches=1, tuning=tuning))
+    ours = run_case(ZeroCase("deepspeed", model, world_size=8, num_micro_batches=1, tuning=tuning))
+    assert getattr(ours, quantity) / getattr(stock, quantity) <= max_ratio
