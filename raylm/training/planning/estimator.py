@@ -14,6 +14,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import first_line
 from raylm.models.attention.packed import resolve_attention
 from raylm.models.attention.sparse import has_sparse_attention
+from raylm.models.attention.support import choose_reference_attention
 from raylm.models.experts.quantized import replace_with_nf4_experts
 from raylm.models.load import build_meta_model, load_model_config, read_stored_dtype
 from raylm.models.nf4 import quantize_weights
@@ -148,7 +149,7 @@ def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, 
     trains. With QLoRA, the experts are quantized, but not the linear modules: memory.py computes their size."""
     model = build_meta_model(config.model, scores=config.objective.spec.scores)
     model.to(read_stored_dtype(config.model, download=False))
-    attention = "sdpa" if has_sparse_attention(model.config) else "segments"
+    attention = choose_reference_attention(model) if has_sparse_attention(model.config) else "segments"
     model.set_attn_implementation(resolve_attention(attention, torch.device("cpu")))
     model.config.use_cache = False
     # After a trace of a compiled block, PyTorch would never compile its code again in this process.

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 import raylm
+from raylm.models.attention.switch import get_attention
 from raylm.training.planning.estimator import MemoryEstimator
 from raylm.training.planning.layout import check_memory
 from raylm.utils.display import warn_once
@@ -41,6 +42,11 @@ def test_a_plan_without_a_trace_says_so(tmp_path: Path, has_teacher: bool) -> No
     plan = raylm.plan(make_config(model, tmp_path / "run", *settings), memory_gib=80)
     assert (plan.chosen.activations, plan.gradient_checkpointing) == (0, True)
     assert str(plan).count(plan.caveat) == 1
+
+
+def test_sparse_attention_is_planned_without_sdpa(tmp_path: Path) -> None:
+    config = describe_run({"model_type": "hy_v4", "num_hidden_layers": 2}, tmp_path, "gradient_checkpointing=false")
+    assert get_attention(MemoryEstimator(config, "bf16").module.model) == "eager"
 
 
 def test_weights_that_blocks_share_count_once(tmp_path: Path) -> None:
