@@ -6,9 +6,10 @@ The data is 50,000 conversations like Alpaca's. Each cell has the workers, the s
 planned peak per GPU, and the estimated share of a step in which the GPUs compute. The peak comes from an exact trace,
 so it checks the estimate behind the choice. `raylm plan` prints that estimate, which can be higher.
 
-A micro-batch takes the longer of its GPU time (counted as in gpu_estimate.py, on Llama blocks of the model's size) and
-12 µs for each kernel launch. Communication is free, so the shares of several GPUs are upper bounds. The last line of
-stdout is one JSON object.
+A micro-batch takes the longest of its GPU time (counted as in gpu_estimate.py, on Llama blocks of the model's size),
+12 µs for each kernel launch, and its communication. That assumes full overlap, so the shares are upper bounds. In each
+micro-batch, a sharded run gathers its weights twice and reduces its gradients once, in bf16: 6 bytes per trained
+parameter. DDP's all-reduce sends its fp32 gradients twice per step. The last line of stdout is one JSON object.
 """
 
 import json
@@ -26,12 +27,11 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from benchmarks.gpu_estimate import GPUS, NUM_TOKENS, Cost, count_raylm
 from raylm.config.train import TrainConfig
-from raylm.data.batching.micro_batches import PackingOptions, count_computed_tokens, plan_micro_batches
-from raylm.data.tokenization.table import gather_examples
 from raylm.training.data.workload import Workload
 from raylm.training.planning.advice import advise_settings, list_overrides
 from raylm.training.planning.search import LayoutEstimate, search_layouts
 from tests.support.machines import (
+    A100,
     H100,
     MODELS,
     RTX_4090,
@@ -39,6 +39,7 @@ from tests.support.machines import (
     describe_machines,
     describe_run,
     describe_workload,
+    plan_step_tokens,
     trace_exactly,
 )
 
@@ -52,6 +53,8 @@ MACHINES = {
     "16 H100": describe_machines(H100, 8, 8),
 }
 SPEEDS = {**GPUS, "T4": (40e12, 0.25e12)}
+LINK_SPEEDS = {"T4": 8e9, "RTX 4090": 15e9, "H100": 350e9, "network": 12.5e9}
+"""Assumed bytes/s between GPUs: PCIe or NVLink within a node, and 100 Gbit/s between nodes."""
 BLOCK_LAUNCH_S = 224 * 12e-6
 """Counted for a Llama block with LoRA and gradient checkpointing."""
 NUM_STEPS = 8
@@ -75,13 +78,34 @@ def estimate_busy_share(model: str, estimate: LayoutEstimate, workload: Workload
     cost, num_blocks = count_token_cost(model, "full" if estimate.config.training.method == "full" else "lora")
     flops_per_second, bytes_per_second = SPEEDS[estimate.machines.gpu.name]
     token_s = cost.flops / flops_per_second + cost.moved_bytes / bytes_per_second
-    options = PackingOptions(estimate.config.training.micro_batch_limit, world_size=estimate.memory.workers)
-    tokens = []
-    for rows in np.arange(NUM_STEPS * workload.order.global_batch_size).reshape(NUM_STEPS, -1):
-        step = gather_examples(workload.table, rows)
-        tokens += [count_computed_tokens(step, planned) for planned in plan_micro_batches(step, options)]
-    rounds = np.reshape(tokens, (-1, options.world_size)) * token_s
-    return rounds.mean(1).sum() / np.maximum(rounds.max(1), num_blocks * BLOCK_LAUNCH_S).sum()
+    compute_s = plan_step_tokens(estimate, workload, NUM_STEPS) * token_s
+    sending_s = estimate_sending_time(estimate, len(compute_s) / NUM_STEPS)
+    shortest_s = max(num_blocks * BLOCK_LAUNCH_S, sending_s)
+    return compute_s.mean(1).sum() / np.maximum(compute_s.max(1), shortest_s).sum()
+
+
+def estimate_sending_time(estimate: LayoutEstimate, micro_batches_per_step: float) -> float:
+    """Returns the seconds of communication for an average micro-batch."""
+    parameters = list(estimate.estimator.module.parameters())
+    num_trained = sum(parameter.numel() for parameter in parameters if parameter.requires_grad)
+    workers = estimate.memory.workers
+    if estimate.config.shards_weights:
+        gathered_bytes = 2 * sum(parameter.numel() for parameter in parameters)
+        if estimate.config.method.quantized:
+            gathered_bytes = workers * estimate.memory.weights
+        num_bytes = 2 * gathered_bytes + 2 * num_trained
+    else:
+        num_bytes = 8 * num_trained / micro_batches_per_step
+    link = "network" if workers > estimate.machines.total_gpus[0] else estimate.machines.gpu.name
+    return num_bytes * (workers - 1) / workers / LINK_SPEEDS[link]
+
+
+def count_zero3_micro_batches(folder: Path) -> float:
+    """Returns the micro-batches per step and worker when ZeRO-3's shards take up most of the memory."""
+    config = describe_run(MODELS["Llama 8B"], folder, "method=full")
+    workload = describe_workload(config)
+    estimate = search_layouts(config, workload, describe_machines(A100, 8))
+    return len(plan_step_tokens(estimate, workload, NUM_STEPS)) / NUM_STEPS
 
 
 def judge(model: str, config: TrainConfig, workload: Workload, estimate: LayoutEstimate) -> tuple[str, str]:
@@ -116,10 +140,12 @@ def main() -> None:
                 verdicts[name, verdict] += 1
             print(model, method, row, f"{max(waits[-len(MACHINES) :]):.1f} s", flush=True)
             table[f"{model}, {method}"] = row
+        num_micro_batches = count_zero3_micro_batches(Path(scratch, "Llama 8B"))
     summary = {f"8 H100: {verdict}": verdicts["8 H100", verdict] for verdict in ("fits", "warned", "refused")}
     summary["started without a warning, but the plan doesn't fit"] = sum(
         verdicts[name, "doesn't fit, no warning"] for name in MACHINES
     )
+    summary["micro-batches per step: Llama 8B, full, on eight 40 GB cards"] = num_micro_batches
     print(json.dumps({**summary, "longest choice, CPU s": round(max(waits), 1), **table}))
 
 

@@ -14,10 +14,11 @@ from raylm.cluster.placement import Node
 from raylm.config.data import SourceConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.data.batching.micro_batches import PackingOptions, count_computed_tokens, plan_micro_batches
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
-from raylm.data.tokenization.table import TokenTable
+from raylm.data.tokenization.table import TokenTable, gather_examples
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.storage.safetensors_header import encode_header
 from raylm.training.data.steps import choose_steps, plan_order
@@ -31,6 +32,7 @@ from tests.support.model_sizes import CONFIGS, GIB, Settings, describe_text
 
 T4 = Gpu("T4", round(14.6 * GIB), (7, 5))
 RTX_4090 = Gpu("RTX 4090", round(23.5 * GIB), (8, 9))
+A100 = Gpu("A100", round(39.4 * GIB), (8, 0))
 H100 = Gpu("H100", 79 * GIB, (9, 0))
 _TIED = {"tie_word_embeddings": True}
 _SIGLIP = {"hidden_size": 1152, "intermediate_size": 4304, "num_hidden_layers": 27, "num_attention_heads": 16}
@@ -86,6 +88,16 @@ def describe_workload(config: TrainConfig, num_rows: int = 50_000, *, longest: i
     table = _make_sample(longest)
     scale = num_rows / _SAMPLE_ROWS
     return Workload(table, plan_order(choose_steps(config, table, scale=scale), table, scale=scale), is_complete=True)
+
+
+def plan_step_tokens(estimate: LayoutEstimate, workload: Workload, num_steps: int) -> np.ndarray:
+    """Packs some steps as the workers would, and returns the token counts: (micro-batches per worker, workers)."""
+    options = PackingOptions(estimate.config.training.micro_batch_limit, world_size=estimate.memory.workers)
+    tokens = []
+    for rows in np.arange(num_steps * workload.order.global_batch_size).reshape(num_steps, -1):
+        step = gather_examples(workload.table, rows)
+        tokens += [count_computed_tokens(step, planned) for planned in plan_micro_batches(step, options)]
+    return np.reshape(tokens, (-1, options.world_size))
 
 
 def trace_exactly(estimate: LayoutEstimate, workload: Workload) -> Memory:

@@ -37,7 +37,8 @@ _WORKER_STEP_TOKENS = 2048
 """With fewer tokens per step, a GPU mostly waits for Python and for the other GPUs."""
 _LARGER_SIZES = (8192, 4096, 2048)
 _AMPLE_SHARE = 0.7
-"""Micro-batches grow only while the plan stays below this share of the memory."""
+"""An unsharded run gains little from larger micro-batches, so they grow only up to this share of the memory. A sharded
+run sends the whole model for each micro-batch, so it only leaves the `MARGIN`."""
 _BF16_CAPABILITY = (8, 0)
 _CPU = torch.device("cpu")
 
@@ -175,7 +176,8 @@ def _choose_among(search: "_Search", tiers: Sequence[Sequence[int]], *, traces: 
                 search.estimate(strategy, candidate.memory.workers, size)
                 for size in search.list_larger_sizes(candidate)
             )
-            return next((grown for grown in larger if grown.has_room(_AMPLE_SHARE)), candidate)
+            share = 1 - MARGIN if strategy in sharded else _AMPLE_SHARE
+            return next((grown for grown in larger if grown.has_room(share)), candidate)
         tight.append(candidate)
     return min(tight, key=lambda candidate: (candidate.is_impossible, candidate.peak_bytes))
 

@@ -20,6 +20,7 @@ from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.layout import check_memory
 from raylm.training.planning.search import LayoutEstimate, search_layouts
 from tests.support.machines import (
+    A100,
     H100,
     MODELS,
     T4,
@@ -27,6 +28,7 @@ from tests.support.machines import (
     describe_online_machines,
     describe_run,
     describe_workload,
+    plan_step_tokens,
     trace_exactly,
 )
 from tests.support.model_sizes import GIB
@@ -100,6 +102,15 @@ def test_a_run_that_is_too_large_for_one_gpu_is_sharded(
     config = describe(*settings)
     estimate = search_layouts(config, describe_workload(config), machines)
     assert (get_choice(estimate)[:2], estimate.has_room()) == (expected, True)
+
+
+@pytest.mark.parametrize(("strategy", "share"), [("deepspeed", 0.9), ("fsdp", 0.9), ("ddp", 0.7)])
+def test_a_sharded_run_spends_more_memory_on_micro_batches(describe: Describe, strategy: str, share: float) -> None:
+    config = describe(FULL, f"strategy={strategy}")
+    workload = describe_workload(config)
+    gib = search_layouts(config, workload, cards(79, 8)).peak_bytes / GIB / share
+    assert search_layouts(config, workload, cards(gib + 0.01, 8)).config.training.micro_batch_limit == 8192
+    assert search_layouts(config, workload, cards(gib - 0.01, 8)).config.training.micro_batch_limit < 8192
 
 
 @pytest.mark.parametrize(("gib", "num_workers"), [(79, 1), (12, 2), (8, 3)])
@@ -244,6 +255,15 @@ def test_real_sizes_on_eight_h100s(tmp_path: Path, model: str, method: str, stra
     config = describe_run(MODELS[model], tmp_path, f"method={method}")
     estimate = check_memory(config, describe_workload(config), describe_machines(H100, 8))
     assert (*get_choice(estimate)[:2], estimate.has_room()) == (8, strategy, has_room)
+
+
+@pytest.mark.slow
+def test_llama_8b_takes_one_micro_batch_per_step_on_eight_40_gb_cards(tmp_path: Path) -> None:
+    config = describe_run(MODELS["Llama 8B"], tmp_path, FULL)
+    workload = describe_workload(config)
+    estimate = search_layouts(config, workload, describe_machines(A100, 8))
+    assert (estimate.config.strategy, estimate.has_room()) == ("deepspeed", True)
+    assert plan_step_tokens(estimate, workload, num_steps=5).shape == (5, 8)
 
 
 def plan_online(config: TrainConfig, gib: float, *gpus_by_node: int) -> LayoutEstimate:
