@@ -96,7 +96,7 @@ class ClusterConfig(WorkerPlacementConfig):
     node's while each has enough work; 1 on CPUs. `[min, max]` is elastic: the run uses as many workers as fit,
     continues with fewer if it loses one, and grows again when resources return."""
     on_shortage: Literal["error", "warn"] = "error"
-    """What to do if a run's weights, gradients and optimizer state exceed the memory, or it would fill a disk."""
+    """What to do if a run's weights, gradients and optimizer state exceed the memory, or it's sure to fill a disk."""
     resize_interval_s: float = Field(default=60.0, ge=0)
     """Minimum seconds between checks on whether an elastic run can grow."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None

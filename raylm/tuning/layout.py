@@ -77,7 +77,7 @@ class TrialPlanner:
         of a new sweep. Each trial checks again when it starts, and so does the export.
 
         Raises:
-            RunDirError: The downloads and these files don't fit on the workers' disks.
+            RunDirError: The downloads, one checkpoint per kept trial and the export don't fit. The rest only warns.
         """
         pending = recorder.list_pending(concurrency)
         if not pending or not self.samples:
@@ -93,10 +93,14 @@ class TrialPlanner:
         held_bytes = smallest.checkpoint_bytes * sum(len(list_checkpoints(run.checkpoints)) for run in runs)
         peak_bytes = writing.peak_bytes + (num_at_once - 1) * smallest.kept_bytes - held_bytes
         final_bytes = num_kept * smallest.kept_bytes - held_bytes
-        needs = [DiskNeed("the trials' checkpoints", folder, "output", peak_bytes, final_bytes)]
+        least_bytes = num_kept * min(sample.checkpoint_bytes for sample in self.samples) - held_bytes
+        certain = DiskNeed("the kept trials' checkpoints", folder, "output", least_bytes, least_bytes)
+        possible = DiskNeed("the trials' checkpoints", folder, "output", peak_bytes, final_bytes)
+        exports = []
         if sweep.export_best and not RunDir(folder / BEST_LINK).export.exists():
             export_bytes = min(sample.export_bytes for sample in self.samples)
-            needs.append(DiskNeed("the export", folder, "output", 0, export_bytes))
+            exports.append(DiskNeed("the export", folder, "output", 0, export_bytes))
         advice = " Lowering max_concurrent_trials, with keep=best, also saves space." if num_at_once > 2 else ""
-        if shortage := find_joint_shortage([sample.config for sample in self.samples], needs, advice):
-            refuse_or_warn(shortage, smallest.config)
+        configs = [sample.config for sample in self.samples]
+        if shortage := find_joint_shortage(configs, [certain, *exports], [possible, *exports], advice):
+            refuse_or_warn(shortage.error, smallest.config, is_certain=shortage.is_certain)

@@ -99,9 +99,9 @@ def test_a_refused_command_prints_one_that_trains(
 
 
 def test_the_disk_must_have_room_for_what_the_run_writes(
-    settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    settings |= {"method": "full", "use_gpu": False, "max_steps": 1, "export.dtype": "fp32", "overwrite": True}
+    settings |= {"method": "full", "use_gpu": False, "max_steps": 3, "export.dtype": "fp32", "overwrite": True}
     usage = shutil.disk_usage(tmp_path)
     in_process.train(settings)
     written = sum(file.stat().st_size for file in (tmp_path / "run").rglob("*.safetensors"))
@@ -110,6 +110,8 @@ def test_the_disk_must_have_room_for_what_the_run_writes(
         in_process.train(settings, {"output": str(tmp_path / "second")})
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=1.05 * written))
     assert in_process.train(settings, {"output": str(tmp_path / "second")}).export_dir
+    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert any(str(tmp_path / "second/checkpoints") in warning for warning in warnings), "a slower run would save more"
 
 
 class Allocate(raylm.Callback):

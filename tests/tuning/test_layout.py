@@ -56,18 +56,18 @@ def test_a_trial_holds_its_best_and_latest_checkpoints_while_it_writes_another(
 
 
 @pytest.mark.parametrize(
-    ("overrides", "earlier", "sizes", "expected"),
+    ("overrides", "earlier", "sizes", "expected", "certain"),
     [
-        pytest.param({}, [], [10], 110, id="four running and the leader"),
-        pytest.param({"trials": 3}, [], [10], 70, id="fewer trials than slots"),
-        pytest.param({"trials": 1}, [], [10], 45, id="the export"),
-        pytest.param({"trials": 1, "export_best": False}, [], [10], 30, id="no export"),
-        pytest.param({"keep": "all"}, [], [10], 625, id="all kept"),
-        pytest.param({"keep": "all", "budget.time_s": 9999}, [], [10], 105, id="time may run out"),
-        pytest.param({"trials": 2}, [], [10, 100], 320, id="one large trial"),
-        pytest.param({}, ["finished", "unfinished", "unfinished"], [10], 50, id="resumed"),
-        pytest.param({"trials": 2}, ["finished", "unfinished"], [10, 100], 10, id="the last trial"),
-        pytest.param({"trials": 2}, ["finished", "failed"], [10], 0, id="nothing left"),
+        pytest.param({}, [], [10], 110, 35, id="four running and the leader"),
+        pytest.param({"trials": 3}, [], [10], 70, 35, id="fewer trials than slots"),
+        pytest.param({"trials": 1}, [], [10], 45, 35, id="the export"),
+        pytest.param({"trials": 1, "export_best": False}, [], [10], 30, 10, id="no export"),
+        pytest.param({"keep": "all"}, [], [10], 625, 325, id="all kept"),
+        pytest.param({"keep": "all", "budget.time_s": 9999}, [], [10], 105, 65, id="time may run out"),
+        pytest.param({"trials": 2}, [], [10, 100], 320, 35, id="one large trial"),
+        pytest.param({}, ["finished", "unfinished", "unfinished"], [10], 50, 0, id="resumed"),
+        pytest.param({"trials": 2}, ["finished", "unfinished"], [10, 100], 10, 5, id="the last trial"),
+        pytest.param({"trials": 2}, ["finished", "failed"], [10], 0, 0, id="nothing left"),
     ],
 )
 def test_the_disk_check_counts_what_a_sweep_holds_at_once(
@@ -75,6 +75,8 @@ def test_the_disk_check_counts_what_a_sweep_holds_at_once(
     earlier: list[TrialState],
     sizes: list[int],
     expected: int,
+    certain: int,
+    caplog: pytest.LogCaptureFixture,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -91,10 +93,17 @@ def test_the_disk_check_counts_what_a_sweep_holds_at_once(
     monkeypatch.setattr("shutil.disk_usage", lambda path: usage)
     monkeypatch.setattr("raylm.training.checks.disk.is_on_cluster", lambda: False)
     planner.check_disk(make_recorder(configs), 4)
-    usage = usage._replace(free=max(0, expected - 1))
-    with pytest.raises(RunDirError) as caught:
-        planner.check_disk(make_recorder(configs, retry_failed=True), 4)
-    assert caught.value.where.startswith(str(tmp_path))
+    assert str(tmp_path) not in caplog.text
+    if expected:
+        for free_bytes in (expected - 1, certain):
+            usage = usage._replace(free=free_bytes)
+            planner.check_disk(make_recorder(configs), 4)
+        assert caplog.text.count(str(tmp_path)) == 2
+    if certain or "failed" in earlier:
+        usage = usage._replace(free=max(0, certain - 1))
+        with pytest.raises(RunDirError) as caught:
+            planner.check_disk(make_recorder(configs, retry_failed=True), 4)
+        assert caught.value.where.startswith(str(tmp_path))
 
 
 @pytest.mark.parametrize(("max_steps", "warns"), [(2, True), (99, False)])

@@ -1,4 +1,7 @@
-"""Checks that the workers' disks have room for the model's download, the checkpoints and the export."""
+"""Checks that the workers' disks have room for the model's download, the checkpoints and the export.
+
+How many checkpoints a run writes can depend on its speed and its scores, so both the fewest and the most are counted.
+"""
 
 import math
 import shutil
@@ -6,13 +9,14 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from raylm.cluster.connection import call_on_nodes, is_on_cluster
 from raylm.cluster.placement import list_nodes
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MAX_AUTO_EVALUATIONS
-from raylm.errors import RaylmError, RunDirError, join_names
+from raylm.errors import RunDirError, join_names
 from raylm.models.files.folder import fetch_model_files, list_model_files
 from raylm.models.files.weight_sizes import read_weight_sizes
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, list_checkpoints, parse_checkpoint_step
@@ -23,7 +27,7 @@ from raylm.utils.formatting import format_count, format_gib
 
 @dataclass(frozen=True, slots=True)
 class DiskNeed:
-    """How much a folder grows at most during training, and by the end of the export. `setting` moves the folder."""
+    """How much a folder grows during training, and by the end of the export. `setting` moves the folder."""
 
     name: str
     folder: Path
@@ -32,10 +36,18 @@ class DiskNeed:
     final_bytes: int
 
 
+@dataclass(frozen=True, slots=True)
+class DiskShortage:
+    """A disk that will fill up, or that only might."""
+
+    error: RunDirError
+    is_certain: bool
+
+
 def find_disk_shortage(
     config: TrainConfig, run: RunDir, *, checkpoint_bytes: int, export_bytes: int, num_steps: int | None = None
-) -> RaylmError | None:
-    """Returns an error if a file system would fill up on one of the nodes that the workers may be placed on.
+) -> DiskShortage | None:
+    """Returns a shortage if a file system could fill up on one of the nodes that the workers may be placed on.
 
     Args:
         checkpoint_bytes: One checkpoint, summed over all ranks.
@@ -43,45 +55,51 @@ def find_disk_shortage(
         num_steps: The run's length, if known. A short run writes fewer checkpoints than it could keep.
     """
 
-    def check_node() -> RaylmError | None:
+    def check_node() -> DiskShortage | None:
         needs = list(_list_downloads(config))
         replaced = () if config.training.resume else (run.export, run.adapter)
         freed = _sum_sizes(file for folder in replaced for file in list_model_files(folder))
         added = export_bytes if config.export.enabled else 0
         needs.append(DiskNeed("the export", run.path, "XDG_CACHE_HOME" if run.uri else "output", -freed, added - freed))
         if not isinstance(run.checkpoints, Path):
-            return _find_full_disk(needs)
-        planned, fewest = (
-            plan_checkpoints(config, run.checkpoints, checkpoint_bytes, keep_last, num_steps)
-            for keep_last in (config.checkpoint.keep_last, 1)
-        )
-        advice = "" if _find_full_disk([*needs, fewest]) else " Setting checkpoint.keep_last=1 is also enough."
-        return _find_full_disk([*needs, planned], advice)
+            return _find_shortage(needs, needs)
+        plan = partial(plan_checkpoints, config, run.checkpoints, checkpoint_bytes, num_steps=num_steps)
+        certain = plan(config.checkpoint.keep_last, only_certain=True)
+        possible = plan(config.checkpoint.keep_last)
+        advice = "" if _find_full_disk([*needs, plan(1)]) else " Setting checkpoint.keep_last=1 is also enough."
+        return _find_shortage([*needs, certain], [*needs, possible], advice)
 
     return _check_nodes(config, check_node)
 
 
-def find_joint_shortage(configs: Sequence[TrainConfig], needs: Sequence[DiskNeed], advice: str) -> RaylmError | None:
-    """Like `find_disk_shortage`, for runs on the same nodes that together need their downloads and `needs`."""
+def find_joint_shortage(
+    configs: Sequence[TrainConfig], certain: Sequence[DiskNeed], possible: Sequence[DiskNeed], advice: str
+) -> DiskShortage | None:
+    """Like `find_disk_shortage`, for runs on the same nodes that need their downloads and a range of space."""
 
-    def check_node() -> RaylmError | None:
+    def check_node() -> DiskShortage | None:
         downloads = dict.fromkeys(need for config in configs for need in _list_downloads(config))
-        return _find_full_disk([*downloads, *needs], advice)
+        return _find_shortage([*downloads, *certain], [*downloads, *possible], advice)
 
     return _check_nodes(configs[0], check_node)
 
 
-def _check_nodes(config: TrainConfig, check_node: Callable[[], RaylmError | None]) -> RaylmError | None:
+def _check_nodes(config: TrainConfig, check_node: Callable[[], DiskShortage | None]) -> DiskShortage | None:
     if not is_on_cluster():
         return check_node()
     nodes = [node for node in config.cluster.placement.select(list_nodes()) if node.resources.get("CPU")]
     gpu_nodes = [node for node in nodes if node.resources.get("GPU")]
     if config.cluster.use_gpu is True or (config.cluster.use_gpu == "auto" and gpu_nodes):
         nodes = gpu_nodes
-    return next(filter(None, call_on_nodes([node.id for node in nodes], check_node).values()), None)
+    shortages = filter(None, call_on_nodes([node.id for node in nodes], check_node).values())
+    return max(shortages, key=lambda shortage: shortage.is_certain, default=None)
 
 
-def _find_full_disk(needs: Iterable[DiskNeed], advice: str = "") -> RunDirError | None:
+def _find_shortage(certain: Iterable[DiskNeed], possible: Iterable[DiskNeed], advice: str = "") -> DiskShortage | None:
+    return _find_full_disk(certain, advice, is_certain=True) or _find_full_disk(possible, advice)
+
+
+def _find_full_disk(needs: Iterable[DiskNeed], advice: str = "", *, is_certain: bool = False) -> DiskShortage | None:
     disks: dict[int, list[DiskNeed]] = {}
     for need in needs:
         disks.setdefault(_find_existing(need.folder).stat().st_dev, []).append(need)
@@ -92,35 +110,61 @@ def _find_full_disk(needs: Iterable[DiskNeed], advice: str = "") -> RunDirError 
             growing = [need for need in disk if max(need.training_bytes, need.final_bytes) > 0]
             names = join_names([need.name for need in growing])
             settings = join_names(sorted({need.setting for need in growing}))
-            return RunDirError(
+            verb = "needs at least" if is_certain else "may need up to"
+            error = RunDirError(
                 f"{growing[-1].folder} on {socket.gethostname()}",
-                f"has {format_gib(usage.free)} GiB free, but needs {format_gib(num_bytes)} GiB for {names}.",
+                f"has {format_gib(usage.free)} GiB free, but {verb} {format_gib(num_bytes)} GiB for {names}.",
                 f"Free up disk space, or point {settings} to a larger disk.{advice}",
             )
+            return DiskShortage(error, is_certain)
     return None
 
 
 def plan_checkpoints(
-    config: TrainConfig, root: Path, num_bytes: int, keep_last: int, num_steps: int | None
+    config: TrainConfig,
+    root: Path,
+    num_bytes: int,
+    keep_last: int,
+    num_steps: int | None,
+    *,
+    only_certain: bool = False,
 ) -> DiskNeed:
-    """Returns the space for a run's checkpoints. Old ones are only deleted once a new one is complete, but an
-    overwritten run's are deleted first."""
+    """Returns the most space that a run's checkpoints can take, or the least with `only_certain`. Old ones are only
+    deleted once a new one is complete, but an overwritten run's are deleted first."""
     checkpoint = config.checkpoint
     resumed = list_checkpoints(root) if config.training.resume else []
     first_step = max(map(parse_checkpoint_step, resumed), default=0)
     last_step = num_steps or config.training.max_steps
     steps_left = max(0, last_step - first_step) if last_step else math.inf
-    num_regular = _count_intervals(config, checkpoint.interval_steps, checkpoint.saves_per_epoch, first_step, last_step)
-    num_improvements = _count_improvements(config, first_step, last_step)
-    has_scores = num_improvements or checkpoint.interval_steps or checkpoint.saves_per_epoch
-    num_kept = keep_last + bool(checkpoint.keep_best and has_scores)
-    num_written = len(resumed) + min(steps_left, num_regular + num_improvements)
+    if only_certain:
+        num_saves = _count_certain_saves(config, first_step, last_step)
+        num_kept = keep_last  # the best checkpoint may be among them
+    else:
+        num_improvements = _count_improvements(config, first_step, last_step)
+        interval = (checkpoint.interval_steps, checkpoint.saves_per_epoch)
+        num_saves = _count_intervals(config, *interval, first_step, last_step) + num_improvements
+        has_scores = num_improvements or any(interval)
+        num_kept = keep_last + bool(checkpoint.keep_best and has_scores)
+    num_written = len(resumed) + min(steps_left, num_saves)
     peak = int(min(num_written, max(num_kept, len(resumed)) + 1))
     final = min(peak, num_kept) if peak > len(resumed) else peak
     deleted = [*root.glob(".step-*"), *(() if config.training.resume else list_checkpoint_folders(root))]
     held = len(resumed) * num_bytes + _sum_sizes(file for folder in deleted for file in folder.glob("*"))
-    name = f"up to {format_count(peak, 'checkpoint')} of {format_gib(num_bytes)} GiB"
+    name = f"{format_count(peak, 'checkpoint')} of {format_gib(num_bytes)} GiB"
     return DiskNeed(name, root, "output", peak * num_bytes - held, final * num_bytes - held)
+
+
+def _count_certain_saves(config: TrainConfig, first_step: int, last_step: int | None) -> float:
+    """Returns how many checkpoints are saved at least, whatever the run's speed and scores. The last step has one."""
+    training = config.training
+    checkpoint = config.checkpoint
+    if training.early_stopping_patience or training.max_time_s:
+        return 1
+    if checkpoint.interval_steps and last_step:
+        return _count_intervals(config, checkpoint.interval_steps, None, first_step, last_step)
+    if checkpoint.saves_per_epoch and training.epoch_limit and not (first_step or training.max_steps):
+        return max(1, math.floor(checkpoint.saves_per_epoch * training.epoch_limit))
+    return 1
 
 
 def _count_improvements(config: TrainConfig, first_step: int, last_step: int | None) -> float:

@@ -35,7 +35,7 @@ def plan_layout(
 
     Raises:
         DoesNotFitError: The weights, gradients and optimizer state alone are too large.
-        RunDirError: The download, the checkpoints and the export don't fit on the workers' disks.
+        RunDirError: What the run is certain to write doesn't fit on the workers' disks.
     """
     estimate = check_memory(config, data.workload, machines, resumes=resumes)
     if estimate is None:
@@ -93,9 +93,9 @@ def check_memory(
     return estimate
 
 
-def refuse_or_warn(shortage: RaylmError, config: TrainConfig) -> None:
-    """Raises an error about too little memory or disk space, or only logs it with `cluster.on_shortage=warn`."""
-    if config.cluster.on_shortage == "error":
+def refuse_or_warn(shortage: RaylmError, config: TrainConfig, *, is_certain: bool = True) -> None:
+    """Raises a memory or disk shortage, or only logs it if it's uncertain or with `cluster.on_shortage=warn`."""
+    if is_certain and config.cluster.on_shortage == "error":
         shortage.replace_remedy(f"{shortage.remedy} {_TRY_ANYWAY}")
         raise shortage
     logger.warning("%s", shortage)
@@ -144,7 +144,7 @@ def _check_disks(estimate: LayoutEstimate, data: PreparedData, run: RunDir) -> N
         config, run, checkpoint_bytes=checkpoint_bytes, export_bytes=export_bytes, num_steps=data.order.num_steps
     )
     if shortage:
-        refuse_or_warn(shortage, config)
+        refuse_or_warn(shortage.error, config, is_certain=shortage.is_certain)
 
 
 def _make_refusal(

@@ -16,7 +16,7 @@ from raylm.runs.checkpoints import writer
 from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, prune_checkpoints
 from raylm.runs.run_dir import RunDir
 from raylm.storage.remote_path import RemotePath
-from raylm.training.checks.disk import find_disk_shortage
+from raylm.training.checks.disk import DiskShortage, find_disk_shortage
 from tests.support.fake_hub import FakeHub
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -28,7 +28,7 @@ MODEL = {
 }
 
 
-def check(config: TrainConfig, free_bytes: int, export_bytes: int = 200, uri: str | None = None) -> RaylmError | None:
+def check(config: TrainConfig, free_bytes: int, export_bytes: int = 200, uri: str | None = None) -> DiskShortage | None:
     run = RunDir(Path(config.run.output), uri=uri)
     with (
         mock.patch("shutil.disk_usage", return_value=shutil.disk_usage(".")._replace(free=free_bytes)),
@@ -39,9 +39,9 @@ def check(config: TrainConfig, free_bytes: int, export_bytes: int = 200, uri: st
 
 def assert_needs(config: TrainConfig, num_bytes: int, export_bytes: int = 200, uri: str | None = None) -> RaylmError:
     assert check(config, num_bytes, export_bytes, uri) is None
-    error = check(config, num_bytes - 1, export_bytes, uri)
-    assert isinstance(error, RunDirError)
-    return error
+    shortage = check(config, num_bytes - 1, export_bytes, uri)
+    assert isinstance(shortage.error, RunDirError)
+    return shortage.error
 
 
 @pytest.mark.parametrize(
@@ -67,6 +67,31 @@ def test_a_new_run_needs_its_peak(settings: str, export_bytes: int, expected: in
     assert assert_needs(config, expected, export_bytes).where.startswith(config.run.output)
 
 
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ("", 1200),
+        ("checkpoint.interval_minutes=1", 1200),
+        ("eval_ratio=0.1 evals_per_epoch=auto", 1200),
+        ("checkpoint.interval_steps=5", 1200),
+        ("checkpoint.interval_steps=5 max_steps=6", 2200),
+        ("checkpoint.interval_steps=5 max_steps=21", 3000),
+        ("checkpoint.interval_steps=5 max_steps=21 max_time_s=60", 1200),
+        (
+            "checkpoint.interval_steps=5 max_steps=21 eval_ratio=0.1 eval_interval_steps=1 early_stopping_patience=1",
+            1200,
+        ),
+        ("saves_per_epoch=2 num_epochs=1.5 keep_last=99", 3200),
+        ("saves_per_epoch=2 max_steps=9", 1200),
+    ],
+)
+def test_checkpoints_that_depend_on_speed_or_scores_are_uncertain(settings: str, expected: int, tmp_path: Path) -> None:
+    config = make_config(tmp_path, tmp_path / "run", "export.enabled=true", *settings.split())
+    assert check(config, expected - 1).is_certain
+    shortage = check(config, expected)
+    assert shortage is None or not shortage.is_certain
+
+
 def test_the_peak_is_that_of_a_real_run(tiny_model_dir: Path, tmp_path: Path) -> None:
     """The learning rate falls, so an early checkpoint stays the best one."""
     settings = ["checkpoint.interval_steps=1", "checkpoint.metric=train/learning_rate", "checkpoint.mode=max"]
@@ -83,8 +108,8 @@ def test_the_peak_is_that_of_a_real_run(tiny_model_dir: Path, tmp_path: Path) ->
 
 
 def test_fewer_checkpoints_are_advised_only_if_they_fit(tmp_path: Path) -> None:
-    assert "checkpoint.keep_last=1" in str(check(make_config(tmp_path, tmp_path), 2000))
-    assert "checkpoint.keep_last=1" not in str(check(make_config(tmp_path, tmp_path), 1999))
+    assert "checkpoint.keep_last=1" in str(check(make_config(tmp_path, tmp_path), 2000).error)
+    assert "checkpoint.keep_last=1" not in str(check(make_config(tmp_path, tmp_path), 1999).error)
     assert_needs(make_config(tmp_path, tmp_path, "checkpoint.keep_last=1"), 2000)
 
 
@@ -149,11 +174,11 @@ def test_object_storage_needs_no_checkpoints(bucket: object, tmp_path: Path, mon
 
 
 def test_a_clusters_worker_nodes_are_asked(ray_cluster: object, tmp_path: Path) -> None:
-    def find(checkpoint_bytes: int, *settings: str) -> RaylmError | None:
+    def find(checkpoint_bytes: int, *settings: str) -> DiskShortage | None:
         config = make_config(tmp_path, tmp_path, *settings)
         return find_disk_shortage(config, RunDir(tmp_path), checkpoint_bytes=checkpoint_bytes, export_bytes=0)
 
     with mock.patch("raylm.training.checks.disk.is_on_cluster", return_value=True):
         assert find(1) is None
-        assert isinstance(find(2**60), RunDirError)
+        assert isinstance(find(2**60).error, RunDirError)
         assert find(2**60, "cluster.use_gpu=true") is None
