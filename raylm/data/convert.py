@@ -23,6 +23,7 @@ from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
 
 _COLUMN_SYNTAX = "`--columns prompt=NAME response=NAME`, or another format's keys"
+_TEXT_ONLY = "To convert only the text, pass '{path: FILE, columns: {images: []}}' as the source."
 
 
 def convert_dataset(config: DataConfig, target: Path) -> int:
@@ -40,7 +41,7 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
         raise DataError(str(target), "already exists.", "Remove it, or choose another name.")
     if any(source.weight != 1 for source in config.train):
         raise DataError("weight", "has no effect on a conversion.", "Remove it.")
-    listed = list_files(config.train, for_training=False, accepts_images=lambda: True)
+    listed = list_files(config.train, for_training=False, accepts_images=lambda: True, skips_links=True)
     files = [replace(file, column_syntax=_COLUMN_SYNTAX) for file in listed]
     check_unused_content(files, config.role_map)
     log_layouts(files)
@@ -145,5 +146,6 @@ def _to_json_object(row: ParsedRow, where: str) -> dict[str, Any]:
         pair = {"input": row.text_pair[0], "output": row.text_pair[1]}
         return pair if row.may_be_chat else {"type": "text2text", **pair}
     if row.kind != "conversation":
-        raise DataError(where, f"is a row of kind {row.kind}, which cannot be converted yet.")
+        remedy = _TEXT_ONLY if row.kind == "image_text" else ""
+        raise DataError(where, f"is a row of kind {row.kind}, which cannot be converted yet.", remedy)
     return dict(row.fields)

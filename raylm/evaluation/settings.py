@@ -5,6 +5,7 @@ import json
 import logging
 import shlex
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from raylm.cluster.ray_jobs import warn_about_job_files
@@ -12,8 +13,12 @@ from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.rollout import RewardSources
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError
+from raylm.data.schema import MESSAGE_LISTS
+from raylm.data.sources.resolve import list_files
+from raylm.data.sources.rows import iterate_file
+from raylm.errors import ConfigError, DataError
 from raylm.inference.reading import read_like_run, read_run_config
+from raylm.models.files.folder import has_vision_tower
 from raylm.models.resolved import ResolvedModel
 from raylm.models.template_defaults import read_default_system
 from raylm.user_code.imports import is_object_name
@@ -80,4 +85,18 @@ def _add_validation_set(config: EvaluateConfig, run: TrainConfig | None) -> Eval
             remedy = "Pass test rows with data=FILE, or set tasks."
         raise ConfigError("raylm evaluate", "has nothing to measure.", remedy)
     warn_about_job_files(source.path for source in run.data.eval)
+    if not run.data.allow_image_paths:
+        _refuse_image_paths(run)
     return _add_defaults(config, {"data": run.data.eval, **get_row_settings(run.data)})
+
+
+def _refuse_image_paths(run: TrainConfig) -> None:
+    """Training may have skipped such validation rows, but evaluation would open their files and URLs."""
+    accepts_images = partial(has_vision_tower, run.model.path, run.model.revision)
+    for file in list_files(run.data.eval, "data.eval", accepts_images=accepts_images):
+        for file_row in iterate_file(file, run.data.role_map):
+            fields = file_row.row.fields if file_row.row and file_row.row.has_images else {}
+            messages = [message for key in MESSAGE_LISTS for message in fields.get(key, ())]
+            if any(not image.startswith("data:") for message in messages for image in message.get("images", ())):
+                problem = "names an image by a path or URL, which the run's data.allow_image_paths=false forbids."
+                raise DataError(file_row.where, problem, "If you trust this file, pass it with data=FILE.")

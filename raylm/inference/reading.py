@@ -4,6 +4,7 @@ The chat template comes with the export, which stays right even if the template'
 """
 
 import logging
+import os
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -17,6 +18,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.formats.parse import FORMATS, LINES, ParsedRow
 from raylm.data.formats.parse_prompts import OPTIONAL_KEYS
 from raylm.data.formats.renaming import (
+    IMAGE_KEYS,
     MESSAGE_COLUMNS,
     PROMPT_SOURCE_KEYS,
     Aliases,
@@ -80,7 +82,8 @@ def read_like_run(config: CommandT, model: ResolvedModel | None, *, as_prompts: 
     settings["chat_template_kwargs"] = run.data.template_options | config.chat_template_kwargs
     attempts = read_attempts(parse_path(str(model.run)))
     aliases = attempts[-1].aliases if attempts else []
-    sources = [_add_columns(source, run, aliases, as_prompts=as_prompts) for source in config.data]
+    sources = [_add_image_folder(source, run) for source in config.data]
+    sources = [_add_columns(source, run, aliases, as_prompts=as_prompts) for source in sources]
     if as_prompts and _has_rewards(run):
         sources = [_prefer_prompt_column(source, run) for source in sources]
     if as_prompts and {"template", "system"} <= unset:
@@ -93,6 +96,15 @@ def read_like_run(config: CommandT, model: ResolvedModel | None, *, as_prompts: 
             logger.info("%s", format_labeled([("template", "none, as in training")]))
             settings["template"] = PLAIN
     return config.model_copy(update={**settings, "data": tuple(sources)})
+
+
+def _add_image_folder(source: SourceConfig, run: TrainConfig) -> SourceConfig:
+    """Gives a dataset the `image_folder` of the training files next to it, if they agree."""
+    parent = os.path.dirname(os.path.abspath(os.path.expanduser(source.path)))
+    folders = {data.image_folder for data in run.data.train if os.path.dirname(os.path.abspath(data.path)) == parent}
+    if source.image_folder or len(folders) != 1 or source in run.data.eval:
+        return source
+    return source.model_copy(update={"image_folder": folders.pop()})
 
 
 def _add_columns(
@@ -115,8 +127,12 @@ def _add_columns(
         trained = [dataset for dataset in trained if "text" not in dataset.columns and dataset.format != "text"]
     layouts = [layout for candidate in trained if (layout := _fit_layout(candidate, names))]
     best = max(layouts, key=lambda layout: len(layout.columns), default=source)
-    if columns := best.columns | source.columns:
-        mapping = (f"{key}: {name if isinstance(name, str) else ','.join(name)}" for key, name in columns.items())
+    ignores_images = all(() in map(dataset.columns.get, IMAGE_KEYS) for dataset in run.data.train)
+    inherited = {key: name for key, name in best.columns.items() if name or ignores_images}
+    if columns := inherited | source.columns:
+        mapping = (
+            f"{key}: {name if isinstance(name, str) else ','.join(name) or 'none'}" for key, name in columns.items()
+        )
         logger.info("%s", format_labeled([("columns", ", ".join(mapping))]))
     return source.model_copy(update={"columns": columns, "format": best.format})
 
@@ -133,7 +149,7 @@ def _fit_layout(trained: SourceConfig, names: Collection[str]) -> SourceConfig |
     """Returns a training dataset's layout for a file with these columns, or None. The file may lack the answers."""
     keys = FORMATS[trained.format].keys if trained.format in FORMATS else ()
     needed = respell_columns({**{key: key for key in keys}, **trained.columns}, names)
-    missing = {key for key in needed if get_mapped_columns({key: needed[key]}).isdisjoint(names)}
+    missing = {key for key in needed if needed[key] and get_mapped_columns({key: needed[key]}).isdisjoint(names)}
     if not missing:
         return trained
     columns = {key: name for key, name in trained.columns.items() if key not in missing}

@@ -170,6 +170,8 @@ class RunDir:
         formats = {source.format for source in config.data.train}
         keeps_format = config.objective.is_online and len(formats) == 1  # prompts are saved in their own layout
         source = EvalSourceConfig(path=to_location(held_out), format=formats.pop() if keeps_format else "auto")
+        if config.objective.is_online:  # it never uses images, but keeps their columns for the rewards
+            source = source.model_copy(update={"columns": {"images": ()}})
         return config.model_copy(update={"data": config.data.model_copy(update={"eval": (source,)})})
 
     placement_group = _Path("placement_group")

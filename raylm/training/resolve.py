@@ -223,8 +223,9 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     if config.lora.adapter:
         config = config.model_copy(update={"lora": adopt_adapter_settings(config.lora)})
     inherited = resolve_model(config.lora.adapter or config.model.path).image_processor
-    if inherited and not config.model.image_processor:
-        config = config.model_copy(update={"model": config.model.model_copy(update={"image_processor": inherited})})
+    if inherited:
+        options = inherited | config.model.image_processor
+        config = config.model_copy(update={"model": config.model.model_copy(update={"image_processor": options})})
     config = map_marked(config, Mark.MODEL | Mark.PATH | Mark.CODE, make_path_absolute)
     config = map_marked(config, Mark.YAML, make_yaml_absolute)
     config = map_marked(config, Mark.DATASET, _make_dataset_absolute)

@@ -24,7 +24,7 @@ from raylm.inference.reading import read_like_run, read_run_config
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.attempts import Attempt, append_attempt
 from raylm.runs.resolve import resolve_model
-from raylm.runs.run_dir import MARKER
+from raylm.runs.run_dir import HELD_OUT_FILE, MARKER
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.data.support import bot, user
@@ -237,3 +237,29 @@ def test_choices_stay_text() -> None:
     assert load("{json: {enum: [true, 2]}}") == {"json": {"enum": [True, 2]}}
     with pytest.raises(ConfigError, match="structured_outputs"):
         load("{choice: yes}")
+
+
+def test_image_settings_follow_the_run(train: Train) -> None:
+    Path("other").mkdir()
+    for name in ("a.csv", "b.csv", "other/c.csv"):
+        Path(name).write_text("question,answer,photo\nwho?,yes,0.png\n")
+    train("data={path: a.csv, image_folder: other, columns: {images: []}}", *GRPO)
+    config = load_config(raylm.EvaluateConfig, "run", ["data=[b.csv, other/c.csv]"])
+    beside, elsewhere = read_like_run(config, resolve_model("run")).data
+    assert beside.columns == {"images": ()}
+    assert beside.image_folder == str(Path("other").absolute())
+    assert elsewhere.image_folder is None
+    Path("run", HELD_OUT_FILE).touch()
+    run = read_run_config(resolve_model("run"))
+    assert run
+    assert run.data.eval[0].columns == {"images": ()}
+
+
+def test_evaluation_obeys_a_run_that_forbids_image_paths(train: Train) -> None:
+    row = {"question": "why?", "answer": "no"}
+    Path("a.csv").write_text(REVIEW)
+    Path("b.jsonl").write_text(json.dumps(row))
+    train("data=a.csv", "data.eval=b.jsonl", "data.allow_image_paths=false")
+    Path("b.jsonl").write_text("\n".join(json.dumps({**row, "image": image}) for image in ("data:,", "/secret.png")))
+    with pytest.raises(DataError, match=r"line 2.*allow_image_paths"):
+        raylm.evaluate("run")

@@ -30,16 +30,17 @@ BASE = "s3://data/base"
 RUN = "s3://data/runs/one"
 TAKE_URIS = {
     "train": "model.path lora.adapter objective.teacher rollout.rewards.path training.resume run.storage_path "
+    "data.train.image_folder data.eval.image_folder "
     "data.train.path data.eval.path data.cache run.output",  # output has its own error, which names run.storage_path
     "serve": "model adapter adapters speculation.model "
     "models.model models.adapter models.adapters models.speculation.model",
     "chat": "model adapter speculation.model",
-    "generate": "model adapter speculation.model data.path output",
-    "score": "model data.path output",
-    "evaluate": "model adapter speculation.model against tokenizer data.path rewards.path "
+    "generate": "model adapter speculation.model data.path data.image_folder output",
+    "score": "model data.path data.image_folder output",
+    "evaluate": "model adapter speculation.model against tokenizer data.path data.image_folder rewards.path "
     "judge.model judge.adapter judge.speculation.model",
     "ui": "models",
-    "vocab extend": "model corpus.path",
+    "vocab extend": "model corpus.path corpus.image_folder",
 }
 """The path settings that accept a URI. A new one must either handle URIs or be a LocalPath."""
 REFUSED = [

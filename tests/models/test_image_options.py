@@ -16,7 +16,7 @@ from raylm.config.shared import ModelConfig
 from raylm.engines.vllm_engine import make_model_options
 from raylm.errors import ConfigError
 from raylm.evaluation.candidates import locate_models
-from raylm.models.files.export_record import read_record
+from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.image_options import check_image_options
 from raylm.models.tokenizer import read_image_settings
 from raylm.models.vision import write_image_options
@@ -68,6 +68,13 @@ def test_options_are_saved_in_the_older_file_layout(tmp_path: Path) -> None:
     (tmp_path / "preprocessor_config.json").write_text('{"min_pixels": 1, "max_pixels": 9}')
     write_image_options(tmp_path, {"max_pixels": 4})
     assert read_image_settings(str(tmp_path), None) == {"min_pixels": 1, "max_pixels": 4}
+
+
+def test_new_options_are_added_to_inherited_ones(vision_model_dir: Path, tmp_path: Path) -> None:
+    base = shutil.copytree(vision_model_dir, tmp_path / "base")
+    ExportRecord(image_processor={"min_pixels": 1, "max_pixels": 4}).write(base)
+    config = make_config(base, tmp_path / "run", "image_processor.min_pixels=2")
+    assert make_inputs_absolute(config).model.image_processor == {"min_pixels": 2, "max_pixels": 4}
 
 
 @pytest.mark.lengthy

@@ -4,7 +4,6 @@ A path counts even if its file is missing, so a wrong folder is reported instead
 """
 
 import os
-import statistics
 from collections.abc import Sequence
 
 from pydantic import JsonValue
@@ -19,7 +18,6 @@ _LINK_WORDS = frozenset(("image", "images", "img", "photo", "picture"))
 """A link without an extension could lead to anything, so only its column's name can tell."""
 _MIN_IMAGE_RATIO = 0.8
 """A few bad cells don't hide an image column, and a few images in a list of files don't make one."""
-_MIN_ARTICLE_CHARS = 500
 
 
 def find_image_columns(rows: Rows, dataset: str) -> list[str]:
@@ -29,16 +27,25 @@ def find_image_columns(rows: Rows, dataset: str) -> list[str]:
 
 def select_nearest_images(names: Sequence[str], rows: Rows) -> list[str]:
     """Keeps embedded images over paths, and paths over links, because datasets often record where an image is from."""
-    first_images = {name: _get_first_reference(collect_values(name, rows)[0]) for name in names}
-    embedded = [name for name in names if first_images[name].startswith("data:")]
-    paths = [name for name in names if get_scheme(first_images[name]) not in WEB_SCHEMES]
+    embedded = [name for name in names if _list_references(name, rows)[0].startswith("data:")]
+    paths = [name for name in names if not holds_links(name, rows)]
     return embedded or paths or list(names)
+
+
+def holds_links(name: str, rows: Rows) -> bool:
+    """Returns whether an image column links to the web."""
+    return get_scheme(_list_references(name, rows)[0]) in WEB_SCHEMES
+
+
+def is_named_like_images(name: str) -> bool:
+    """Returns whether a column's name says that it holds images."""
+    return not _LINK_WORDS.isdisjoint(read_name(name).stem)
 
 
 def _holds_images(name: str, rows: Rows, dataset: str) -> bool:
     meaning = read_name(name)
-    schemes = WEB_SCHEMES if _LINK_WORDS.intersection(meaning.stem) else ()
-    references = list(map(_get_first_reference, collect_values(name, rows)))
+    schemes = WEB_SCHEMES if is_named_like_images(name) else ()
+    references = _list_references(name, rows)
     images = [text for text in references if is_image(text) or get_scheme(text) in schemes]
     if not images or len(images) < _MIN_IMAGE_RATIO * len(references):
         return False
@@ -49,14 +56,18 @@ def _holds_images(name: str, rows: Rows, dataset: str) -> bool:
     names_text = fold_name(name) in FORMAT_KEYS or (meaning.part in COMPLETION_PARTS and len(meaning.stem) == 1)
     if names_text or is_frequent(sum(is_content(name, text) for text in images), len(images)):
         return any(_is_in_folder(image, dataset) for image in images)  # or it's a text that ends with a name
-    return not (get_scheme(images[0]) in WEB_SCHEMES and _are_articles(rows))
+    return True
 
 
-def _get_first_reference(cell: JsonValue) -> str:
+def _list_references(name: str, rows: Rows) -> list[str]:
+    return [_get_first_reference(name, cell) for cell in collect_values(name, rows)]
+
+
+def _get_first_reference(name: str, cell: JsonValue) -> str:
     value = parse_container(cell)
     if isinstance(value, list) and value:
         value = value[0]
-    if isinstance(value, dict) and value.keys() <= {"bytes", "path", "url"}:
+    if isinstance(value, dict) and (value.keys() <= {"bytes", "path", "url"} or is_named_like_images(name)):
         value = value.get("bytes") or value.get("path") or value.get("url")
     return value if isinstance(value, str) else ""
 
@@ -65,8 +76,3 @@ def _is_in_folder(image: str, dataset: str) -> bool:
     """Never looks outside the dataset's folder, since the data may be untrusted."""
     path = locate_image(image, dataset)
     return path.startswith(os.path.join(os.path.dirname(dataset), "")) and os.path.isfile(path)
-
-
-def _are_articles(rows: Rows) -> bool:
-    """Whether the texts are too long for captions. A scraped page is complete without the picture it links to."""
-    return statistics.median(len(str(row.get("text"))) for row in rows) >= _MIN_ARTICLE_CHARS

@@ -20,10 +20,24 @@ from raylm.data.formats.columns import (
     list_columns,
     match_spelling,
 )
-from raylm.data.formats.image_columns import find_image_columns, select_nearest_images
-from raylm.data.formats.images import IGNORE_IMAGES, IMAGE_SUFFIX, locate_folder, locate_message_images
+from raylm.data.formats.image_columns import (
+    find_image_columns,
+    holds_links,
+    is_named_like_images,
+    select_nearest_images,
+)
+from raylm.data.formats.images import IGNORE_IMAGES, IMAGE_SUFFIX, PLACEHOLDER, locate_folder, locate_message_images
 from raylm.data.formats.parse import LINES, ParsedRow, check_format
-from raylm.data.formats.renaming import IMAGE_KEYS, Aliases, Columns, get_mapped_columns, name_columns, respell_columns
+from raylm.data.formats.renaming import (
+    IMAGE_KEYS,
+    PROMPT_SOURCE_KEYS,
+    Aliases,
+    Columns,
+    fold_name,
+    get_mapped_columns,
+    name_columns,
+    respell_columns,
+)
 from raylm.data.schema import MESSAGE_LISTS, parse_if_json
 from raylm.data.sources.files import check_readable, fingerprint_file, get_suffix
 from raylm.data.sources.readers import TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
@@ -104,6 +118,7 @@ def list_files(
     for_training: bool = True,
     by_line: bool = False,
     accepts_images: Callable[[], bool] | None = None,
+    skips_links: bool = False,
 ) -> list[SourceFile]:
     """Returns the files of all datasets, in order, with their columns decided.
 
@@ -113,6 +128,7 @@ def list_files(
         by_line: Whether text files have one row per line, as prompts do, instead of being documents.
         accepts_images: Whether the model does. It's only called for data with images, since it may need a download.
             Without it, nothing looks for images.
+        skips_links: Whether to leave out linked images that the rows may not need, instead of asking the user.
 
     Raises:
         DataError: For files that are missing, unreadable or listed twice, for a setting that would have no effect, and
@@ -133,7 +149,7 @@ def list_files(
             image = selection.captions.get(path, "") if has_captions else ""
             file = replace(template, path=path, options=replace(options, image=image))
             if _is_sampled(file, position):
-                files.append(decide_columns(file, accepts_images))
+                files.append(decide_columns(file, accepts_images, skips_links=skips_links))
             else:
                 files.append(replace(files[-1], path=path, options=file.options))
         if accepts_images and selection.images and template.may_find_images and not has_captions:
@@ -144,13 +160,15 @@ def list_files(
     return files
 
 
-def decide_columns(file: SourceFile, accepts_images: Callable[[], bool] | None = None) -> SourceFile:
+def decide_columns(
+    file: SourceFile, accepts_images: Callable[[], bool] | None = None, *, skips_links: bool = False
+) -> SourceFile:
     """Returns a file with its column mapping, which depends only on its settings, its first rows and the kind of model.
 
     Every command therefore reads a file the same way, and so does a resumed run.
 
     Raises:
-        DataError: The file can't be read, or it's unclear which column holds the images.
+        DataError: The file can't be read, it's unclear which images to use, or the model can't see them.
     """
     sample = read_sample(file)
     rows = [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
@@ -158,11 +176,19 @@ def decide_columns(file: SourceFile, accepts_images: Callable[[], bool] | None =
     unmapped = drop_columns(rows, get_mapped_columns(columns))
     images = find_image_columns(unmapped, file.image_folder or file.path)
     has_image_key = any(collect_values(key, unmapped) for key in IMAGE_KEYS)
-    if images and accepts_images and file.may_find_images and not has_image_key:
-        if accepts_images():
-            columns = {**columns, "images": (_choose_image_column(images, rows, file.path),)}
-        else:
-            warn_once(logger, f"The model accepts only text, so it won't see the images in {join_names(images)}.")
+    if accepts_images and file.may_find_images and set(images).difference(IMAGE_KEYS):
+        nearest = select_nearest_images(images, rows)
+        if len(nearest) > 1 and set(nearest).difference(IMAGE_KEYS) and accepts_images():
+            remedy = f"Choose one with columns.images={nearest[0]}, or all with columns.images={','.join(nearest)}."
+            raise DataError(format_path(file.path), "has several columns with images.", f"{remedy} {IGNORE_IMAGES}")
+        if not has_image_key:
+            keys = _find_text_keys(drop_columns(unmapped, images), columns)
+            if not accepts_images():
+                _report_unseen_images(images, rows, file.path, has_prompts=bool(keys - {"text"}))
+            elif not (keys and _is_optional_link(nearest[0], rows)):
+                columns = {**columns, "images": (nearest[0],)}
+            else:
+                _report_links(nearest[0], file.path, skips_links=skips_links)
     chosen = {key: columns[key] for key in IMAGE_KEYS if key in columns}
     has_images = any(chosen.values()) if chosen else has_image_key
     texts = drop_columns(rows, {*images, *get_mapped_columns(chosen), *IMAGE_KEYS})
@@ -177,12 +203,29 @@ def decide_columns(file: SourceFile, accepts_images: Callable[[], bool] | None =
     return replace(file, columns=columns, aliases=roles or spelling)
 
 
-def _choose_image_column(names: Sequence[str], rows: Rows, path: str) -> str:
-    names = select_nearest_images(names, rows)
-    if len(names) > 1:
-        remedy = f"Choose one with columns.images={names[0]}, or all with columns.images={','.join(names)}."
-        raise DataError(format_path(path), "has several columns with images.", f"{remedy} {IGNORE_IMAGES}")
-    return names[0]
+def _find_text_keys(rows: Rows, columns: Columns) -> set[str]:
+    """Returns the keys under which rows have a prompt or plain text. A lone caption has none."""
+    keys = {*columns, *map(fold_name, list_columns(rows)), *guess_roles(rows).values()}
+    return keys.intersection((*PROMPT_SOURCE_KEYS, "chosen", "chosen_messages"))
+
+
+def _is_optional_link(name: str, rows: Rows) -> bool:
+    return holds_links(name, rows) and fold_name(name) not in IMAGE_KEYS and PLACEHOLDER not in str(rows)
+
+
+def _report_links(name: str, path: str, *, skips_links: bool) -> None:
+    if not skips_links:
+        problem = f"links to images in {name}, but its rows are complete without them."
+        raise DataError(format_path(path), problem, f"To use them, set columns.images={name}. {IGNORE_IMAGES}")
+    warn_once(logger, f"{format_path(path)}: leaving out the image links in {name}.")
+
+
+def _report_unseen_images(names: Sequence[str], rows: Rows, path: str, *, has_prompts: bool) -> None:
+    """Raises DataError if prompts are likely to ask about the images. Otherwise, it warns."""
+    problem = f"has images in {join_names(names)}, but the model accepts only text."
+    if has_prompts and any(is_named_like_images(name) or not holds_links(name, rows) for name in names):
+        raise DataError(format_path(path), problem, f"Use a vision model. {IGNORE_IMAGES}")
+    warn_once(logger, f"{format_path(path)} {problem}")
 
 
 def _warn_of_unnamed_images(source: SourceConfig, first: SourceFile, images: Sequence[str]) -> None:

@@ -103,7 +103,7 @@ class JobRequest(_ClosedModel):
     recipe: RecipeName | None = None
     lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """vLLM can't serve higher ranks."""
-    columns: dict[ColumnKey, _Text | Annotated[list[_Text], Field(min_length=1, max_length=100)]] = {}
+    columns: dict[ColumnKey, _Text | Annotated[list[_Text], Field(max_length=100)]] = {}
     format: Literal["lines"] | None = None
     """Applies only to text files."""
     system: Annotated[str, Field(max_length=100_000)] | None = None

@@ -11,6 +11,8 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image
 
+from raylm.cli import main
+from raylm.config.data import SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
@@ -18,6 +20,7 @@ from raylm.data.formats.image_columns import find_image_columns
 from raylm.data.preview import check_dataset
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.raw_tables import read_files
+from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
 from raylm.evaluation.jobs import read_dataset_jobs
@@ -47,6 +50,7 @@ LAYOUTS = [
     ("images/0.txt", {"text": CAPTION}, ["data=images"]),
     ("bare.json", {"image": "0.png", "conversations": TURNS}, ["data={path: bare.json, image_folder: images}"]),
     ("a.csv", {"Bild": PATH, "Question": "What?", "reply": CAPTION}, []),
+    ("a.jsonl", {"img": {"path": PATH, "width": 32}, **QA}, []),
     ("a.csv", {"input": PATH, "output": CAPTION}, []),
     ("a.csv", {"reference": PATH, **QA}, []),
     ("a.csv", {"url": URL, "file_name": PATH, "caption": CAPTION, "width": 32}, []),
@@ -121,7 +125,6 @@ def test_folders_keep_their_splits(name: str, vision_model_dir: Path) -> None:
         [{"ask": "Please tell me how to open logo.png", "reply": "Click it."}],
         [{"text": "logo.png"}],
         [{"path": path, "text": CAPTION} for path in (PATH, "a.py", "b.md")],
-        [{"text": "The tide comes in. " * 30, "title": "Tides", "image_url": URL}],
         [{**QA, "meta": {"path": "scan.png", "page": 3}}],
     ],
 )
@@ -142,7 +145,12 @@ def test_text_models_and_users_can_ignore_images(name: str, tiny_model_dir: Path
 def test_a_text_model_is_told_about_images(
     column: dict[str, Any], tiny_model_dir: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    write("a.jsonl", {**QA, **column})
+    write("qa.jsonl", {**QA, **column})
+    with pytest.raises(DataError, match=r"columns\.images=\[\]"):
+        train_on(tiny_model_dir, "data=qa.jsonl")
+    with pytest.raises(DataError, match=r"columns\.images=\[\]"):
+        read_dataset_jobs(EvaluateConfig(model=str(tiny_model_dir), data="qa.jsonl"), model=str(tiny_model_dir))
+    write("a.jsonl", {"text": CAPTION, **column})
     assert count_images(tiny_model_dir, "data=a.jsonl") == [0]
     assert f"images in {next(iter(column))}" in caplog.text
 
@@ -185,3 +193,37 @@ def test_evaluation_uploads_and_objects_find_the_images(vision_model_dir: Path, 
     assert read_upload_start(tmp_path / "a.csv").is_automatic
     (line,) = encode_object([row], {}, str(tmp_path))
     assert json.loads(line) == {**row, "photo": str(tmp_path / PATH)}
+
+
+@pytest.mark.parametrize("row", [{"text": CAPTION}, QA, {"ask": "What is this?", "reply": CAPTION}])
+def test_the_user_decides_about_links_in_complete_rows(
+    row: dict[str, str], tiny_model_dir: Path, vision_model_dir: Path
+) -> None:
+    write("a.jsonl", {**row, "avatar": URL})
+    with pytest.raises(DataError, match=r"(?s)columns\.images=avatar.*columns\.images=\[\]"):
+        train_on(vision_model_dir, "data=a.jsonl")
+    assert count_images(vision_model_dir, "data=a.jsonl", "columns.images=[]") == [0]
+    assert count_images(tiny_model_dir, "data=a.jsonl") == [0]
+    assert main(["data", "convert", "a.jsonl", "out.jsonl"]) == 0
+    assert CAPTION in Path("out.jsonl").read_text()
+
+
+@pytest.mark.parametrize("row", [{"caption": CAPTION}, {"conversations": TURNS}])
+def test_rows_that_need_their_links_get_them(row: dict[str, Any]) -> None:
+    write("a.jsonl", {**row, "url": URL})
+    (file,) = list_files([SourceConfig(path="a.jsonl")], accepts_images=lambda: True)
+    assert file.columns == {"images": ("url",)}
+
+
+def test_a_second_image_column_is_not_dropped(vision_model_dir: Path) -> None:
+    write("a.jsonl", {"image": PATH, "image_2": PATH, **QA})
+    with pytest.raises(DataError, match=r"columns\.images=image,image_2"):
+        train_on(vision_model_dir, "data=a.jsonl")
+    assert count_images(vision_model_dir, "data=a.jsonl", "columns.images=image,image_2") == [2]
+
+
+def test_convert_drops_local_images_only_on_request() -> None:
+    write("images/metadata.jsonl", {"file_name": "0.png", "text": CAPTION})
+    assert main(["data", "convert", "images", "out.jsonl"]) == 2
+    assert main(["data", "convert", "{path: images, columns: {images: []}}", "out.jsonl"]) == 0
+    assert json.loads(Path("out.jsonl").read_text()) == {"text": CAPTION}

@@ -150,6 +150,12 @@ def test_rows_cannot_name_images_in_any_format(api: Api, tmp_path: Path) -> None
     assert checked.settings["data.allow_image_paths"] is False  # so the run enforces the rule too
 
 
+def test_a_job_can_ignore_images_but_cannot_name_their_folder(api: Api) -> None:
+    rows = [{"prompt": "Color?", "response": "Black.", "photo": "a.png"}]
+    assert check(api, rows, columns={"images": []}).rows.report.used == 1
+    assert "image_folder" in refuse(api, api.upload(rows), image_folder="/")
+
+
 def test_columns_cannot_multiply_the_rows_or_the_errors(api: Api) -> None:
     file_id = api.upload([{"a": "text"}])
     assert "names a column twice" in refuse(api, file_id, columns={"text": ["a", "a"]})
