@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from functools import partial
 from multiprocessing.connection import Listener
 from pathlib import Path
 from typing import Any
@@ -29,8 +30,10 @@ class Holder:
 
         # Random weights would write white space for ever, which JSON allows.
         options = {"structured_outputs_config": {"backend": "xgrammar", "disable_any_whitespace": True}}
-        llm = load_engine(folder, dtype="float32", max_model_len=MAX_MODEL_LEN, seed=0, use_gpu=False, options=options)
-        self._loop = EngineLoop(llm.llm_engine)
+        load = partial(
+            load_engine, folder, dtype="float32", max_model_len=MAX_MODEL_LEN, seed=0, use_gpu=False, options=options
+        )
+        self._loop = EngineLoop(lambda: load().llm_engine)
 
     def generate_batches(self, config: GenerateConfig, batch_size: int, done: list[tuple[int, int]]) -> Any:
         """Generates several batches at the same time. Returns them and the mean number of requests per engine step, or

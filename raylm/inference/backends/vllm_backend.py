@@ -8,6 +8,7 @@ import secrets
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -129,7 +130,8 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
         adapter = fetch_model(config.adapter, weights=True)
         rank = round_up_lora_rank(check_adapter_folder(config.adapter, folder))
         options |= {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
-    llm = load_engine(
+    load = partial(
+        load_engine,
         resolve_engine_folder(folder, config.revision),
         dtype=config.dtype,
         max_model_len=config.max_model_len,
@@ -137,9 +139,10 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
         use_gpu=use_gpu,
         options=make_model_options(config.source, options | config.engine),
     )
+    loop = EngineLoop(lambda: load().llm_engine, adapter)
     if adapter:  # the plan can't check a Hub model that hasn't been downloaded
         check_adapter_base(Path(adapter), sample_base(folder, config.revision), adapter)
-    return EngineLoop(llm.llm_engine, adapter)
+    return loop
 
 
 def _iterate_tokens(outputs: Iterable["RequestOutput | Refusal"]) -> Iterator[int]:

@@ -1,12 +1,14 @@
 """Lets many threads use one vLLM engine at the same time.
 
 Only one thread calls vLLM. It adds new requests between two engine steps, so the engine's batch stays full, whatever
-batches the rows arrive in.
+batches the rows arrive in. The same thread loads the engine, because each thread has its own current CUDA stream, and
+vLLM ties buffers to the stream that it warmed up on.
 """
 
 import itertools
 import threading
 from collections.abc import Callable, Generator, Mapping
+from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
@@ -34,9 +36,8 @@ class Submission:
 class EngineLoop:
     """Runs a vLLM engine in a thread, optionally with the LoRA adapter in a folder."""
 
-    def __init__(self, engine: "LLMEngine", adapter: str | None = None) -> None:
-        self._engine = engine
-        self._lora_request = make_lora_request("adapter", 1, adapter) if adapter else None
+    def __init__(self, load: Callable[[], "LLMEngine"], adapter: str | None = None) -> None:
+        """Waits until the thread has called `load`, and raises its error if it fails."""
         self._commands: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._running: dict[str, _Outputs] = {}
         self._failure: BaseException | None = None
@@ -45,7 +46,10 @@ class EngineLoop:
         """Number of engine steps."""
         self.scheduled = 0
         """Sum of the running requests over all steps."""
-        threading.Thread(target=self._work, name="engine", daemon=True).start()
+        loaded: Future[LLMEngine] = Future()
+        threading.Thread(target=self._work, args=(load, loaded), name="engine", daemon=True).start()
+        self._engine = loaded.result()
+        self._lora_request = make_lora_request("adapter", 1, adapter) if adapter else None
 
     def run(
         self, submissions: Mapping[int, Submission]
@@ -83,7 +87,12 @@ class EngineLoop:
         core = getattr(self._engine.engine_core, "engine_core", None)
         return bool(getattr(getattr(core, "model_executor", None), "is_failed", False))
 
-    def _work(self) -> None:
+    def _work(self, load: Callable[[], "LLMEngine"], loaded: "Future[LLMEngine]") -> None:
+        try:
+            loaded.set_result(load())
+        except BaseException as error:
+            loaded.set_exception(error)
+            return
         while True:
             try:
                 while not (self._running and self._commands.empty()):
