@@ -292,11 +292,15 @@ def free_placement_group(run: RunDir) -> None:
 
 
 def _select_backend(config: TrainConfig, resources: Resources) -> str:
-    """Returns the backend of the process group. FSDP with CPU offloading also needs gloo, for the norm of gradients in
-    host memory."""
+    """Returns the backend of the process group.
+
+    GPU workers also need gloo for the norm of offloaded gradients, and to wait for rollouts: a rank that waits in NCCL
+    keeps its GPU busy, which slows down an engine that shares it.
+    """
     if not resources.use_gpu:
         return "gloo"
-    return "cpu:gloo,cuda:nccl" if config.strategy == "fsdp" and config.fsdp.cpu_offload else "nccl"
+    offloads_gradients = config.strategy == "fsdp" and config.fsdp.cpu_offload
+    return "cpu:gloo,cuda:nccl" if offloads_gradients or config.rollout else "nccl"
 
 
 def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContextManager[Callable[[], None]]:

@@ -149,7 +149,7 @@ class Strategy:
         """Returns rank 0's value, which must be picklable. All ranks must call it."""
         values = [value]
         if self.world_size > 1:
-            dist.broadcast_object_list(values, src=0, device=self.device)
+            dist.broadcast_object_list(values, src=0)  # on the CPU, if the process group has gloo
         return values[0]
 
     def gather(self, value: T) -> list[T]:

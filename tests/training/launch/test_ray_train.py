@@ -14,7 +14,7 @@ from raylm.runs.control import STOP_FILE
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import Resources
-from raylm.training.launch.ray_train import _StartTimeout, supervise
+from raylm.training.launch.ray_train import _select_backend, _StartTimeout, supervise
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.ray_head import BIN, head_node
 
@@ -54,6 +54,19 @@ def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
         callback.after_controller_state_update(None, InitializingState())
     callback.after_controller_state_update(None, RunningState())
     assert timeout.waiting_since is None
+
+
+@pytest.mark.parametrize(
+    ("settings", "backend"),
+    [
+        ({}, "nccl"),
+        ({"training.strategy": "fsdp", "fsdp.cpu_offload": True}, "cpu:gloo,cuda:nccl"),
+        ({"objective.name": "grpo", "rollout.rewards": ["exact_match"]}, "cpu:gloo,cuda:nccl"),
+    ],
+)
+def test_gpu_workers_get_gloo_only_if_they_need_it(settings: dict[str, object], backend: str) -> None:
+    config = load_config(TrainConfig, {"model.path": "m", "data.train": "d", "cluster.num_workers": 2, **settings})
+    assert _select_backend(config, Resources(2, 1, use_gpu=True)) == backend
 
 
 NEEDS_NO_GPU = pytest.mark.skipif(torch.cuda.is_available(), reason="PyTorch can use this machine's GPU")
