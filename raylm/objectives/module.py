@@ -77,6 +77,8 @@ class LossModule(nn.Module):
         if neftune_alpha:
             unwrap_model(model).get_input_embeddings().register_forward_hook(self._add_neftune_noise)
         self._trainable = frozenset(name for name, p in model.named_parameters() if p.requires_grad)
+        self.num_trainable = sum(parameter.numel() for _, parameter in self.named_trainable_parameters())
+        """Number of trainable elements. It can't be counted later, because ZeRO-3 empties the parameters."""
         self._matrices = list_matrices(model)
         self._vision = get_vision_modules(unwrap_model(model))
         self._mixers = prepare_mixers(unwrap_model(model))

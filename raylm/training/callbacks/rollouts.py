@@ -74,8 +74,7 @@ class RolloutEvaluation(Callback):
         dtype = self._wait(run, self._submit(lambda engines: engines.start()), "is starting the engines")
         folder = None
         if run.strategy.rank == 0:
-            trainable = run.strategy.module.named_trainable_parameters()
-            num_bytes = sum(parameter.numel() for _, parameter in trainable) * dtype.itemsize
+            num_bytes = run.strategy.module.num_trainable * dtype.itemsize
             parent = choose_weights_folder(run.job.run.rollouts, num_bytes * (self._num_kept + 1))
             folder = self._folders.enter_context(work_folder(parent))
         folder = run.strategy.broadcast(folder)

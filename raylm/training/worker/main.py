@@ -224,7 +224,7 @@ def build_callbacks(
 
 def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:
     total = sum(count_original_elements(module).values())
-    trained = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
+    trained = module.num_trainable
     events.write(Phase.PLACING_MODEL, parameters=total, trainable_parameters=trained)
     if config.training.method == "lisa":
         details.info("LISA trains %s of %s parameters, a few layers at a time", f"{trained:,}", f"{total:,}")

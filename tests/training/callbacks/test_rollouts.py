@@ -3,6 +3,7 @@
 import time
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pyarrow as pa
@@ -13,6 +14,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import UnscoredError
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
+from raylm.rollouts.engine import choose_weights_folder
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import list_run_metrics, read_metrics
@@ -173,6 +175,21 @@ def test_ranks_take_the_steps_of_one_process(
     settings = [*options(objective), f"training.strategy={strategy}", "cluster.num_workers=2"]
     pool.run(2, train_online, recorded, online_config(tiny_model_dir, tmp_path, *settings))
     assert_same(tmp_path, alone(objective))
+
+
+def list_requested_bytes(rank: int, world_size: int, recorded: GivenRollouts, config: TrainConfig) -> list[int]:
+    with mock.patch("raylm.training.callbacks.rollouts.choose_weights_folder", wraps=choose_weights_folder) as choose:
+        train_online(rank, world_size, recorded, config)
+    return [call.args[1] for call in choose.call_args_list]
+
+
+def test_zero3_asks_for_room_for_the_full_weights(
+    pool: Ranks, recorded: GivenRollouts, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    settings = ["training.strategy=deepspeed", "deepspeed.stage=3", "cluster.num_workers=2", "training.max_steps=2"]
+    [requested], _ = pool.run(2, list_requested_bytes, recorded, online_config(tiny_model_dir, tmp_path, *settings))
+    state = read_checkpoint(tmp_path / "checkpoints/step-00000002")
+    assert requested == 3 * sum(state[name].nbytes for name in state if name.startswith("model/"))
 
 
 class FailsInTheThirdStep(Callback):
