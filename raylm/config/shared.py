@@ -76,9 +76,9 @@ class ModelConfig(BaseConfig):
     keeps them (docs/vision.md#image-resolution). Default: the options that the model or adapter was trained with."""
     attention: Attention = "auto"
     """Attention implementation for packed sequences. `auto` picks and logs the first that works. On a GPU, it tries
-    flash_attention_3, flash_attention_2, `varlen` (PyTorch's FlashAttention kernels) and `flex_attention`. The fallback
-    is `segments`, which runs SDPA on one sequence at a time. `sdpa` and `eager` use a block-diagonal mask, and are only
-    picked for models that need them."""
+    flash_attention_3, flash_attention_2 and `varlen` (PyTorch's FlashAttention kernels). The fallback is `segments`,
+    which runs SDPA on one sequence at a time. `sdpa` and `eager` use a block-diagonal mask, and are only picked for
+    models that need them."""
 
 
 _Count = Annotated[int, Field(ge=1)]

@@ -251,8 +251,8 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
 )
 def test_auto_trains_packed_rows_of_each_family(family: str, has_flash: bool, process: Ranks) -> None:
     expected = "flash_attention_2" if has_flash else VARLEN
-    others = {"gpt_oss": SEGMENTS, "llama4_text": "flex_attention"}
-    others |= {} if has_flash else {"gemma2": "flex_attention", "seed_oss": SEGMENTS}  # capped scores, dropout
+    others = {"gpt_oss": SEGMENTS, "llama4_text": SEGMENTS}
+    others |= {} if has_flash else {"gemma2": SEGMENTS, "seed_oss": SEGMENTS}  # capped scores, dropout
     expected = others.get(family, expected)
     assert process.run(1, chosen_attention, family, has_flash) == [expected]
 

@@ -90,14 +90,13 @@ ATTENTIONS = {
         not_on_cpu=CUDA_KERNELS, is_flash=True, package="flash-attn-4", module="flash_attn.cute", capability=9
     ),
 }
-BY_SPEED = ("flash_attention_3", "flash_attention_2", "varlen", "flex_attention", "segments", "sdpa")
+BY_SPEED = ("flash_attention_3", "flash_attention_2", "varlen", "segments", "sdpa")
 """Order in which `auto` tries implementations. If none works, it uses `eager`, which supports every model.
-flash_attention_4 is a beta version, so it is only used by name."""
+flash_attention_4 is a beta version and flex_attention needs compiling, so both are only used by name."""
 FLEX_MIN_HEAD_DIM = 16
 """Limit of the kernels in PyTorch 2.13."""
 FLASH_MAX_HEAD_DIM = 256
-"""Limit of all versions of flash-attention. With larger heads, FlexAttention can need more shared memory than a GPU
-has, so `auto` uses `segments`, whose memory-efficient kernel has no such limit."""
+"""Limit of all versions of flash-attention."""
 
 
 def check_attention(name: str, *, on_gpu: bool) -> None:
@@ -141,8 +140,6 @@ def resolve_attention(name: str, device: torch.device, traits: AttentionTraits |
 
 def _select_fastest(device: torch.device, traits: AttentionTraits) -> str:
     for name in BY_SPEED:
-        if name == "flex_attention" and (traits.head_dim or 0) > FLASH_MAX_HEAD_DIM:
-            continue
         if _find_missing_requirement(name, device, traits):
             continue
         spec = ATTENTIONS[name]

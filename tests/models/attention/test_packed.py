@@ -171,9 +171,9 @@ def test_auto_passes_over_what_would_fail_in_a_step(traits: AttentionTraits, rea
     ("name", "capability", "traits", "chosen"),
     [
         ("flash_attention_2", (8, 0), AttentionTraits(), "flash_attention_2"),
-        ("flash_attention_2", (8, 0), AttentionTraits(precision="fp32"), "flex_attention"),
+        ("flash_attention_2", (8, 0), AttentionTraits(precision="fp32"), SEGMENTS),
         ("flash_attention_2", (8, 0), AttentionTraits(unsupported=frozenset({"flash_attention_2"})), VARLEN),
-        ("varlen", (8, 0), AttentionTraits(unsupported=frozenset({"flash_attention_2", "varlen"})), "flex_attention"),
+        ("varlen", (8, 0), AttentionTraits(unsupported=frozenset({"flash_attention_2", "varlen"})), SEGMENTS),
         ("flash_attention_3", (8, 0), AttentionTraits(), "flash_attention_2"),
         ("flash_attention_3", (9, 0), AttentionTraits(), "flash_attention_3"),
         ("flash_attention_3", (9, 0), AttentionTraits(head_dim=256), "flash_attention_3"),
