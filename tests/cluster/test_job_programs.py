@@ -25,7 +25,8 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_the_readmes_job_fits_the_readmes_cluster() -> None:
-    [num_cpus] = re.findall(r"ray start --head --num-cpus (\d+)", (ROOT / "README.md").read_text())
+    """The flag is only in a comment, because it would leave most of a large machine's GPUs idle."""
+    [num_cpus] = re.findall(r"ray start --head  # .* --num-cpus (\d+)", (ROOT / "README.md").read_text())
     args = runpy.run_path(str(ROOT / "jobs/train_zero3.py"))["parser"].parse_args([])
     config = load_config(TrainConfig, None, {"model": args.model, "data": args.data, "num_workers": args.num_workers})
     assert plan_resources(config, [Node({"CPU": int(num_cpus)})]).num_workers == 2
