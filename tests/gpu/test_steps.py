@@ -16,7 +16,7 @@ from raylm.models.attention.packed import ATTENTIONS, FLASH
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from tests.gpu.prefix_trees import check_random_trees
 from tests.support.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
-from tests.support.tiny_model import build_tiny_model
+from tests.support.tiny_model import build_large_score_model, build_tiny_model
 from tests.training.support import PairRows, Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.gpu
@@ -129,3 +129,14 @@ def test_a_fault_in_the_backward_pass_stops_the_run(fault: str, tmp_path: Path) 
     settings = ["model.attention=varlen", "training.precision=bf16", "data.max_seq_len=256"]
     with plant_fault(fault, "varlen"), pytest.raises(ModelError, match=r"Set model\.attention=segments"):
         run_in_process(make_config(model, tmp_path / "run", *settings), Rows(), device=GPU)
+
+
+@pytest.mark.parametrize(("attention", "precision"), [("varlen", "bf16"), ("segments", "bf16"), ("segments", "fp16")])
+def test_large_attention_scores_train_with_fused_kernels(attention: str, precision: str, tmp_path: Path) -> None:
+    """Unlike `auto`, a named implementation can't fall back if a startup check rejects it."""
+    model = build_large_score_model(tmp_path / "model")
+    run = [*METHODS["lora"], "training.max_steps=2"]
+    on_gpu = [f"model.attention={attention}", f"training.precision={precision}"]
+    expected = run_in_process(make_config(model, tmp_path / "cpu", *run), Rows())
+    found = run_in_process(make_config(model, tmp_path / "gpu", *run, *on_gpu), Rows(), device=GPU)
+    assert found[0]["train/loss"] == pytest.approx(expected[0]["train/loss"], rel=TOLERANCE[precision])
