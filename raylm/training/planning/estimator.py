@@ -161,8 +161,7 @@ def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, 
         module = LossModule(model)
     quantize_weights(model, torch.device("meta"))
     convert_weights(module.model, precision)
-    trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     if config.training.method == "lisa":
         freeze_inactive_blocks(module, config.lisa.num_active_layers)
         convert_frozen_matrices(module, config, precision)
-    return module, trainable
+    return module, module.num_trainable
