@@ -8,6 +8,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 _MAX_NAMES = 20
+USER_CODE_NOTE = "Raised by your"
+"""Starts the note that marks an exception as coming from the user's own code."""
 
 
 def join_names(names: Iterable[str]) -> str:
@@ -83,6 +85,9 @@ class RaylmError(Exception):
             print(error.where, error.problem, error.remedy)
     """
 
+    overrides: Sequence[str] = ()
+    """Settings to try a training run with instead, such as `training.method=qlora`. Usually empty."""
+
     def __init__(self, where: str, problem: str, remedy: str = "", *, faults: Iterable[SettingFault] = ()) -> None:
         super().__init__(where, problem, remedy)
         self.where = where
@@ -127,6 +132,10 @@ class ModelError(RaylmError):
     """A model, tokenizer or adapter can't be loaded, or doesn't match the configuration."""
 
 
+class KernelError(ModelError):
+    """A training run's fast code path fails a startup check. The driver adds plainer settings."""
+
+
 class NotExportedError(ModelError):
     """A run has checkpoints, but no exported model."""
 
@@ -154,9 +163,6 @@ class ClusterError(RaylmError):
 class DoesNotFitError(ClusterError):
     """A training run's weights, gradients and optimizer state are larger than the available memory."""
 
-    overrides: Sequence[str] = ()
-    """Settings with which it fits, such as `training.method=qlora`. Empty if there are none."""
-
 
 class ClusterTokenError(ClusterError):
     """The cluster requires a token that this process doesn't have."""
@@ -164,6 +170,10 @@ class ClusterTokenError(ClusterError):
 
 class TrainingError(RaylmError):
     """Training can't continue, for example because the loss is NaN or infinite."""
+
+
+class FirstStepError(TrainingError):
+    """The workers crashed or hung before their first step. The driver adds plainer settings."""
 
 
 class OutOfMemoryError(TrainingError):

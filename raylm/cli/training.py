@@ -8,14 +8,14 @@ import signal
 import sys
 import threading
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
 from raylm.cluster.connection import WORKER_ENVIRONMENT, set_default_variables
-from raylm.config.load import dump_yaml, is_yaml_file, load_config
+from raylm.config.load import dump_yaml, is_yaml_file, load_config, replace_overrides
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, DoesNotFitError, ErrorReport
+from raylm.errors import ConfigError, ErrorReport, RaylmError
 from raylm.schemas import list_schemas, locate_schema
 from raylm.sdk.training import start_or_resume_sweep
 from raylm.storage.urls import hide_secrets, redact_secrets
@@ -97,13 +97,20 @@ def _train(options: Namespace) -> int:
 
         try:
             result = run_training(loaded, owns_process=True)
-        except DoesNotFitError as error:
+        except RaylmError as error:
             if error.overrides:
-                words = filter(None, ["raylm", "train", options.config, *options.overrides, *error.overrides])
-                error.replace_remedy(f"{error.remedy}\nThis command fits: {redact_secrets(shlex.join(words))}")
+                error.replace_remedy(f"{error.remedy}\n{_suggest_command(options, error.overrides)}")
             raise
     print(json.dumps(dataclasses.asdict(result)) if options.json else result.summarize(for_shell=True))
     return 128 + result.signal if result.signal else 0
+
+
+def _suggest_command(options: Namespace, changes: Sequence[str]) -> str:
+    overrides = replace_overrides(TrainConfig, options.overrides, changes)
+    words = list(filter(None, ["raylm", "train", options.config, *overrides]))
+    shown = list(map(redact_secrets, words))
+    label = "The full command" if shown == words else "The full command (put its hidden secrets back first)"
+    return f"{label}:\n  {shlex.join(shown)}"
 
 
 def _plan(options: Namespace) -> int:

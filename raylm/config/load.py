@@ -101,6 +101,16 @@ def load_config(
         raise _explain(where, error.errors(), config_class, tree, remedy) from None
 
 
+def replace_overrides(config_class: type[BaseConfig], overrides: Sequence[str], changes: Sequence[str]) -> list[str]:
+    """Returns a command line's overrides followed by `changes`, without the ones that these replace under any name."""
+
+    def to_prefix(override: str) -> str:
+        return f"{qualify_name(config_class, *_parse_override(override, config_class))}."
+
+    replaced = tuple(map(to_prefix, changes))
+    return [*(override for override in overrides if not to_prefix(override).startswith(replaced)), *changes]
+
+
 def is_yaml_file(source: object) -> TypeGuard[str | os.PathLike[str]]:
     """Returns whether a command's first argument names a configuration file."""
     return isinstance(source, str | os.PathLike) and os.fspath(source).lower().endswith((".yaml", ".yml"))

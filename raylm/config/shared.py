@@ -109,10 +109,12 @@ class ClusterConfig(WorkerPlacementConfig):
     start_timeout_s: float = Field(default=1800.0, gt=0)
     """Seconds to wait for resources, for example while other runs are using them or the autoscaler adds nodes."""
     max_failures: int = Field(default=3, ge=0)
-    """How many times to restart from the latest checkpoint after losing a worker."""
+    """How many times to restart from the latest checkpoint after losing a worker. A crash or hang before the first
+    step isn't retried, unless a node was lost."""
     stuck_timeout_s: float = Field(default=1800.0, gt=0)
     """Restart the workers if a rank makes no progress for this many seconds. Must be longer than it takes to run a
-    micro-batch or finish one part of an evaluation. Downloading and loading the model don't count."""
+    micro-batch or finish one part of an evaluation. Downloading and loading the model don't count. The workers' first
+    all-reduce gets a fifteenth of this, and at least 10 seconds."""
 
     @model_validator(mode="after")
     def check_num_workers(self) -> Self:
@@ -131,6 +133,11 @@ class ClusterConfig(WorkerPlacementConfig):
         if self.num_workers == "auto":
             return 1
         return self.num_workers if isinstance(self.num_workers, int) else self.num_workers[1]
+
+    @property
+    def first_collective_timeout_s(self) -> float:
+        """Seconds for the workers' first all-reduce: two minutes by default."""
+        return max(10.0, self.stuck_timeout_s / 15)
 
     @property
     def is_elastic(self) -> bool:

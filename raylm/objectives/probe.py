@@ -19,10 +19,10 @@ import torch
 from torch import Tensor, nn
 
 from raylm.data.batching.batch import collate
-from raylm.errors import ModelError, explain_non_finite, first_line
+from raylm.errors import KernelError, ModelError, explain_non_finite, first_line
 from raylm.models.attention.packed import WITH_PREFIXES
 from raylm.models.attention.state_space import find_mixers, has_kept_sequences_apart
-from raylm.models.attention.support import choose_reference_attention, list_attention_fallbacks
+from raylm.models.attention.support import list_attention_fallbacks
 from raylm.models.attention.switch import get_attention, get_window, set_attention, use_attention, use_window
 from raylm.models.classes import explain_not_decoder_only
 from raylm.models.experts.routers import ExpertChoices
@@ -227,9 +227,7 @@ class ModelProbe:
                 raise
             fault = f"fails ({_describe(error)})"
             if self._use.is_sharded:  # other ranks may be waiting for this one's weights, so it can't start over
-                attention = choose_reference_attention(self._model)
-                remedy = f"Set model.attention={attention}, and if that fails too, training.micro_batch_tokens=1."
-                raise ModelError(self._name, f"{fault} on a test batch.", remedy) from error
+                raise KernelError(self._name, f"{fault} on a test batch.") from error
             logger.debug("the probe failed", exc_info=True)
             return fault
 

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from raylm.config.trainer import LossConfig
 from raylm.data.batching.batch import PackedBatch
-from raylm.errors import ConfigError
+from raylm.errors import USER_CODE_NOTE, ConfigError
 from raylm.models.structure import get_output_layer
 from raylm.objectives.base import select_labeled
 from raylm.objectives.cross_entropy import compute_token_log_probs, next_token_loss
@@ -58,7 +58,11 @@ class CustomLoss(SftObjective):
             return super().__call__(model, hidden, batch, dtype)
         states, labels = select_labeled(hidden, batch)
         log_probs = compute_token_log_probs(states, get_output_layer(model), labels)
-        losses = self._function(log_probs)
+        try:
+            losses = self._function(log_probs)
+        except Exception as error:
+            error.add_note(f"{USER_CODE_NOTE} objective.function.")
+            raise
         if getattr(losses, "shape", None) != log_probs.shape:
             problem = f"{self._path} returned {getattr(losses, 'shape', losses)!r} for {len(labels)} log-probabilities."
             raise ConfigError("objective.function", problem, "Return a tensor with one loss per token.")

@@ -118,6 +118,11 @@ class RunDir:
     """Folder with the heartbeats of the workers."""
 
     @property
+    def stepped(self) -> Path:
+        """Empty file that exists once the latest attempt has completed a step."""
+        return self.ranks / "stepped"
+
+    @property
     def attempt_marker(self) -> Path:
         """Empty file that proves to workers on other nodes that they see this run directory, and not an older folder
         with the same path."""
@@ -449,7 +454,7 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
     if not read_attempts(run.path):  # no earlier attempt needs a snapshot
         _delete_unread_snapshots(config, run)
     outdated = [run.path / name for name in (STOP_FILE, PAUSE_FILE, REJECTED_FILE)]  # each attempt lists these rows
-    for file in (run.failure, run.stopped, run.stuck, *outdated):
+    for file in (run.failure, run.stopped, run.stuck, run.stepped, *outdated):
         file.unlink(missing_ok=True)
     for file in run.start.iterdir():
         with (run.path / file.name).open("ab" if file.name == EVENTS_FILE else "wb") as target:

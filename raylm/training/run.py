@@ -78,9 +78,14 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
 def launch(run: OpenRun, job: WorkerJob, data: PreparedData, machines: Machines, *, in_process: bool) -> WorkerResult:
     """Runs `train_worker` (worker/main.py) on Ray Train or in this process, and waits until it ends."""
     from raylm.training.planning.layout import advise_when_out_of_memory  # imports PyTorch
+    from raylm.training.planning.plain_settings import advise_before_first_step
 
     # A feeder streams the windows in a fixed order, which `datasets=` wouldn't keep.
-    with advise_when_out_of_memory(run.config, job, data.workload, machines), feed_workers(job, data) as worker_data:
+    with (
+        advise_when_out_of_memory(run.config, job, data.workload, machines),
+        feed_workers(job, data) as worker_data,
+        advise_before_first_step(run, job, data.workload, machines),
+    ):
         if in_process:
             return train_in_process(job, worker_data)
         from ray.train.torch import TorchTrainer

@@ -16,7 +16,7 @@ from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.progress import ProgressLines, RunProgress
 from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
-from raylm.training.launch.failures import describe_loss
+from raylm.training.launch.failures import describe_loss, find_first_step_crash
 from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.results import prune_trials
 from raylm.tuning.search import count_trials
@@ -148,9 +148,14 @@ class TrialRecorder(JsonLoggerCallback):
         """Remembers an error's reason, and keeps Tune from restarting the trial if that can't help."""
         run = RunDir(self.configs.trial_dir(int(str(trial))))
         free_placement_group(run)
+        attempts = read_attempts(run.path)
+        starts_from_zero = bool(attempts) and attempts[-1].first_step == 0  # each restart is an attempt
         if isinstance(cause := getattr(error, "cause", error), TrialFailedError):
             trial.max_failures = 0
             self._reasons[trial] = str(cause)
+        elif starts_from_zero and (crash := find_first_step_crash({0: cause}, run)):
+            trial.max_failures = 0
+            self._reasons[trial] = f"{crash} For settings that may help, try this trial with `raylm train`."
         else:
             self._reasons[trial] = run.stuck.read_text() if run.stuck.is_file() else describe_loss(cause)
 

@@ -98,11 +98,9 @@ def test_the_check_changes_no_step_with_loss_scaling(process: Ranks, model: Path
 
 @pytest.mark.slow
 def test_a_kernel_with_wrong_gradients_stops_the_run(process: Ranks, model: Path, tmp_path: Path) -> None:
-    [([message], _)] = process.run(
-        1, train_with_fault, model, tmp_path / "advised", "scale", ["model.attention=segments"]
-    )
+    [([message], _)] = process.run(1, train_with_fault, model, tmp_path / "advised", "scale", ["model.attention=sdpa"])
     assert message.startswith(AGREE)
-    with pytest.raises(ModelError, match=r"the gradient of .* Set model.attention=segments"):
+    with pytest.raises(ModelError, match=r"the gradient of"):
         process.run(1, train_with_fault, model, tmp_path / "auto", "scale", [])
 
 

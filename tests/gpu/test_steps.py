@@ -127,7 +127,7 @@ def test_what_changes_memory_and_speed_only(setting: str, tmp_path: Path) -> Non
 def test_a_fault_in_the_backward_pass_stops_the_run(fault: str, tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", hidden_size=64)
     settings = ["model.attention=varlen", "training.precision=bf16", "data.max_seq_len=256"]
-    with plant_fault(fault, "varlen"), pytest.raises(ModelError, match=r"Set model\.attention=segments"):
+    with plant_fault(fault, "varlen"), pytest.raises(ModelError, match="gradient of"):
         run_in_process(make_config(model, tmp_path / "run", *settings), Rows(), device=GPU)
 
 

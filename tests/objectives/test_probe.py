@@ -9,7 +9,7 @@ import torch
 from transformers import AutoModelForMaskedLM, AutoModelForSeq2SeqLM
 
 from raylm.config.shared import ModelConfig
-from raylm.errors import ModelError
+from raylm.errors import KernelError, ModelError
 from raylm.models.attention import packed
 from raylm.models.attention.packed import SEGMENTS
 from raylm.models.attention.switch import get_attention
@@ -108,9 +108,10 @@ def test_only_auto_falls_back_after_an_exception(
     assert get_attention(module.model) == "sdpa"
     assert module.packs_sequences
     assert "TypeError: planted" in caplog.text
-    for use in (_make_use(tiny_model_dir, attention="segments"), replace(_make_use(tiny_model_dir), is_sharded=True)):
-        with pytest.raises(ModelError, match=r"planted.*attention=sdpa"):
-            _load(use)
+    with pytest.raises(ModelError, match=r"planted.*attention=sdpa"):
+        _load(_make_use(tiny_model_dir, attention="segments"))
+    with pytest.raises(KernelError, match="planted"):  # the driver adds the advice
+        _load(replace(_make_use(tiny_model_dir), is_sharded=True))
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,11 @@ from pathlib import Path
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
+from raylm.training.planning.advice import list_overrides
+from raylm.training.planning.hardware import Machines
+from raylm.training.planning.plain_settings import find_plain_settings
 from tests.support.gradient_faults import plant_fault, record_messages
+from tests.support.machines import describe_workload
 from tests.support.ranks import train_rank
 from tests.training.support import PairRows, Rows, make_config, run_in_process
 
@@ -25,6 +29,13 @@ def run_check(model: Path, folder: Path, *settings: str) -> list[str]:
     with record_messages() as messages:
         run_in_process(make_config(model, folder, *settings), rows, stop_after=0)
     return messages
+
+
+def advise(model: Path, folder: Path, *settings: str) -> list[str]:
+    """Returns the overrides that the driver adds to a failed check's error."""
+    config = make_config(model, folder, *settings)
+    workload = describe_workload(make_config(model, folder), longest=64)
+    return list_overrides(find_plain_settings(config, workload, Machines(None, (), (), 2**36, use_gpu=False), config))
 
 
 def train_checked(

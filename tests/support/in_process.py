@@ -18,7 +18,10 @@ from raylm.training.run import run_training
 
 
 def train(
-    config: Path | Mapping[str, Any] | TrainConfig, overrides: Overrides = (), *, callbacks: Sequence[Callback] = ()
+    config: Path | Mapping[str, Any] | TrainConfig | None,
+    overrides: Overrides = (),
+    *,
+    callbacks: Sequence[Callback] = (),
 ) -> TrainResult:
     """See `raylm.train`."""
     return run_training(add_callbacks(load_with_objects(TrainConfig, config, overrides), callbacks), owns_process=True)

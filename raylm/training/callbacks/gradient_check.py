@@ -14,15 +14,14 @@ even a gross difference in every batch, it could be hiding a bug, and the check 
 import logging
 import math
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
-from raylm.errors import ModelError
-from raylm.models.attention.support import choose_reference_attention, list_attention_fallbacks
+from raylm.errors import KernelError
+from raylm.models.attention.support import choose_reference_attention
 from raylm.models.experts.routers import ExpertChoices
 from raylm.models.structure import unwrap_model
 from raylm.objectives.gradients import (
@@ -77,7 +76,7 @@ class GradientCheck(Callback):
         self._lisa = lisa
 
     def start(self, run: Run) -> None:
-        """Warns about a small difference. Raises ModelError on all ranks after a gross one."""
+        """Warns about a small difference. Raises KernelError on all ranks after a gross one."""
         if run.is_over:
             return
         model = unwrap_model(run.model)
@@ -175,7 +174,7 @@ def _list_paths(run: Run) -> list[ComputePath]:
 
 
 def _judge(run: Run, difference: GradientDifference | None) -> str:
-    """Returns a warning, or an empty string if the gradients agree. Raises ModelError for a gross difference."""
+    """Returns a warning, or an empty string if the gradients agree. Raises KernelError for a gross difference."""
     attention = choose_reference_attention(unwrap_model(run.model))
     advice = f"If the loss looks wrong, compare a few steps with model.attention={attention} training.fast_layers=false"
     if difference is None:
@@ -184,43 +183,11 @@ def _judge(run: Run, difference: GradientDifference | None) -> str:
         reason = f"{_describe(difference)}, but rounding alone also has a large effect, so training continues"
         return f"the gradients could not be checked: {reason}. {advice}"
     if difference.size > GROSS_DIFFERENCE:
-        raise ModelError(run.config.model.path, f"{_describe(difference)}.", _describe_remedy(run))
+        remedy = "If you suspect a false alarm, training.check_gradients=false skips this check."
+        raise KernelError(run.config.model.path, f"{_describe(difference)}.", remedy)
     if difference.size > GRADIENT_TOLERANCE[run.precision]:
         return f"{_describe(difference)}. This may be rounding, so training continues. {advice}"
     return ""
-
-
-def _describe_remedy(run: Run) -> str:
-    settings = list(_list_safer_settings(run))
-    remedy = f"Set {settings[0]}." if settings else "Try a different training.precision or PyTorch version."
-    if len(settings) > 1:
-        remedy += f" If the check still fails, add these one at a time: {', '.join(settings[1:])}."
-    return f"{remedy} training.check_gradients=false skips this check."
-
-
-def _list_safer_settings(run: Run) -> Iterator[str]:
-    """Yields settings that each turn off a possible cause of wrong gradients, the most likely cause first."""
-    training = run.config.training
-    model = unwrap_model(run.model)
-    if training.sequence_parallel_size > 1:
-        yield f"model.attention={choose_reference_attention(model)} and training.sequence_parallel_size=1"
-    else:
-        for fallback in list_attention_fallbacks(model):
-            yield f"model.attention={fallback.removeprefix('raylm_')}"
-    if training.fast_layers and run.precision != "fp32":
-        yield "training.fast_layers=false"
-    if run.strategy.module.packs_sequences and run.config.sequences_per_example == 1:
-        yield "training.micro_batch_tokens=1"
-    if training.compile:
-        yield "training.compile=false"
-    if training.gradient_checkpointing == "offload":
-        yield "training.gradient_checkpointing=true"
-    if training.gradient_checkpointing:
-        yield "training.gradient_checkpointing=false"
-    if run.precision != "fp32":
-        yield "training.precision=fp32"
-    if run.config.method.quantized:
-        yield "training.method=lora (in a new run)"
 
 
 def _describe(difference: GradientDifference) -> str:

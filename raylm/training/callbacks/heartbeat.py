@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from raylm.storage.files import write_atomically
-from raylm.training.callbacks.base import Callback, Run
+from raylm.training.callbacks.base import Callback, Run, StepResult
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +52,7 @@ class Heartbeat(Callback):
     def start(self, run: Run) -> None:
         """Registers this group of workers, and starts the watchdog thread."""
         self._progress = 0
+        self._has_stepped = False
         self._activity = "is starting"
         self._last_heartbeat_s = time.monotonic()
         run.job.run.ranks.mkdir(parents=True, exist_ok=True)
@@ -63,6 +64,12 @@ class Heartbeat(Callback):
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch, args=(run,), name="raylm-heartbeat", daemon=True)
         self._thread.start()
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        """Records the first step, from which on a crash is worth a restart (launch/failures.py)."""
+        if not self._has_stepped:
+            run.job.run.stepped.touch()
+            self._has_stepped = True
 
     def close(self, run: Run) -> None:
         """Stops the thread."""

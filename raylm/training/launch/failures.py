@@ -2,16 +2,25 @@
 
 Ray Train ends all workers as soon as one of them raises an error, and restarts them up to `cluster.max_failures` times.
 A restart helps after a lost process, device or connection. Any other error would occur again, so it ends the run.
+Until an attempt has completed a step, a crash or hang would probably recur too, unless a node was lost.
 """
 
 import errno
 import re
 import socket
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
-from raylm.errors import ClusterError, OutOfMemoryError, RaylmError, RunDirError, first_line
+from raylm.errors import (
+    USER_CODE_NOTE,
+    ClusterError,
+    FirstStepError,
+    KernelError,
+    RaylmError,
+    RunDirError,
+    first_line,
+)
 from raylm.runs.metrics import Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
@@ -69,15 +78,28 @@ def explain_in_phase(error: Exception, *, phase: Phase, where: str) -> Exception
     return error
 
 
-def explain_nccl_error(error: Exception, job: WorkerJob) -> Exception:
-    """Returns the error that has ended a run, with a way to avoid NCCL if that's what failed."""
-    reason = re.search(r".*\bnccl.*", str(error), re.I)
-    if not reason or job.config.cluster.max_workers == 1 or isinstance(error, OutOfMemoryError):
-        return error
-    remedy = "NCCL_DEBUG=INFO shows why. To train on one GPU, continue with cluster.num_workers=1 training.resume=auto."
-    if job.config.shards_weights:
-        remedy += " If the model doesn't fit there, start a new run with training.method=qlora too."
-    return ClusterError("cluster.num_workers", f"the GPUs can't communicate: {reason[0].strip(' .')}.", remedy)
+def is_crash(error: Exception) -> bool:
+    """Returns whether a kernel, device or link may be at fault, and not the user's input, storage or a lost node."""
+    if isinstance(error, RaylmError):
+        return isinstance(error, FirstStepError | KernelError)
+    is_from_user = any(note.startswith(USER_CODE_NOTE) for note in getattr(error, "__notes__", ()))
+    return not (is_from_user or isinstance(error, OSError) or _is_node_lost(error))
+
+
+def find_first_step_crash(errors: Mapping[int, Exception], run: RunDir) -> Exception | None:
+    """Returns the cause of the ranks' concurrent errors if it's a crash before the attempt's first step."""
+    if run.stepped.is_file() or not all(map(is_crash, errors.values())):
+        return None
+    for rank, error in errors.items():
+        if is_worker_lost(error):  # the other ranks only report a closed connection
+            reason = run.stuck.read_text() if run.stuck.is_file() else describe_loss(error)
+            return FirstStepError(f"rank {rank}", f"its process ended before the first step: {reason.rstrip('.')}.")
+    return next(iter(errors.values()))
+
+
+def is_worker_lost(error: Exception) -> bool:
+    """Returns whether an error is Ray's report of a dead or unresponsive worker."""
+    return any(sign in type(error).__name__ for sign in ("ActorDied", "WorkerDied", "WorkerHealthCheck"))
 
 
 @contextmanager
@@ -122,3 +144,11 @@ def _is_temporary(error: Exception) -> bool:
     if isinstance(error, RuntimeError) and _PEER_OR_DEVICE.search(str(error)):
         return True
     return type(error).__module__.partition(".")[0] == "ray"
+
+
+def _is_node_lost(error: Exception) -> bool:
+    """Returns whether Ray blames a node. Until it declares a node dead, the node's actors are only unavailable."""
+    failure = getattr(error, "health_check_failure", error)
+    if getattr(failure, "preempted", False) or re.search("ActorUnavailable|NodeDied|Preempt", type(failure).__name__):
+        return True
+    return "its node has died" in str(failure)

@@ -34,9 +34,10 @@ from raylm.training.job import Launcher, Resources, WorkerJob, WorkerResult
 from raylm.training.launch.failures import (
     describe_loss,
     explain_error,
-    explain_nccl_error,
     explain_worker_errors,
+    find_first_step_crash,
     find_non_retryable_error,
+    is_worker_lost,
     record_failure,
 )
 from raylm.training.launch.file_sync import send_small_files, start_receiver
@@ -71,6 +72,7 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
     calls it again on all ranks, which continue from the newest complete checkpoint."""
     import ray.train
     import torch
+    from ray.train.collective import barrier
 
     quiet_ray()
     job: WorkerJob = train_loop_config["job"]
@@ -87,11 +89,14 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
         log_to_events(job.run.path, rank=rank, is_driver=False),
     ):
         import_model_code(job.config, owns_process=True)
+        from raylm.training.worker.first_collective import run_first_collective
         from raylm.training.worker.main import train_worker
 
         device = ray.train.torch.get_device() if job.resources.use_gpu else torch.device("cpu")
         cpus_per_rank = max(1, count_cpus() // context.get_local_world_size())
         torch.set_num_threads(job.resources.threads or cpus_per_rank)
+        if world_size > 1:
+            run_first_collective(device, barrier, timeout_s=job.config.cluster.first_collective_timeout_s)
         result = train_worker(
             replace(job, start_from=_agree_on_start(job, rank=rank)),
             ray.get(train_loop_config["data"]),
@@ -153,7 +158,7 @@ def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
         try:
             yield
         except (TrainingFailedError, RayError) as error:
-            raise explain_nccl_error(_find_cause(error, job), job) from None
+            raise _find_cause(error, job) from None
 
 
 def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
@@ -197,7 +202,7 @@ def _stop_on_non_retryable_errors(job: WorkerJob) -> "UserCallback":
         def after_exception(self, run_context: object, worker_exceptions: dict[int, Exception]) -> None:
             """Ray Train does not restart workers after an error that a callback raises (ControllerError)."""
             errors = [explain_error(error, job, where=f"rank {rank}") for rank, error in worker_exceptions.items()]
-            error = find_non_retryable_error(errors)
+            error = find_non_retryable_error(errors) or find_first_step_crash(worker_exceptions, job.run)
             if error is not None:
                 raise error
             warning = f"The workers were lost and are restarting: {describe_loss(errors[0])}"
@@ -340,8 +345,7 @@ def _find_cause(error: Exception, job: WorkerJob) -> Exception:
         failure = getattr(error, "controller_failure", error)
         # A RayTaskError: a worker could not start, for example because raylm is not installed there.
         return explain_error(getattr(failure, "cause", failure), job, where="a worker")
-    signs = ("ActorDied", "WorkerDied", "WorkerHealthCheck")
-    lost = [failure for failure in failures.values() if any(sign in type(failure).__name__ for sign in signs)]
+    lost = list(filter(is_worker_lost, failures.values()))
     if not lost:
         return next(iter(failures.values()))
     reason = job.run.stuck.read_text() if job.run.stuck.is_file() else first_line(lost[0])

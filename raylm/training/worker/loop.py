@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 import torch
 
 from raylm.data.batching.batch import PackedBatch
-from raylm.errors import LateDataError, UnscoredError
+from raylm.errors import USER_CODE_NOTE, LateDataError, UnscoredError
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.training.callbacks.base import Callback, Run, StepResult, get_step_seed
 from raylm.training.step import LOWER_LEARNING_RATE, StepOutput, train_step
@@ -125,11 +125,12 @@ def _describe_remedy(run: Run) -> str:
 
 
 def _call(method: Callable[..., None], *arguments: Run | StepResult) -> None:
-    """Calls a method of a callback. If it raises an error, adds the name of the method to the error."""
+    """Calls a method of a callback. If it's the user's and raises an error, adds its name to the error."""
     try:
         method(*arguments)
     except Exception as error:
-        error.add_note(f"Raised by the callback {method.__qualname__}.")
+        if not method.__module__.startswith("raylm."):
+            error.add_note(f"{USER_CODE_NOTE} callback {method.__qualname__}.")
         raise
 
 

@@ -88,7 +88,7 @@ def test_an_error_names_the_callback(tiny_model_dir: Path, tmp_path: Path) -> No
     config = make_config(tiny_model_dir, tmp_path, f"training.callbacks=['{__name__}:Broken']")
     with pytest.raises(ValueError, match="no luck") as caught:
         run_in_process(config, ROWS)
-    assert caught.value.__notes__ == ["Raised by the callback Broken.after_step."]
+    assert caught.value.__notes__ == ["Raised by your callback Broken.after_step."]
 
 
 class NeedsArgument(Callback):

@@ -2,7 +2,6 @@
 
 import math
 import pkgutil
-import re
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -13,12 +12,12 @@ import pytest
 import torch
 from transformers.models.llama.modeling_llama import LlamaDecoderLayer
 
-from raylm.errors import ModelError
+from raylm.errors import KernelError, ModelError
 from raylm.models.fast_layers import FastLayer
 from raylm.objectives import gradients
 from raylm.objectives.module import LossModule
 from raylm.training.strategies.base import SingleStrategy
-from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED, ZERO3, run_check, train_checked
+from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED, ZERO3, advise, run_check, train_checked
 from tests.support.gradient_faults import AGREE, plant_fault, record_messages, scale_gradient
 from tests.support.ranks import Ranks
 from tests.support.vision_models import build_vision_model
@@ -84,9 +83,9 @@ def test_faulty_attention_stops_the_run_and_the_advice_works(
     fault: str, settings: list[str], tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     with plant_fault(fault, "segments"):
-        with pytest.raises(ModelError, match=r"Set model\.attention=sdpa\."):
+        with pytest.raises(KernelError):
             run_check(tiny_model_dir, tmp_path, CHECK, *settings)
-        [message] = run_check(tiny_model_dir, tmp_path, CHECK, *settings, "model.attention=sdpa")
+        [message] = run_check(tiny_model_dir, tmp_path, CHECK, *settings, *advise(tiny_model_dir, tmp_path, *settings))
     assert message.startswith(AGREE)
 
 
@@ -167,8 +166,9 @@ def test_the_settings_in_the_error_avoid_the_fault(
     monkeypatch.setattr(function, wrong)
     with pytest.raises(ModelError, match="differs by") as error:
         run_check(tiny_model_dir, tmp_path, CHECK, setting)
-    *advised, skip = re.findall(r"\w+\.\w+=\w+", error.value.remedy)
-    assert skip == "training.check_gradients=false"
+    assert "training.check_gradients=false" in error.value.remedy
+    advised = advise(tiny_model_dir, tmp_path, setting)
+    advised += advise(tiny_model_dir, tmp_path, setting, *advised)  # after the second failure
     [message] = run_check(tiny_model_dir, tmp_path, CHECK, setting, *advised)
     assert message.startswith(AGREE)
 
@@ -187,9 +187,9 @@ def test_a_faulty_fast_layer_stops_the_run_and_the_advice_works(
 
     monkeypatch.setattr(mixin, "forward", wrong)
     settings = [CHECK, "training.method=lora", "training.precision=bf16"]
-    with pytest.raises(ModelError, match=r"training\.fast_layers=false"):
+    with pytest.raises(KernelError):
         run_check(tiny_model_dir, tmp_path, *settings)
-    [message] = run_check(tiny_model_dir, tmp_path, *settings, "training.fast_layers=false")
+    [message] = run_check(tiny_model_dir, tmp_path, *settings, *advise(tiny_model_dir, tmp_path, *settings))
     assert message.startswith(AGREE)
 
 
@@ -203,9 +203,9 @@ def test_the_error_names_packing_if_only_packed_rows_are_wrong(
         return scale_gradient(right(*arguments, **options), 3 if is_packed else 1)
 
     monkeypatch.setattr(LlamaDecoderLayer, "forward", wrong)
-    with pytest.raises(ModelError, match=r"=sdpa\..* add .*training\.micro_batch_tokens=1"):
+    with pytest.raises(KernelError):
         run_check(tiny_model_dir, tmp_path, CHECK)
-    advice = ("model.attention=sdpa", "training.micro_batch_tokens=1")
+    advice = advise(tiny_model_dir, tmp_path)
     [message] = run_check(tiny_model_dir, tmp_path, CHECK, *advice)
     assert message.startswith(AGREE)
 
@@ -242,8 +242,9 @@ def test_compiled_blocks_are_checked_and_then_used(
 
     assert count_graphs("checked", 1, CHECK) == count_graphs("unchecked", 1) > 0
     _assert_same_checkpoints(tmp_path / "checked", tmp_path / "unchecked")
-    with pytest.raises(ModelError, match="compile=false"):
+    with pytest.raises(KernelError):
         count_graphs("wrong", 2, CHECK)
+    assert "training.compile=false" in advise(tiny_model_dir, tmp_path, "training.compile=true")
     torch.compiler.reset()
 
 
@@ -291,4 +292,4 @@ def test_all_ranks_stop_with_the_same_error(
     settings = [*SHARDED[strategy], "cluster.num_workers=2", "model.attention=segments", CHECK]
     [first], [second] = pool.run(2, train_checked, make_config(tiny_model_dir, tmp_path, *settings), fault)
     assert first == second
-    assert "Set model.attention=sdpa" in first
+    assert "training.check_gradients=false" in first

@@ -5,13 +5,15 @@ from pathlib import Path
 
 import pytest
 import torch
-from ray.exceptions import ActorDiedError, RaySystemError
+from ray.core.generated.common_pb2 import ActorDiedErrorContext
+from ray.exceptions import ActorDiedError, ActorUnavailableError, RaySystemError
+from ray.train.v2._internal.exceptions import WorkerHealthCheckFailedError
 
-from raylm.errors import CheckpointError, ClusterError, RunDirError, TrainingError
+from raylm.errors import CheckpointError, ClusterError, FirstStepError, RunDirError, TrainingError
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
-from raylm.training.launch.failures import describe_loss, explain_error, explain_nccl_error, find_non_retryable_error
+from raylm.training.launch.failures import describe_loss, explain_error, find_first_step_crash, find_non_retryable_error
 from tests.training.support import make_config
 
 
@@ -81,16 +83,20 @@ def test_the_reason_of_a_loss_is_one_line() -> None:
     assert describe_loss(RuntimeError(f"{gloo} peer. Check the logs")) == "the connection to 10.0.0.3 was lost"
 
 
-@pytest.mark.parametrize(
-    ("text", "num_workers", "is_explained"),
-    [
-        ("NCCL error in: NCCLUtils.cpp, unhandled system error", 2, True),
-        ("ncclSystemError", 1, False),
-        ("shape", 2, False),
-    ],
-)
-def test_a_failure_of_nccl_names_a_single_worker(
-    tmp_path: Path, text: str, num_workers: int, is_explained: bool
-) -> None:
-    job = WorkerJob(make_config(tmp_path, tmp_path, f"num_workers={num_workers}"), RunDir(tmp_path), 1, (1,), None)
-    assert ("cluster.num_workers=1" in str(explain_nccl_error(RuntimeError(text), job))) == is_explained
+def test_a_crash_is_retried_only_after_a_step_or_with_a_lost_node(job: WorkerJob) -> None:
+    peer = RuntimeError("Connection closed by peer")
+
+    def find_crash(failure: Exception) -> Exception | None:
+        return find_first_step_crash({0: peer, 1: WorkerHealthCheckFailedError("failed", failure)}, job.run)
+
+    crash = find_crash(ActorDiedError())
+    assert isinstance(crash, FirstStepError)
+    assert crash.where == "rank 1"
+    assert find_first_step_crash({0: peer}, job.run) is peer
+    assert find_first_step_crash({0: ConnectionResetError()}, job.run) is None
+    node = ActorDiedErrorContext(actor_id=bytes(16), error_message="The actor died because its node has died.")
+    assert find_crash(ActorDiedError(node)) is None
+    assert find_crash(ActorUnavailableError("no route", None)) is None
+    job.run.ranks.mkdir()
+    job.run.stepped.touch()
+    assert find_crash(ActorDiedError()) is None

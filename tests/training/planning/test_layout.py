@@ -18,6 +18,7 @@ from raylm.training.planning import estimator
 from raylm.training.planning.advice import advise_after_failure, list_overrides
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.layout import check_memory
+from raylm.training.planning.plain_settings import find_plain_settings
 from raylm.training.planning.search import LayoutEstimate, search_layouts
 from tests.support.machines import (
     A100,
@@ -327,3 +328,22 @@ def test_after_running_out_of_memory_the_engine_gets_its_own_gpu(describe: Descr
     failed = plan_online(config, 24, 2)
     advice = advise_after_failure(config, describe_workload(config), failed.machines, failed.config, on_host=False)
     assert not plan_online(describe(*GRPO, *list_overrides(advice)), 24, 2).engine.is_shared
+
+
+@pytest.mark.parametrize(
+    ("settings", "gib", "strategy"),
+    [
+        (["num_workers=[2, 6]"], 79, "single"),
+        (["num_workers=2", "sequence_parallel_size=2", "attention=segments"], 79, "single"),
+        ([FULL, "strategy=deepspeed", "deepspeed.stage=3"], 10, "fsdp"),
+    ],
+)
+def test_the_plainest_settings_fit(describe: Describe, settings: list[str], gib: int, strategy: str) -> None:
+    config = describe(*settings)
+    workload = describe_workload(config)
+    machines = cards(gib, 8)
+    advice = find_plain_settings(config, workload, machines, search_layouts(config, workload, machines).config)
+    plain = search_layouts(describe(*settings, *list_overrides(advice)), workload, machines)
+    assert plain.has_room()
+    assert (plain.config.strategy, plain.config.model.attention) == (strategy, "sdpa")
+    assert not plain.config.training.fast_layers
