@@ -167,6 +167,11 @@ class LossModule(nn.Module):
         """Returns a step's FLOPs, given the parameters that currently require gradients."""
         return count_step_flops(self.model, self._matrices, tokens=tokens, loss_tokens=loss_tokens)
 
+    @property
+    def has_mixers(self) -> bool:
+        """Whether the model has state-space layers, whose kernels only `segments` and `eager` attention turn off."""
+        return bool(self._mixers)
+
     def compute_hidden_states(self, model: "PreTrainedModel", batch: PackedBatch) -> Tensor:
         """Returns the last hidden states, (computed tokens, hidden_size), multiplied by the logit scale."""
         ids = batch.input_ids

@@ -16,6 +16,7 @@ from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
 from raylm.utils.device import autocast
 from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
+from tests.support.gradient_check import advise
 from tests.support.gradient_faults import AGREE, record_messages
 from tests.support.published_models import Published
 from tests.support.ranks import Ranks
@@ -150,7 +151,9 @@ def test_a_kernel_with_wrong_gradients_stops_the_run_with_advice_that_works(
 ) -> None:
     with pytest.raises(ModelError, match=r"the gradient of .*linear_attn"):
         process.run(1, train, qwen, tmp_path / "auto", halve_gradients)
-    [result] = process.run(1, train, qwen, tmp_path / "advised", halve_gradients, "model.attention=sdpa")
+    [attention] = [setting for setting in advise(qwen, tmp_path) if setting.startswith("model.attention=")]
+    assert attention == "model.attention=segments"
+    [result] = process.run(1, train, qwen, tmp_path / "advised", halve_gradients, attention)
     assert result["kernel calls"] == 0
 
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, FirstStepError, RaylmError, first_line
-from raylm.models.attention.support import choose_reference_attention
+from raylm.models.attention.support import choose_reference_attention, find_unsupported_attention
 from raylm.models.structure import unwrap_model
 from raylm.optim.checks import check_optimizer_use
 from raylm.runs.run_dir import dump_stored_settings
@@ -122,7 +122,10 @@ def _find_plain_attention(config: TrainConfig) -> str:
         module = load_estimator(config.replace_checkpointing(False), "fp32").module
     except Exception:  # a model's own code may train, but not be prepared without weights
         return "eager"
-    return choose_reference_attention(unwrap_model(module.model))
+    model = unwrap_model(module.model)
+    if module.has_mixers:
+        return "eager" if "segments" in find_unsupported_attention(model.config) else "segments"
+    return choose_reference_attention(model)
 
 
 def _combine_fitting(
