@@ -141,7 +141,9 @@ def main() -> None:
             print(model, method, row, f"{max(waits[-len(MACHINES) :]):.1f} s", flush=True)
             table[f"{model}, {method}"] = row
         num_micro_batches = count_zero3_micro_batches(Path(scratch, "Llama 8B"))
-    summary = {f"8 H100: {verdict}": verdicts["8 H100", verdict] for verdict in ("fits", "warned", "refused")}
+    summary: dict[str, float] = {
+        f"8 H100: {verdict}": verdicts["8 H100", verdict] for verdict in ("fits", "warned", "refused")
+    }
     summary["started without a warning, but the plan doesn't fit"] = sum(
         verdicts[name, "doesn't fit, no warning"] for name in MACHINES
     )
