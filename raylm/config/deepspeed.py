@@ -204,6 +204,13 @@ def find_overridden_settings(config: TrainConfig) -> dict[str, JsonValue]:
     return {name: actual[name] for name, value in _read_settings(_get_content(config)).items() if actual[name] != value}
 
 
+def find_inherited_settings(config: TrainConfig) -> dict[str, str]:
+    """Returns the precision and schedule that a run would lose without its DeepSpeed file, by dotted key."""
+    actual = flatten_settings(config)
+    names = [name for name in _read_settings(_get_content(config)) if not name.startswith("deepspeed.")]
+    return {name: str(actual[name]) for name in names}
+
+
 def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, precision: str) -> dict[str, Any]:
     """Returns the configuration for `deepspeed.initialize`.
 

@@ -83,7 +83,8 @@ def is_crash(error: Exception) -> bool:
     if isinstance(error, RaylmError):
         return isinstance(error, FirstStepError | KernelError)
     is_from_user = any(note.startswith(USER_CODE_NOTE) for note in getattr(error, "__notes__", ()))
-    return not (is_from_user or isinstance(error, OSError) or _is_node_lost(error))
+    is_evicted = "low on memory" in str(error)  # by Ray, perhaps only because other trials were loading too
+    return not (is_from_user or is_evicted or isinstance(error, OSError) or _is_node_lost(error))
 
 
 def find_first_step_crash(errors: Mapping[int, Exception], run: RunDir) -> Exception | None:

@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
+from raylm.config.deepspeed import find_inherited_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, FirstStepError, RaylmError, first_line
@@ -97,6 +98,7 @@ def _list_usual_changes(config: TrainConfig, tried: TrainConfig) -> Iterator[Set
     elif config.model.attention != attention:
         yield {"model.attention": attention}
     sections: Settings = {name: "null" for name in ("fsdp", "deepspeed") if name in config.model_fields_set}
+    sections |= find_inherited_settings(config)
     if tried.strategy == "deepspeed":
         yield {"training.strategy": "fsdp", **sections}
     if tried.strategy != "single":

@@ -94,6 +94,7 @@ def test_a_crash_is_retried_only_after_a_step_or_with_a_lost_node(job: WorkerJob
     assert crash.where == "rank 1"
     assert find_first_step_crash({0: peer}, job.run) is peer
     assert find_first_step_crash({0: ConnectionResetError()}, job.run) is None
+    assert find_first_step_crash({0: RuntimeError("killed due to the node running low on memory")}, job.run) is None
     node = ActorDiedErrorContext(actor_id=bytes(16), error_message="The actor died because its node has died.")
     assert find_crash(ActorDiedError(node)) is None
     assert find_crash(ActorUnavailableError("no route", None)) is None

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raylm.cluster.hardware import Gpu
-from raylm.config.load import load_config
+from raylm.config.load import load_config, replace_overrides
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError
 from raylm.training.planning import estimator
@@ -347,3 +347,14 @@ def test_the_plainest_settings_fit(describe: Describe, settings: list[str], gib:
     assert plain.has_room()
     assert (plain.config.strategy, plain.config.model.attention) == (strategy, "sdpa")
     assert not plain.config.training.fast_layers
+
+
+def test_plain_settings_keep_a_deepspeed_files_schedule(describe: Describe, tmp_path: Path) -> None:
+    file = tmp_path / "zero3.json"
+    file.write_text('{"zero_optimization": {"stage": 3}, "bf16": {"enabled": true}, "scheduler": {"type": "WarmupLR"}}')
+    settings = [FULL, "strategy=deepspeed", f"deepspeed.config={file}"]
+    config = describe(*settings)
+    advice = find_plain_settings(config, describe_workload(config), cards(79, 8), config)
+    plain = describe(*replace_overrides(TrainConfig, settings, list_overrides(advice)))
+    assert not plain.deepspeed.config
+    assert (plain.schedule.name, plain.training.precision) == ("constant", "bf16")
