@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product
 
+from raylm.config.deepspeed import find_inherited_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MIN_AUTO_MICRO_BATCH_TOKENS
@@ -67,6 +68,12 @@ def advise_after_failure(
     }
 
 
+def remove_strategy_sections(config: TrainConfig) -> Settings:
+    """Returns overrides that remove the FSDP and DeepSpeed settings, but keep a DeepSpeed file's other choices."""
+    removed = {section: "null" for section in ("fsdp", "deepspeed") if section in config.model_fields_set}
+    return removed | find_inherited_settings(config)
+
+
 def list_overrides(settings: Settings) -> list[str]:
     """Returns settings as they're typed on a command line."""
     return [f"{key}={value}" for key, value in settings.items()]
@@ -123,7 +130,7 @@ def _list_alternatives(config: TrainConfig, workload: Workload, machines: Machin
 def _free_layout(config: TrainConfig) -> Settings:
     """Returns the overrides that leave the workers, the strategy and the micro-batch size to `auto`."""
     training = config.training
-    settings: Settings = {section: "null" for section in ("fsdp", "deepspeed") if section in config.model_fields_set}
+    settings = remove_strategy_sections(config)
     if config.cluster.num_workers != "auto" and training.sequence_parallel_size == 1:
         settings["cluster.num_workers"] = "auto"
     if training.strategy != "auto":

@@ -9,7 +9,6 @@ import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from raylm.config.deepspeed import find_inherited_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, FirstStepError, RaylmError, first_line
@@ -22,7 +21,7 @@ from raylm.training.attempt import OpenRun
 from raylm.training.data.workload import Workload
 from raylm.training.job import WorkerJob
 from raylm.training.launch.failures import is_crash, record_failure
-from raylm.training.planning.advice import Settings, list_overrides
+from raylm.training.planning.advice import Settings, list_overrides, remove_strategy_sections
 from raylm.training.planning.estimator import load_estimator
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.search import LayoutEstimate, search_layouts
@@ -97,8 +96,7 @@ def _list_usual_changes(config: TrainConfig, tried: TrainConfig) -> Iterator[Set
         yield {"model.attention": attention, "training.sequence_parallel_size": "1"}
     elif config.model.attention != attention:
         yield {"model.attention": attention}
-    sections: Settings = {name: "null" for name in ("fsdp", "deepspeed") if name in config.model_fields_set}
-    sections |= find_inherited_settings(config)
+    sections = remove_strategy_sections(config)
     if tried.strategy == "deepspeed":
         yield {"training.strategy": "fsdp", **sections}
     if tried.strategy != "single":
