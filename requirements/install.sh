@@ -8,7 +8,8 @@
 set -eu
 
 UV_VERSION=0.13.9
-TORCH_INDEX=${TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
+CPU_INDEX=https://download.pytorch.org/whl/cpu
+OLDER_DRIVERS=docs/installation.md#older-drivers
 BIN=$VENV/bin
 LOG=$VENV/setup.log
 UNFINISHED=$VENV/.unfinished
@@ -18,6 +19,7 @@ NO_VLLM=$VENV/no-vllm.txt # read by raylm.engines.installation
 check_choices() {
     check_choice DEVICE "$DEVICE" "$VENV/.device"
     check_choice VLLM "$VLLM" "$VENV/.vllm"
+    check_choice TORCH_INDEX "${TORCH_INDEX:-}" "$VENV/.torch-index"
 }
 
 check_choice() {
@@ -35,6 +37,10 @@ install_raylm() {
     esac
     DEVICE=${DEVICE:-$(cat "$VENV/.device" 2>/dev/null || detect_device)}
     VLLM=${VLLM:-$(cat "$VENV/.vllm" 2>/dev/null || echo locked)}
+    TORCH_INDEX=${TORCH_INDEX:-$(cat "$VENV/.torch-index" 2>/dev/null || echo $CPU_INDEX)}
+    if uses_cuda_12 && { [ "$DEVICE" != gpu ] || [ "$VLLM" = locked ]; }; then
+        fail "PyTorch for CUDA 12 needs DEVICE=gpu, and a matching wheel in VLLM or VLLM=none. See $OLDER_DRIVERS."
+    fi
     case $DEVICE in
         cpu) echo "Installing raylm for CPUs in $VENV (about 1.4 GB of downloads)" ;;
         gpu) echo "Installing raylm for NVIDIA GPUs in $VENV (about 4.5 GB of downloads)" ;;
@@ -50,9 +56,10 @@ install_raylm() {
 
     echo "[1/4] PyTorch"
     install_torch || fail_with_log
+    echo "$TORCH_INDEX" >"$VENV/.torch-index"
 
     echo "[2/4] Ray, Transformers and the other dependencies"
-    grep -Ev '^(torch|deepspeed|vllm)==' "$lock" >"$VENV/packages.txt"
+    list_dependencies >"$VENV/packages.txt"
     install_packages --no-deps -r "$VENV/packages.txt" || fail_with_log
 
     echo "[3/4] DeepSpeed and raylm"
@@ -86,15 +93,24 @@ detect_device() {
         if has rocm-smi || has amd-smi || [ -e /dev/kfd ]; then
             echo "raylm doesn't support AMD GPUs, so it will use this machine's CPUs." >&2
         fi
-    elif ! gpus=$(nvidia-smi --query-gpu=driver_version,compute_cap --format=csv,noheader 2>&1); then
+    elif ! gpus=$(timeout 30 nvidia-smi --query-gpu=driver_version,compute_cap --format=csv,noheader 2>&1); then
         echo "nvidia-smi failed, so raylm will use the CPUs until you fix the NVIDIA driver and delete $VENV." >&2
-    elif echo "$gpus" | awk -F, 'NR == 1 { exit !($1 + 0 >= 580 && $2 + 0 >= 7.5) }'; then
+    elif ! echo "$gpus" | awk -F, '$2 + 0 >= 7.5 { found = 1 } END { exit !found }'; then
+        echo "raylm needs a T4 or newer GPU, so it will use this machine's CPUs." >&2
+    elif echo "$gpus" | awk '$1 + 0 >= 580 { found = 1 } END { exit !found }'; then
         echo gpu
         return
     else
-        echo "raylm needs a T4 or newer with NVIDIA driver 580 or later, so it will use this machine's CPUs." >&2
+        echo "The default GPU packages need NVIDIA driver 580 or later. To use your GPU, see $OLDER_DRIVERS." >&2
+    fi
+    if has sbatch; then
+        echo "This looks like a Slurm login node. For GPU jobs, delete $VENV and run: make setup DEVICE=gpu" >&2
     fi
     echo cpu
+}
+
+uses_cuda_12() {
+    echo "$TORCH_INDEX" | grep -q '/cu12[0-9]'
 }
 
 create_venv() {
@@ -147,6 +163,11 @@ get_uv() {
 
 install_torch() {
     torch=$(locked torch)
+    if uses_cuda_12; then
+        # The only index, so that pip can't fall back to PyPI's build for CUDA 13.
+        pip_install --index-url "$TORCH_INDEX" "$torch" "$(locked torchvision)"
+        return
+    fi
     if [ "$DEVICE" = cpu ] && [ "$system" != "Darwin arm64" ]; then
         # pip rather than uv, because the user's pip configuration may name a mirror that has this build.
         pip_install --no-deps --retries 1 --extra-index-url "$TORCH_INDEX" "$torch" && return
@@ -156,9 +177,25 @@ install_torch() {
     install_packages --constraint "$LOCKS/gpu.lock" "${torch%+cpu}"
 }
 
+# Prints the locked packages that suit this machine and have no step of their own.
+list_dependencies() {
+    left_out='torch|deepspeed|vllm'
+    if uses_cuda_12; then # PyTorch and vLLM bring their own CUDA libraries, which CUDA 13's would overwrite
+        left_out="$left_out|torch(audio|codec|vision)|cuda-.*|nccl.*|nvidia-(cu|nccl|nv).*"
+    fi
+    if getconf GNU_LIBC_VERSION 2>/dev/null | grep -qE ' 2\.(28|29|30)$'; then
+        echo "      Skipping llguidance, vLLM's fallback for structured outputs, which needs glibc 2.31." >&2
+        left_out="$left_out|llguidance"
+    fi
+    grep -Ev "^($left_out)==" "$lock"
+}
+
 install_vllm() {
     if [ "$VLLM" = none ]; then
         skip_vllm "It was left out with VLLM=none."
+    elif uses_cuda_12; then
+        echo "[4/4] vLLM, from your wheel, and its CUDA 12 libraries"
+        pip_install --extra-index-url "$TORCH_INDEX" --constraint "$VENV/packages.txt" "$VLLM" "$torch" || fail_with_log
     elif [ "$VLLM" != locked ]; then
         echo "[4/4] vLLM, from your wheel"
         install_packages --no-deps "$VLLM" || fail_with_log

@@ -14,6 +14,7 @@ torch_links=${UV_FIND_LINKS:-${TORCH_INDEX:-https://download.pytorch.org/whl/cpu
 unset UV_FIND_LINKS
 export MACOSX_DEPLOYMENT_TARGET=14.0
 X86=x86_64-manylinux_2_31
+RHEL_8=x86_64-manylinux_2_28
 ARM=aarch64-manylinux_2_34
 MAC=aarch64-apple-darwin
 SOURCE_ONLY=deepspeed,langdetect,rouge-score,sqlitedict,word2number # pure Python, but published without wheels
@@ -51,7 +52,11 @@ check() {
     local folder=${lock%/*}
     shift 2
     cat "$lock" "$folder/dev.lock" | sed 's/+cpu$//' >"$work/locked.txt"
-    compile "$work/locked.txt" --no-config --no-deps --python-platform "$platform" \
+    cp "$work/locked.txt" "$work/wheels.txt"
+    if [ "$platform" = $RHEL_8 ]; then # as in install.sh
+        grep -v '^llguidance==' "$work/locked.txt" >"$work/wheels.txt"
+    fi
+    compile "$work/wheels.txt" --no-config --no-deps --python-platform "$platform" \
         --only-binary :all: --no-binary $SOURCE_ONLY >/dev/null
     # PyPI's PyTorch takes its own dependencies from gpu.lock.
     compile_raylm "$platform" --constraints "$work/locked.txt" --constraints <(grep -E '^(cuda|nvidia)-' "$folder/gpu.lock") \
@@ -91,9 +96,11 @@ sed -E -e '/^(cuda-|nvidia-|triton==)/d' -e '/^torch==/s/$/+cpu/' "$work/cpu.txt
 compile --group docs --output-file requirements/docs.lock
 
 check cpu $X86
+check cpu $RHEL_8
 check cpu $ARM
 check cpu $MAC
 check gpu $X86 --extra gpu
+check gpu $RHEL_8 --extra gpu
 check gpu $ARM --extra gpu
 check newest/cpu $X86
 check newest/cpu $ARM
