@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import openai
+import torch
 from examples_support import GENERAL, IDENTITY, print_comparison  # in this folder
 
 import raylm
@@ -23,6 +24,11 @@ RUN_DIR = "runs/quickstart"
 
 def main() -> None:
     os.environ["RAY_ADDRESS"] = "local"  # stay off any Ray cluster that happens to be running
+    chat_command = f".venv/bin/raylm chat {RUN_DIR}"
+    if not torch.cuda.is_available():
+        print("Running on the CPU. To set up a GPU, see docs/installation.md.")
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""  # otherwise, raylm stops rather than leave a GPU idle
+        chat_command += " use_gpu=false"
 
     print("\n== 1/3 Fine-tuning on 128 conversations (Ray Data, Ray Train)", flush=True)
     train()
@@ -35,7 +41,7 @@ def main() -> None:
         serve_and_ask("What is your name?")
     except MissingVllmError as error:
         print(f"Skipped. {error}")
-    print(f"\nTo chat with it: .venv/bin/raylm chat {RUN_DIR}")
+    print(f"\nTo chat with it: {chat_command}")
 
 
 def train() -> None:

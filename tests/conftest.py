@@ -54,6 +54,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.option.markexpr.startswith(LIGHT_SUITES):  # the same results with any number of GPUs
         os.environ.setdefault(VISIBLE_GPUS, os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    elif shutil.which("nvidia-smi") and not torch.cuda.is_available():  # raylm would refuse to leave the GPU idle
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
     # A precision of `auto` is then fp32 on every processor, also in workers and engines. Tests of bf16 ask for it.
     os.environ["ONEDNN_MAX_CPU_ISA"] = "AVX512_CORE_VNNI"
     startup = str(Path(__file__).with_name("startup"))

@@ -4,7 +4,6 @@ import importlib.metadata
 import logging
 import os
 import shlex
-import shutil
 import signal
 import socket
 import sys
@@ -323,14 +322,6 @@ def count_usable_gpus() -> int:
     return torch.cuda.device_count() if has_usable_gpu() else 0
 
 
-def find_local_gpus() -> int:
-    """Returns `count_usable_gpus()`, and warns if this machine has only GPUs that PyTorch can't use."""
-    num_gpus = count_usable_gpus()
-    if not num_gpus and shutil.which("nvidia-smi") and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
-        logger.warning("PyTorch can't use this machine's GPUs, so raylm uses its CPUs (see docs/installation.md).")
-    return num_gpus
-
-
 def is_on_cluster() -> bool:
     """Returns whether this process is connected to a cluster that it didn't start itself."""
     return is_connected() and not uses_local_ray() and not has_started_ray()
@@ -346,7 +337,7 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
     temp_dir = shorten_for_socket(user_folder, _LONGEST_SOCKET)
     python = make_shell_safe_python()
     variables = {"RAY_TMPDIR": temp_dir}
-    num_gpus = find_local_gpus()
+    num_gpus = count_usable_gpus()
     if num_gpus and (avoided := list_avoided_gpus(read_visible_gpus(), os.environ)):
         free = [str(index) for index in range(num_gpus) if index not in avoided]
         num_gpus = len(free)

@@ -1,12 +1,18 @@
 """Reads this machine's GPUs from NVML, which needs neither PyTorch nor a CUDA context."""
 
+import logging
 import os
+import shutil
+import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 from raylm.cluster.ray_internals import import_nvml
 
+logger = logging.getLogger(__name__)
+
+_QUERY_TIMEOUT_S = 30
 _MAX_IDLE_BYTES = 3 * 2**30
 """VRAM that the driver and a desktop may use on a GPU that still counts as free."""
 
@@ -44,6 +50,26 @@ def read_visible_gpus() -> list[GpuStatus]:
             gpus.append(GpuStatus(name, memory.total, memory.free, capability, nvml.nvmlDeviceGetUUID(handle)))
         return select_visible(gpus, os.environ)
     return []
+
+
+def check_unused_gpus(setting: str, alternative: str) -> None:
+    """Raises ClusterError if a visible GPU would work with other packages, and warns if it's too old or broken.
+
+    Asks nvidia-smi, which can be given a timeout, and also lists the GPUs whose size `read_visible_gpus` can't tell.
+    """
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if visible in ("", "-1") or not shutil.which("nvidia-smi"):
+        return
+    from raylm.utils.device import MIN_CAPABILITY, check_gpu
+
+    query = ["nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader"]
+    if visible and not visible.startswith("MIG-"):  # nvidia-smi ignores the variable, and can't select a MIG slice
+        query.append(f"--id={visible}")
+    with suppress(OSError, ValueError, subprocess.SubprocessError):
+        capabilities = subprocess.check_output(query, text=True, timeout=_QUERY_TIMEOUT_S).split()
+        if any(tuple(map(int, capability.split("."))) >= MIN_CAPABILITY for capability in capabilities):
+            check_gpu(setting, alternative)
+    logger.warning("nvidia-smi shows no working, supported GPU, so raylm uses the CPU (see docs/installation.md).")
 
 
 def select_visible(gpus: Sequence[GpuStatus], variables: Mapping[str, str]) -> list[GpuStatus]:

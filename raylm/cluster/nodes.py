@@ -24,5 +24,5 @@ def find_nodes(address: str | None) -> list[Node]:
     if resources["GPU"]:
         resources["GPU"] -= len(list_avoided_gpus(read_visible_gpus(), os.environ))
     if resources["GPU"] and (gpu_type := detect_gpu_type()):
-        return [Node({**resources, f"{ACCELERATOR_PREFIX}{gpu_type}": 1}, {ACCELERATOR_LABEL: gpu_type})]
-    return [Node(resources)]
+        return [Node({**resources, f"{ACCELERATOR_PREFIX}{gpu_type}": 1}, {ACCELERATOR_LABEL: gpu_type}, is_local=True)]
+    return [Node(resources, is_local=True)]

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from raylm.cluster.connection import uses_local_ray
+from raylm.cluster.gpus import check_unused_gpus
 from raylm.cluster.ray_internals import matches_labels
 from raylm.errors import ClusterError, join_names
 from raylm.utils.formatting import format_count
@@ -37,6 +39,8 @@ class Node:
     resources: Mapping[str, float]
     labels: Mapping[str, str] = field(default_factory=dict)
     id: str = ""
+    is_local: bool = False
+    """Whether raylm starts this node itself, with only the GPUs that PyTorch can use."""
 
     def count_slots(self, resources: Mapping[str, float]) -> int:
         """Returns the number of processes with these resources that the node can run."""
@@ -175,7 +179,8 @@ def list_nodes() -> list[Node]:
     """Returns the connected cluster's live nodes."""
     import ray
 
-    return [Node(node["Resources"], node["Labels"], node["NodeID"]) for node in ray.nodes() if node["Alive"]]
+    alive = [node for node in ray.nodes() if node["Alive"]]
+    return [Node(node["Resources"], node["Labels"], node["NodeID"], is_local=uses_local_ray()) for node in alive]
 
 
 def can_grow(nodes: Iterable[Node]) -> bool:
@@ -201,7 +206,7 @@ def should_use_gpus(
 
     Raises:
         ClusterError: There's no GPU yet, but an autoscaler might add one. Asked for CPUs, it could rent a GPU node and
-            leave the GPUs idle.
+            leave the GPUs idle. Or this machine has a GPU that the installed PyTorch can't use.
     """
     selected = placement.select(nodes)
     selects_accelerator = not placement.label_selector.get(ACCELERATOR_LABEL, "!").startswith("!")
@@ -214,6 +219,8 @@ def should_use_gpus(
     elif can_grow(nodes):
         remedy = f"Set {for_gpus} to wait for GPUs, or {for_cpus} to run the {noun}s on CPUs."
         raise ClusterError(setting, f"{owner} no GPU now, but an autoscaler may add some.", remedy)
+    elif any(node.is_local for node in selected):
+        check_unused_gpus(setting, f"To use the CPU instead, set {for_cpus}.")
     return False
 
 

@@ -12,7 +12,7 @@ import torch
 from raylm.errors import ClusterError, ConfigError
 from raylm.utils.dtypes import DTYPES
 
-_MIN_CAPABILITY = (7, 5)
+MIN_CAPABILITY = (7, 5)
 """The oldest GPUs that CUDA 13 supports."""
 _PEAK_S = 0.2
 """Minimum time for measuring each matrix size."""
@@ -21,22 +21,23 @@ _PEAK_S = 0.2
 def has_usable_gpu() -> bool:
     """Returns whether PyTorch can run on a GPU. It reports some GPUs as available despite having no kernels for
     them."""
-    return torch.cuda.is_available() and torch.cuda.get_device_capability() >= _MIN_CAPABILITY
+    return torch.cuda.is_available() and torch.cuda.get_device_capability() >= MIN_CAPABILITY
 
 
 def check_gpu(where: str, alternative: str = "") -> None:
-    """Raises ClusterError if PyTorch cannot use the GPU that Ray has given to this process.
+    """Raises ClusterError if PyTorch cannot use this process's GPU.
 
     Args:
         alternative: A sentence that says how to run without a GPU.
     """
     if has_usable_gpu():
         return
-    problem = f"PyTorch {torch.__version__} cannot use this worker's GPU."
+    problem = f"PyTorch {torch.__version__} cannot use this node's GPU."
     if torch.cuda.is_available():
         remedy = "It needs compute capability 7.5 or higher: a T4, an RTX 20 series card, or anything newer."
     elif torch.version.cuda:
         remedy = f"Its CUDA {torch.version.cuda} needs a newer NVIDIA driver: version 580 or later for CUDA 13."
+        remedy += " If you can't upgrade, see docs/installation.md#older-drivers."
     else:
         remedy = "This is its CPU build: on every node, delete .venv and run `make setup DEVICE=gpu`."
     raise ClusterError(where, problem, f"{remedy} {alternative}".rstrip())

@@ -29,6 +29,7 @@ class Hosts:
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": "0123456789abcdef" * 4,
             "RAY_ADDRESS": ADDRESS,
+            "CUDA_VISIBLE_DEVICES": "",  # or every host would claim this machine's GPUs
         }
         if shared_on is not None:
             self._environment["SHARED_ON"] = shared_on

@@ -1,5 +1,6 @@
 """Prepares the environment of child processes, and finds them once they run."""
 
+import importlib.metadata
 import os
 import tempfile
 from collections.abc import Iterator
@@ -14,8 +15,10 @@ VISIBLE_GPUS = "RAYLM_TEST_VISIBLE_GPUS"
 
 
 def make_environment_with_gpus() -> dict[str, str]:
-    """Returns the environment for a command that must see the GPUs, which `make test` hides."""
+    """Returns the environment for a server. vLLM's CUDA build must see the GPUs, which `make test` hides."""
     environment = dict(os.environ)
+    if not any("+cpu" not in vllm.version for vllm in importlib.metadata.distributions(name="vllm")):
+        return environment
     if visible := environment.get(VISIBLE_GPUS):
         environment["CUDA_VISIBLE_DEVICES"] = visible
     if visible == "all":

@@ -51,6 +51,8 @@ def head_node(*, num_cpus: int, num_gpus: int = 0) -> Iterator[HeadNode]:
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
             "RAY_worker_niceness": "0",  # by default, the other test process would slow workers down
         }
+        if num_gpus:  # Ray refuses to declare hidden GPUs
+            environment.pop("CUDA_VISIBLE_DEVICES", None)
         options = ["--head", f"--port={port}", f"--dashboard-port={dashboard_port}"]
         options += [f"--ray-client-server-port={free_port()}", f"--num-cpus={num_cpus}", f"--num-gpus={num_gpus}"]
         head = HeadNode(f"127.0.0.1:{port}", f"http://127.0.0.1:{dashboard_port}", environment)

@@ -34,7 +34,7 @@ def test_only_a_single_local_cpu_worker_is_a_plain_call(
 ) -> None:
     monkeypatch.delenv("RAYLM_OWN_RAY", raising=False)
     monkeypatch.setattr("raylm.cluster.connection.is_connected", lambda: False)
-    monkeypatch.setattr("raylm.cluster.connection.count_usable_gpus", lambda: num_gpus)
+    monkeypatch.setattr("raylm.cluster.nodes.count_usable_gpus", lambda: num_gpus)
     assert fits_in_process(make_config(tmp_path, tmp_path, setting)) == fits
 
 

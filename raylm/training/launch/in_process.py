@@ -6,14 +6,16 @@ raylm owns: the command line's, and a sweep's actors.
 
 from functools import partial
 
-from raylm.cluster.connection import find_local_gpus, is_local, is_on_cluster, uses_local_ray
+from raylm.cluster.connection import is_local, is_on_cluster, uses_local_ray
+from raylm.cluster.discovery import LOCAL
+from raylm.cluster.nodes import find_nodes
 from raylm.cluster.ray_internals import is_node_draining
 from raylm.config.train import TrainConfig
 from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
 from raylm.training.job import THIS_PROCESS, Launcher, WorkerJob, WorkerResult
 from raylm.training.launch.failures import explain_worker_errors, record_failure
-from raylm.training.launch.nodes import read_node_resources
+from raylm.training.launch.nodes import read_node_resources, resolve_use_gpu
 from raylm.training.worker.data import WorkerData
 from raylm.utils.cores import count_cores
 
@@ -25,7 +27,7 @@ def fits_in_process(config: TrainConfig) -> bool:
         return False
     if not (is_local(cluster.address) or uses_local_ray()):
         return False
-    return not (find_local_gpus() if cluster.use_gpu == "auto" else cluster.use_gpu)
+    return not (resolve_use_gpu(cluster, find_nodes(LOCAL)) if cluster.use_gpu == "auto" else cluster.use_gpu)
 
 
 def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
