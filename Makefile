@@ -23,7 +23,7 @@ SUITE := fast
 PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder --max-worker-restart=0
 
 .PHONY: setup setup-dev setup-newest check-choices flash-attn quickstart test test-integration test-slow test-gpu \
-	test-cuda-build test-newest test-ray-versions test-runtime-env lint docs bench bench-gpu lock clean
+	test-cuda-build test-newest test-ray-versions test-runtime-env test-slurm lint docs bench bench-gpu lock clean
 
 setup: $(STAMP)
 
@@ -104,6 +104,10 @@ $(RAY_DIR)/%/.ready: $(STAMP)
 # Downloads Ray and then raylm's dependencies, so it isn't part of a suite.
 test-runtime-env: setup
 	VENV=$(VENV) bash tests/cluster/only_ray.sh
+
+# Needs root, and Slurm's packages (see CONTRIBUTING.md).
+test-slurm: setup-dev
+	$(PYTEST) -m slurm tests/cluster/test_slurm.py $(ARGS)
 
 lint: setup-dev
 	$(BIN)/ruff format --check .

@@ -28,7 +28,7 @@ SHARED = ("ray_cluster", "shared_server", "vllm")
 """Fixtures whose processes several files share. A file that uses more than one is in the group of the first."""
 STARTS = (*SHARED, "job_cluster", "hosts", "pool")
 """Fixtures that start processes with Ray, vLLM or PyTorch."""
-MARKED_SUITES = ("gpu", "cuda_build", "slow", "integration")
+MARKED_SUITES = ("gpu", "cuda_build", "slurm", "slow", "integration")
 """Suites that have a marker. The first one that a test has is its suite."""
 LIGHT_SUITES = ("fast", "lengthy", "lint")
 """Suites for all other tests, which start none of `STARTS`."""
@@ -118,6 +118,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: kills, several hosts, browsers, and long tables")
     config.addinivalue_line("markers", "gpu: needs a CUDA device")
     config.addinivalue_line("markers", "cuda_build: needs the packages of requirements/gpu.lock, but no GPU")
+    config.addinivalue_line("markers", "slurm: starts a real Slurm, which needs root and its packages")
     config.addinivalue_line("markers", "needs_vllm: skipped without vLLM, for example because a subprocess uses it")
     config.stash[_PROCESSES] = SharedProcesses()
     if WHY_NO_VLLM and os.environ.get("RAYLM_TEST_REQUIRE_VLLM"):
@@ -125,8 +126,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Marks a test with its suite, and skips it if this machine can't run that suite. With `-m gpu` or `-m cuda_build`
-    it fails instead, so that these suites can't pass without running."""
+    """Marks a test with its suite, and skips it if this machine can't run that suite. If `-m` names the suite, the
+    test runs anyway, so that a suite can't pass without running."""
     suite = suite_of(item)
     item.add_marker(suite)
     if suite != item.config.option.markexpr and (missing := _find_missing_requirement(suite)):
@@ -220,6 +221,8 @@ def _find_missing_requirement(suite: str) -> str:
         return "" if torch.cuda.is_available() else "a GPU"
     if suite == "cuda_build" and not list(importlib.metadata.distributions(name="vllm")):
         return "the GPU packages: run `make test-cuda-build`"
+    if suite == "slurm":
+        return "its own Slurm cluster: run `make test-slurm`"
     return ""
 
 
