@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 import raylm
 from raylm.cli import chat, data, evaluation, inference, runs, serving, training, ui, weights
 from raylm.cli.arguments import list_usual_settings, read_settings
+from raylm.cluster.launchers import check_launcher
 from raylm.errors import ErrorReport, UsageError, suggest_name
 from raylm.runs.error_reports import BUG, report_error
 from raylm.runs.log_setup import set_up_command_logging
@@ -65,6 +66,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if "verbose" in options:
             os.environ[LEVEL_VARIABLE] = "debug"
         set_up_command_logging()
+        check_launcher()
         code: int = options.run(options) or 0
         sys.stdout.flush()
     except Exception as error:

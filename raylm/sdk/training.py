@@ -272,12 +272,14 @@ def start_or_resume_sweep(
     retry_failed: bool,
 ) -> SweepResult:
     """Runs `sweep`, but also returns its result after a signal, so that the command can print it."""
+    from raylm.cluster.launchers import check_launcher
     from raylm.config.base import read_resume
     from raylm.config.load import is_yaml_file
     from raylm.config.sweep import SweepConfig
     from raylm.data.sources.objects import load_with_objects
     from raylm.errors import ConfigError
 
+    check_launcher()
     resume = read_resume(resume)
     if retry_failed and not resume:
         raise ConfigError(

@@ -4,6 +4,7 @@ import logging
 import time
 from dataclasses import replace
 
+from raylm.cluster.launchers import check_launcher
 from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import LoadedConfig
 from raylm.runs.control import stop_on_signals
@@ -41,6 +42,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
         owns_process: Whether this is raylm's own process, not the user's program. A single CPU worker then runs right
             here.
     """
+    check_launcher()
     start_time = time.time()
     with claim_output(loaded.config) as requested:
         resolved = _check_and_resolve(replace(loaded, config=requested))
