@@ -157,19 +157,23 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
         num_epochs = chosen["num_epochs"] if "training.global_batch_size" in configs.config.space else None
         config = config.replace_auto(global_batch_size=chosen["global_batch_size"], num_epochs=num_epochs)
     write_atomically(path, heading + dump_yaml(config))
-    link = RunDir(configs.sweep_dir / BEST_LINK)
-    link.path.symlink_to(run_dir.relative_to(configs.sweep_dir))
+    best_run = RunDir(configs.sweep_dir / BEST_LINK)
+    try:
+        best_run.path.symlink_to(run_dir.relative_to(configs.sweep_dir))
+    except OSError as error:  # Google Drive and mounted buckets have no symlinks
+        logger.warning("Can't create the link %s (%s), so use %s as the model.", best_run.path, error.strerror, run_dir)
+        best_run = RunDir(run_dir)
     result = replace(
         result, best=trial.number, value=report.value, step=report.step, settings=trial.settings, best_config=str(path)
     )
     needs_model = configs.config.export_best and not result.interrupted
     try:
-        checkpoint = find_checkpoint(link.checkpoints, report.step)
+        checkpoint = find_checkpoint(best_run.checkpoints, report.step)
     except CheckpointError as error:
         logger.warning("%s", error)
         return replace(result, export_failed=needs_model)
     has_model = needs_model and _export_best(run_dir, report.step, config.model.trust_remote_code)
-    export_dir = str(link.export) if has_model else None
+    export_dir = str(best_run.export) if has_model else None
     return replace(
         result, checkpoint=str(checkpoint), export_dir=export_dir, export_failed=needs_model and not has_model
     )

@@ -1,7 +1,9 @@
 """The rows of results.csv, and the configuration in best.yaml."""
 
+import errno
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -60,6 +62,11 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
     assert [parse_checkpoint_step(path) for path in kept] == [1, 4]
     assert result.checkpoint == str(kept[0])
     assert load_config(TrainConfig, result.best_config).exports_best
+
+    with mock.patch.object(Path, "symlink_to", side_effect=OSError(errno.EOPNOTSUPP, "Operation not supported")):
+        unlinked = finish_sweep(load_sweep(sweep, {"export_best": True}), [trial], interrupted=False)
+    assert unlinked.export_dir == str(configs.trial_dir(0) / "export")
+    assert Path(unlinked.export_dir, "model.safetensors").is_file()
 
 
 def test_an_unreported_step_never_stands_in_for_the_ranked_one(tmp_path: Path) -> None:
