@@ -3,6 +3,7 @@
 import importlib.metadata
 import logging
 import os
+import secrets
 import shlex
 import signal
 import socket
@@ -18,9 +19,15 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL, find_cluster, make_connection_error, reach_cluster
 from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
-from raylm.cluster.ray_internals import has_started_ray, ignore_uv_run, keep_sigterm_handler
+from raylm.cluster.ray_internals import (
+    has_started_ray,
+    ignore_uv_run,
+    keep_sigterm_handler,
+    size_object_store,
+    stop_failed_node,
+)
 from raylm.errors import ClusterError, first_line
-from raylm.utils.cores import count_cores
+from raylm.utils.cores import count_cores, read_free_host_bytes
 from raylm.utils.log_level import LEVEL_VARIABLE, choose_log_level, is_verbose
 from raylm.utils.sockets import create_short_link, shorten_for_socket
 
@@ -39,6 +46,8 @@ _USAGE = "RAY_USAGE_STATS_ENABLED"
 LOCAL_ENVIRONMENT = {
     _OWN_RAY: "1",
     "RAY_worker_niceness": "0",  # default: 15, so other processes would slow down workers
+    "RAY_enable_worker_prestart": "0",  # an idle worker per core would exceed `ulimit -u` on a large server
+    "RAY_prestart_worker_first_driver": "0",
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
     "RAY_TRAIN_V2_ENABLED": "1",
     "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER": "0",  # would start a process per run to watch for preemption
@@ -356,12 +365,14 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
                     address="local",
                     num_cpus=num_cpus,
                     num_gpus=num_gpus,
+                    object_store_memory=size_object_store(read_free_host_bytes()),
                     include_dashboard=False,
                     log_to_driver=False,
                     logging_level=choose_log_level(logging.WARNING),
                 )
             return
         except Exception as error:  # Ray raises a bare Exception here
+            stop_failed_node(error)
             ray.shutdown()
             if attempt == 2:
                 problem = f"failed to start: {first_line(error)}"
@@ -396,9 +407,12 @@ def _set_executable(python: str) -> Iterator[None]:
 def _keep_token_private() -> Iterator[None]:
     """Keeps other users from reading the token that `ray.init` creates. Before Ray 2.60.1, it's world-readable."""
     folder = Path(os.path.expanduser("~/.ray"))
-    with suppress(OSError):  # a read-only home, where Ray can't create a token either
+    try:
         folder.mkdir(exist_ok=True)
         folder.chmod(0o700)
+    except OSError:  # a read-only home, where Ray can't create a token either
+        if "RAY_AUTH_TOKEN_PATH" not in os.environ and not os.access(folder / "auth_token", os.R_OK):
+            os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))  # it stays set, because Ray caches it
     yield
     with suppress(OSError):
         (folder / "auth_token").chmod(0o600)

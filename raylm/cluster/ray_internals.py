@@ -11,6 +11,7 @@ import json
 import os
 import signal
 import threading
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -108,6 +109,23 @@ def ignore_uv_run() -> Iterator[None]:
         yield
     finally:
         ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = was_enabled
+
+
+def size_object_store(free_bytes: int) -> int:
+    """Returns Ray's default object store size for this much memory. Ray itself misses nested cgroups, like Slurm's."""
+    from ray._private.utils import resolve_object_store_memory
+
+    return resolve_object_store_memory(free_bytes)
+
+
+def stop_failed_node(error: Exception) -> None:
+    """Stops the processes of a failed `ray.init`. If the node's constructor raised, `ray.shutdown` can't find them."""
+    from ray._private.node import Node
+
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        node = frame.f_locals.get("self")
+        if isinstance(node, Node) and hasattr(node, "all_processes"):
+            node.kill_all_processes(check_alive=False, wait=True)
 
 
 def read_started_cluster_address(temp_dir: str | None = None) -> str | None:

@@ -7,6 +7,7 @@ way and is raised at the end, because Ray Data would wrap it and log a traceback
 import logging
 import math
 import pickle
+import resource
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,8 @@ _CPUS_PER_BACKGROUND_TASK = 8
 """One core tokenizes faster than most GPUs train, and a GPU usually comes with more than 8 cores."""
 _CPUS_PER_READ_TASK = 4
 _MAX_LOCAL_READ_TASKS = 8
+_THREADS_PER_TASK = 128
+"""A task's share of `ulimit -u`, beyond which Ray hangs. Its process has about 40 threads, and training needs room."""
 
 
 def from_values(values: Sequence[object], *, block_bytes: int | None = 1) -> "Dataset":
@@ -41,6 +44,9 @@ def from_values(values: Sequence[object], *, block_bytes: int | None = 1) -> "Da
 
     dataset = ray.data.from_items([pack_value(value) for value in values], override_num_blocks=len(values))
     dataset.context.target_max_block_size = block_bytes
+    max_tasks = resource.getrlimit(resource.RLIMIT_NPROC)[0] // _THREADS_PER_TASK
+    if uses_local_ray() and 0 < max_tasks < _share_cpus(1):
+        dataset.context.execution_options.resource_limits = ray.data.ExecutionResources.for_limits(cpu=max_tasks)
     return dataset
 
 

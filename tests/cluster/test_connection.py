@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import ray
@@ -22,6 +23,7 @@ from raylm.cluster.connection import (
     set_default_variables,
 )
 from raylm.cluster.discovery import make_connection_error
+from raylm.data.stages import as_stage, from_values, place_work, stream_values
 from raylm.errors import ClusterError
 
 PROGRAM = """
@@ -118,6 +120,21 @@ def test_a_slow_node_is_awaited_and_a_lost_one_is_skipped(
     assert f"Skipping node {lost}" in caplog.text
 
 
+@pytest.mark.usefixtures("ray_cluster")
+def test_data_tasks_stay_within_the_users_thread_limit(tmp_path: Path) -> None:
+    def count_running(number: int) -> list[int]:
+        (tmp_path / str(number)).touch()
+        time.sleep(0.5)
+        running = list(tmp_path.iterdir())
+        (tmp_path / str(number)).unlink()
+        return [len(running)]
+
+    with mock.patch("resource.getrlimit", return_value=(128, 128)):
+        dataset = from_values(range(4))
+    dataset = dataset.flat_map(as_stage(count_running), **place_work(is_background=False))
+    assert list(stream_values(dataset, name="limited")) == [1] * 4
+
+
 @pytest.mark.parametrize("has_folder", [False, True])
 def test_other_users_can_never_read_a_new_token(
     has_folder: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -132,10 +149,20 @@ def test_other_users_can_never_read_a_new_token(
     assert token.stat().st_mode & 0o777 == 0o600
 
 
-def test_protecting_the_token_needs_no_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HOME", str(tmp_path / "missing"))
-    with _keep_token_private():
-        assert not list(tmp_path.iterdir())
+def test_without_a_home_the_token_stays_in_memory(tmp_path: Path) -> None:
+    with mock.patch.dict(os.environ, HOME=str(tmp_path / "missing"), clear=True):
+        with _keep_token_private():
+            token = os.environ["RAY_AUTH_TOKEN"]
+        with _keep_token_private():
+            assert os.environ["RAY_AUTH_TOKEN"] == token
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("variable", ["RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"])
+def test_without_a_home_the_users_token_is_kept(variable: str) -> None:
+    variables = {"HOME": os.devnull, variable: "mine"}
+    with mock.patch.dict(os.environ, variables, clear=True), _keep_token_private():
+        assert os.environ == variables
 
 
 def test_the_users_variables_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,3 +190,34 @@ def test_under_uv_run_a_local_ray_uses_the_same_environment(tmp_path: Path) -> N
     command = [uv, "run", "--no-project", "--offline", "--python", sys.executable, "program.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
     assert done.stdout.strip() == sys.prefix, done.stderr
+
+
+RETRY_PROGRAM = """
+import psutil
+from ray._private.node import Node
+from raylm.cluster import connection
+
+start = Node.start_ray_processes
+first_processes = []
+
+def time_out_once(node):
+    Node.start_ray_processes = start
+    start(node)
+    first_processes.extend(psutil.Process().children())
+    raise Exception("timed out")
+
+Node.start_ray_processes = time_out_once
+connection.read_free_host_bytes = lambda: 10**9
+with connection.connect_to_ray(None, num_cpus=4) as ray:
+    assert first_processes and not any(process.is_running() for process in first_processes), first_processes
+    assert ray.cluster_resources()["object_store_memory"] == 3 * 10**8
+    names = [process.name() for process in psutil.Process().children(recursive=True)]
+    assert "ray::IDLE" not in names, names
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_dir")
+def test_a_retried_start_has_no_spare_processes_and_fits_the_jobs_memory() -> None:
+    done = subprocess.run([sys.executable, "-c", RETRY_PROGRAM], capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
