@@ -18,6 +18,9 @@ from typing import Any
 from unittest import mock
 from urllib.request import Request, urlopen
 
+# Never the user's own caches. Hugging Face's libraries read this when they're imported.
+os.environ["HF_HOME"] = tempfile.mkdtemp(prefix="raylm-test-cache-")
+
 import pytest
 import torch
 
@@ -32,9 +35,7 @@ from tests.support.suites import LIGHT_SUITES, SharedProcesses, suite_of
 from tests.support.tiny_model import build_tiny_model, build_tokenizer, set_default_sampling
 from tests.support.vllm_programs import VllmPrograms
 
-if "RAYLM_DATA_CACHE" not in os.environ:  # never the user's own
-    os.environ["RAYLM_DATA_CACHE"] = tempfile.mkdtemp(prefix="raylm-test-cache-")
-    atexit.register(shutil.rmtree, os.environ["RAYLM_DATA_CACHE"], ignore_errors=True)
+atexit.register(shutil.rmtree, os.environ["HF_HOME"], ignore_errors=True)
 os.environ["RAY_ADDRESS"] = "local"  # never a cluster that happens to be running
 os.environ.pop("RAY_API_SERVER_ADDRESS", None)
 # Known to Ray's workers too, which start with this environment, and never the user's own.

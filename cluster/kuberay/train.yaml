@@ -25,8 +25,7 @@ spec:
             - name: head
               image: raylm:0.9.0 # built with cluster/image/Dockerfile; prefix it with your registry
               env: &env
-                - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
-                - {name: RAYLM_DATA_CACHE, value: /shared/raylm-cache} # so that a retry doesn't tokenize again
+                - {name: HF_HOME, value: /shared/huggingface} # caches models and tokens for all pods and retries
                 - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "600"} # time to save a checkpoint after `ray job stop`
               volumeMounts: &mounts
                 - {name: shared, mountPath: /shared}

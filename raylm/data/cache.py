@@ -7,7 +7,6 @@ no manifest, so several runs can write at once. raylm can rebuild anything in th
 import hashlib
 import json
 import logging
-import os
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,14 +16,12 @@ import pyarrow as pa
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import DataError
+from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import as_os_error, format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, delete_path, list_names, make_folder, parse_path, write_file
 
 logger = logging.getLogger(__name__)
 
-DEFAULT_FOLDER = "~/.cache/raylm/data"
-FOLDER_VARIABLE = "RAYLM_DATA_CACHE"
-"""Environment variable that changes the default folder."""
 _CHECKSUM_BYTES = 32
 
 
@@ -100,8 +97,7 @@ def resolve_cache_root(setting: bool | str) -> str | None:
     """Returns the cache folder for a `data.cache` setting, or None if caching is disabled."""
     if setting is False:
         return None
-    default = os.environ.get(FOLDER_VARIABLE) or DEFAULT_FOLDER
-    root = setting if isinstance(setting, str) else default
+    root = setting if isinstance(setting, str) else str(get_user_cache("data"))
     return root if get_scheme(root) else str(Path(root).expanduser().resolve())
 
 

@@ -22,7 +22,7 @@ from raylm.models.files.weight_files import (
     list_weight_files,
     read_headers,
 )
-from raylm.storage.files import get_user_cache
+from raylm.storage.files import locate_user_cache
 from raylm.utils.display import details
 from raylm.utils.formatting import format_count
 
@@ -124,7 +124,7 @@ def report_differences(model: "PreTrainedModel", folder: Path) -> None:
         logger.warning("%s cannot be compared with its base, whose files are not on this machine.", folder)
         return
     base_folder = base.layout.files[0].parent
-    if base_folder.resolve().is_relative_to(get_user_cache().resolve()):  # of quantized files
+    if base_folder.resolve().is_relative_to(locate_user_cache().resolve() / "models"):  # of quantized files
         details.info("%s is compared with the converted form of its base, %s.", folder, base_folder)
     written = read_headers(list_weight_files(folder))
     shared = [key for key in base.tensors if key in written]

@@ -229,7 +229,7 @@ def _check_disk_space(config: TrainConfig, run: RunDir, model: nn.Module, tempor
         problem = f"has {free_bytes / 1e6:,.1f} MB of free space, but the export needs {num_bytes / 1e6:,.1f} MB."
         if temporary_bytes:
             problem += f" That includes {temporary_bytes / 1e6:,.1f} MB of temporary files."
-        action = "free up disk space or point XDG_CACHE_HOME to a larger disk" if run.uri else "free up disk space"
+        action = "free up disk space or point HF_HOME to a larger disk" if run.uri else "free up disk space"
         remedy = f"The checkpoint is complete: {action}, then run `raylm export {run.store} --step {step}`."
         raise ModelError(str(run.path), problem, remedy)
 

@@ -477,7 +477,7 @@ def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
     were kept, training from the run's config.yaml would overwrite its results."""
     config = use_originals(config, Path(config.run.output))
     settings: dict[str, Any] = make_job_paths_relative(hide_secrets(config.model_dump(mode="json")))
-    if config.run.storage_path:  # the working copy's path differs between machines
+    if config.run.storage_path and get_scheme(config.run.storage_path):  # the working copy's path varies by machine
         settings["run"]["output"] = config.run.output.removeprefix(f"{_get_local_base(config.run.storage_path)}/")
     settings["run"]["overwrite"] = False
     settings["training"]["resume"] = None

@@ -1,8 +1,12 @@
 """Writes small files atomically, locates the user's cache and detects Git LFS pointers."""
 
 import os
+import tempfile
 import uuid
+from contextlib import suppress
 from pathlib import Path
+
+from raylm.errors import RunDirError
 
 LFS_POINTER = (
     "is a Git LFS pointer, not the file itself.",
@@ -13,10 +17,32 @@ LFS_START = b"version https://git-lfs."
 """First bytes of a Git LFS pointer."""
 
 
+def locate_user_cache() -> Path:
+    """Returns the cache's path on this node, without checking it. Users get one each, because labs share HF_HOME."""
+    base = os.environ.get("HF_HOME") or os.environ.get("XDG_CACHE_HOME") or "~/.cache"
+    return Path(os.path.expandvars(os.path.expanduser(base)), f"raylm-{os.geteuid()}").absolute()
+
+
 def get_user_cache(kind: str = "models") -> Path:
-    """Returns the user's cache folder for one kind of file."""
-    base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-    return Path(base) / "raylm" / kind
+    """Returns the cache folder for one kind of file, after closing the cache to other users.
+
+    Raises:
+        RunDirError: The cache can't be written, or another user has created it.
+    """
+    root = locate_user_cache()
+    remedy = "Set HF_HOME to a folder that you can write to. To keep using shared models, set HF_HUB_CACHE too."
+    try:
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with tempfile.TemporaryFile(dir=root) as probe:
+            owner = os.fstat(probe.fileno()).st_uid  # network file systems may map this user to another ID
+    except OSError as error:
+        raise RunDirError(str(root), f"cannot be used for raylm's cache: {error.strerror}.", remedy) from None
+    for path in (root, root / kind):
+        if os.path.lexists(path) and path.lstat().st_uid != owner:
+            raise RunDirError(str(path), "belongs to another user, so it can't hold your cache.", remedy)
+    with suppress(OSError):  # mounted buckets have no permissions
+        root.chmod(0o700)  # `chmod -R` and Kubernetes' fsGroup reopen it
+    return root / kind
 
 
 def is_lfs_pointer(start: bytes) -> bool:

@@ -20,7 +20,7 @@ class Hosts:
         self.shared = self.folder / "shared"
         visible = " ".join(dict.fromkeys((str(ROOT), sys.prefix, sys.base_prefix)))
         self._environment = {
-            **{name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "RAYLM_"))},
+            **{name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "RAYLM_", "HF_HOME"))},
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "tests/startup")]),
             "ROOT": str(self.folder),

@@ -91,7 +91,7 @@ def test_a_run_survives_a_kill_during_an_upload(hosts: Callable[..., Hosts], tmp
         (folder / "killer.py").write_text(KILLER)
     two.start("h1", "sh", "-c", "python -m moto.server -H 10.77.0.1 -p 5000 >/dev/null 2>&1")
     wait_until(lambda: two.run("h1", "python", "-c", BUCKET + "bucket.create()")[0] == 0, "the bucket exists")
-    variables = {"AWS_ENDPOINT_URL": STORAGE, "XDG_CACHE_HOME": "/mnt/cache"}
+    variables = {"AWS_ENDPOINT_URL": STORAGE, "HF_HOME": "/mnt/cache"}
     two.start_ray(3, 2, options=NO_DASHBOARD, **variables)
     stored = two.folder / "h1/mnt/bucket"
 
@@ -101,7 +101,7 @@ def test_a_run_survives_a_kill_during_an_upload(hosts: Callable[..., Hosts], tmp
         return output
 
     def submit(name: str, exit_code: int = 0) -> str:
-        for cache in [*two.folder.glob("h*/mnt/cache/raylm"), *two.folder.glob("h*/root/.cache/raylm")]:
+        for cache in [*two.folder.glob("h*/mnt/cache/raylm-0"), *two.folder.glob("h*/root/.cache/raylm-0")]:
             shutil.rmtree(cache)
         output = call(*train_command(name, *SETTINGS, "--json"), exit_code=exit_code)
         return "".join(line for line in output.splitlines() if line.startswith('{"run_dir"'))
@@ -121,7 +121,7 @@ def test_a_run_survives_a_kill_during_an_upload(hosts: Callable[..., Hosts], tmp
     assert (result["steps"], result["exported_step"], result["export_dir"]) == (8, 2, "s3://runs/killed/export")
     assert summarize(stored / "killed") == summarize(stored / "whole")
     assert [attempt.first_step for attempt in read_attempts(stored / "killed")] == [0, 4]
-    assert len(list(two.folder.glob("h*/mnt/cache/raylm/runs/*/killed"))) == 2
+    assert len(list(two.folder.glob("h*/mnt/cache/raylm-0/runs/*/killed"))) == 2
     assert not list(two.folder.glob("h*/mnt/cache/**/*.safetensors"))
 
     assert json.loads(submit("killed")) == result

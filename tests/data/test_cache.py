@@ -1,5 +1,6 @@
 """The files of the cache, in a folder and in object storage."""
 
+import os
 import pickle
 from pathlib import Path
 from typing import Any
@@ -81,14 +82,15 @@ def test_a_cache_takes_no_credentials_along(bucket: Any) -> None:
 
 
 def test_where_the_cache_lies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAYLM_DATA_CACHE", str(tmp_path))
+    monkeypatch.setenv("HF_HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    assert resolve_cache_root(True) == str(tmp_path)
+    folder = f"raylm-{os.geteuid()}/data"
+    assert resolve_cache_root(True) == str(tmp_path / folder)
     assert resolve_cache_root(False) is None
     assert resolve_cache_root("x") == str(tmp_path / "x")
     assert resolve_cache_root("s3://bucket/x") == "s3://bucket/x"
-    monkeypatch.setenv("RAYLM_DATA_CACHE", "y")
-    assert resolve_cache_root(True) == str(tmp_path / "y"), "the feeder may have another working directory"
+    monkeypatch.setenv("HF_HOME", "y")
+    assert resolve_cache_root(True) == str(tmp_path / "y" / folder), "the feeder may have another working directory"
 
 
 def test_a_cache_that_cannot_be(

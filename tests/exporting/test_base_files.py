@@ -112,7 +112,7 @@ def assert_mtp_is_refused(folder: Path) -> None:
 
 @pytest.fixture(autouse=True)
 def _set_up(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
     caplog.set_level(logging.INFO, "raylm")
     monkeypatch.setattr(details, "handlers", [caplog.handler])  # a run sends these only to its events
 

@@ -288,7 +288,7 @@ def test_a_tied_output_layer_in_the_files_is_written_only_if_it_differs(family: 
 def test_an_architecture_is_refused_before_its_conversion(
     published: Published, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("HF_HOME", str(tmp_path))
     with pytest.raises(ModelError, match="is a GptOssForCausalLM") as raised:
         raylm.export_gguf(published("gpt_oss"), tmp_path / "a.gguf")
     assert raised.value.where == str(published("gpt_oss"))

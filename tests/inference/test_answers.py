@@ -135,7 +135,7 @@ def test_other_changes_need_overwrite(teacher: Teacher, settings: dict[str, Any]
 def test_the_limit_can_be_raised_in_object_storage(
     teacher: Teacher, bucket: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
     teacher.output = "s3://data/answers.jsonl.gz"
     with pytest.raises(ServingError):
         teacher.generate([1, 5, 9], credit=2)

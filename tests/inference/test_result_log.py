@@ -228,7 +228,7 @@ def test_output_in_object_storage(bucket: object, tmp_path: Path, monkeypatch: p
     other_run = {**RUN, "settings": {"seed": 2}}
 
     def open_on(machine: str, run: dict[str, Any] = RUN) -> ResultLog:
-        monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / machine))
+        monkeypatch.setenv("HF_HOME", str(tmp_path / machine))
         return ResultLog(output, run)
 
     with open_on("first", other_run) as result_log:

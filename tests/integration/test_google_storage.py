@@ -57,7 +57,7 @@ def test_a_killed_run_is_resumed_exported_and_evaluated_on_new_machines(
 ) -> None:
     local_files = tmp_path / "machine"
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(local_files))
+    monkeypatch.setenv("HF_HOME", str(local_files))
     for file in tiny_model_dir.iterdir():
         copy_file(file, store / "base" / file.name)
     copy_file(write_conversations(tmp_path / "rows.json", PAIRS), store / "rows.json")

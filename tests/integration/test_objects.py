@@ -167,14 +167,14 @@ def test_another_machine_resumes_with_the_snapshot_in_object_storage(
         "model.path": str(tiny_model_dir),
         "run": {"output": "one", "storage_path": storage},
     }
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "first"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "first"))
     in_process.train(settings, {"data.train": ray.data.from_items(ROWS).random_shuffle(), "training.max_steps": 2})
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "second"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "second"))
     failing = ray.data.range(1).map(lambda row: 1 / 0)
     result = in_process.train(settings, {"data.train": failing, "training.resume": "auto", "training.max_steps": 3})
     assert result.metrics_dataframe["step"].tolist() == [1, 2, 3]
     config = tmp_path / "config.yaml"
     config.write_bytes((parse_path(result.run_dir) / config.name).read_bytes())
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "third"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "third"))
     assert in_process.train(config, ["training.resume=auto", "training.max_steps=4"]).steps == 4
     assert raylm.explain(result.run_dir, step=4)[0].text.startswith("<|im_start|>user\nquestion")

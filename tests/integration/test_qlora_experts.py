@@ -105,7 +105,7 @@ def test_exports_have_the_original_experts_also_if_the_base_was_quantized(
     expert_rank: int, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """bitsandbytes quantizes only the linear modules of a base, so both runs quantize the experts themselves."""
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
     options = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
     AutoModelForCausalLM.from_pretrained(model, quantization_config=options).save_pretrained(tmp_path / "base")
     load_tokenizer(str(model)).save_pretrained(tmp_path / "base")

@@ -138,7 +138,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
         return capsys.readouterr().out
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "trainer"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "trainer"))
     monkeypatch.setattr("raylm.training.callbacks.completions._NUM_SAMPLES", 0)
     upload(tiny_model_dir, BASE)
     write_conversations(tmp_path / "rows.json", PAIRS)
@@ -155,7 +155,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     assert json.loads((stored / "adapter/adapter_config.json").read_text())["base_model_name_or_path"] == BASE
     assert f"path: {BASE}" in (stored / "config.yaml").read_text()
 
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "head"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "head"))
     served = load_config(
         ServeConfig, f"{RUN}/", {"speculation": {"method": "draft_model", "model": BASE}, "num_cpus": 1}
     )

@@ -319,7 +319,7 @@ def test_files_of_other_formats_belong_to_a_model(name: str, tiny_model_dir: Pat
 def test_a_large_file_is_read_again_if_a_copy_has_kept_its_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("HF_HOME", str(tmp_path))
     file = tmp_path / "large"
     with file.open("wb") as stream:
         stream.truncate(40 * 2**20)

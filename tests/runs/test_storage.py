@@ -63,7 +63,7 @@ def train(tiny_model_dir: Path, tmp_path: Path, bucket: object, monkeypatch: pyt
     monkeypatch.setattr("raylm.training.callbacks.completions._NUM_SAMPLES", 0)
 
     def submit(*overrides: str, machine: str = "", rows: object = None) -> TrainResult:
-        monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / (machine or f"machine-{next(machines)}")))
+        monkeypatch.setenv("HF_HOME", str(tmp_path / (machine or f"machine-{next(machines)}")))
         return in_process.train(settings | ({"data.train": rows} if rows else {}), overrides)
 
     return submit
@@ -217,7 +217,7 @@ def test_a_replaced_job_leaves_the_newer_export_alone(tmp_path: Path) -> None:
 def test_a_node_with_another_cache_folder_can_export(
     train: Train, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before_step(monkeypatch, 1, lambda: monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "other-node")))
+    before_step(monkeypatch, 1, lambda: monkeypatch.setenv("HF_HOME", str(tmp_path / "other-node")))
     assert train("training.max_steps=1").export_dir == f"{URI}/export"
     assert read_attempts(parse_path(URI))[0].settings["run"]["output"] == "one"
 
@@ -255,9 +255,7 @@ def test_resuming_and_exporting_download_what_they_need_once(
     usage = shutil.disk_usage(tmp_path)._replace(free=export_bytes + weight_bytes - 1)
     with monkeypatch.context() as patch, record_checkpoint_downloads() as refused:
         patch.setattr(shutil, "disk_usage", lambda _: usage)
-        with pytest.raises(
-            ModelError, match=f"the export needs .* XDG_CACHE_HOME .* `raylm export {URI} --step [0-9]+`"
-        ):
+        with pytest.raises(ModelError, match=f"the export needs .* HF_HOME .* `raylm export {URI} --step [0-9]+`"):
             raylm.export(URI)
     assert refused.sizes == [header_bytes]
     assert read_files(parse_path(URI) / "export") == export

@@ -1,10 +1,12 @@
-"""Atomic replacement of files while other processes read them."""
+"""Atomic replacement of files while other processes read them, and the user's cache folder."""
 
+import os
 from pathlib import Path
 
 import pytest
 
-from raylm.storage.files import write_atomically
+from raylm.errors import RunDirError
+from raylm.storage.files import get_user_cache, write_atomically
 
 
 def test_a_reader_keeps_the_former_content_and_no_temporary_file_stays(tmp_path: Path) -> None:
@@ -22,3 +24,26 @@ def test_a_failed_write_leaves_no_temporary_file(tmp_path: Path) -> None:
     with pytest.raises(IsADirectoryError):
         write_atomically(tmp_path / "report", b"a folder has this name")
     assert [path.name for path in tmp_path.iterdir()] == ["report"]
+
+
+@pytest.mark.parametrize(
+    ("hf_home", "xdg_home", "base"), [("", "", ".cache"), ("", "~/xdg", "xdg"), ("$HOME/lab", "~/xdg", "lab")]
+)
+def test_the_cache_follows_hf_home_and_stays_private(
+    hf_home: str, xdg_home: str, base: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("HF_HOME", hf_home)
+    monkeypatch.setenv("XDG_CACHE_HOME", xdg_home)
+    root = tmp_path / base / f"raylm-{os.geteuid()}"
+    for _ in range(2):
+        assert get_user_cache("data") == root / "data"
+        assert root.stat().st_mode & 0o777 == 0o700
+        root.chmod(0o777)
+
+
+def test_an_unusable_cache_names_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_HOME", os.devnull)
+    with pytest.raises(RunDirError, match="HF_HOME") as raised:
+        get_user_cache()
+    assert raised.value.where == f"{os.devnull}/raylm-{os.geteuid()}"

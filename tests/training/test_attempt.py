@@ -198,7 +198,7 @@ def test_results_are_not_replaced_because_the_checkpoints_are_deleted(start: Sta
 def test_results_in_object_storage_are_not_replaced_either(
     start: Start, bucket: Any, changes: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("HF_HOME", str(tmp_path))
     bucket.put_object(Key="runs/run/.raylm-run", Body=b"")
     bucket.put_object(Key="runs/run/export/config.json", Body=b"{}")
     with pytest.raises(RunDirError, match=r"s3://data/runs/run: .*run\.overwrite=true"):
@@ -288,11 +288,11 @@ def test_a_changed_piece_is_named_on_another_machine(
     start: Start, bucket: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = {"run.storage_path": "s3://data/runs"}
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "first"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "first"))
     job = start(settings)
     with keep_history_stored(job.run):
         save(job, 2)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "second"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "second"))
     write_rows(tmp_path / "rows.jsonl", "hallo")
     with pytest.raises(CheckpointError, match=r"The first change is in \S+rows\.jsonl:1-8"):
         start(settings, RESUME)

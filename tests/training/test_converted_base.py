@@ -10,6 +10,7 @@ from raylm.config.train import TrainConfig
 from raylm.exporting.merge import run_merge
 from raylm.models.files.folder import read_json
 from raylm.models.files.weight_files import resolve_weights_folder
+from raylm.storage.files import get_user_cache
 from raylm.training.planning.estimator import build_meta_module
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from raylm.training.worker.model_files import fetch_models
@@ -29,7 +30,7 @@ def test_checks_convert_nothing_and_exports_have_the_converted_form(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
     base = published(name)
     run = tmp_path / "run"
     settings = ("training.method=lora", "training.max_steps=1", "export.enabled=true", "export.dtype=bf16")
@@ -37,7 +38,7 @@ def test_checks_convert_nothing_and_exports_have_the_converted_form(
     resolve_with_tokenizer(resolve(config))
     module, _ = build_meta_module(config, "bf16")
     assert {weight.itemsize for weight in module.parameters() if weight.ndim == 3} == {2}
-    assert not (tmp_path / "cache/raylm/models").exists()
+    assert not get_user_cache().exists()
     run_in_process(config, Rows())
     assert read_json(run / "adapter/adapter_config.json")["base_model_name_or_path"] == str(base)
     run_merge(run / "adapter", tmp_path / "merged", None, "bf16")
@@ -51,9 +52,9 @@ def test_checks_convert_nothing_and_exports_have_the_converted_form(
 def convert_on_own_node(rank: int, world_size: int, config: TrainConfig, nodes: Path) -> int:
     """Returns the number of converted models on all nodes at the moment when this rank continues."""
     with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setenv("XDG_CACHE_HOME", str(nodes / str(rank)))
+        monkeypatch.setenv("HF_HOME", str(nodes / str(rank)))
         fetch_models(config, CPU, world_size)
-    return len(list(nodes.glob("*/raylm/models/[!.]*/config.json")))
+    return len(list(nodes.glob("*/raylm-*/models/[!.]*/config.json")))
 
 
 def test_a_node_that_has_the_models_waits_for_one_that_converts_them(

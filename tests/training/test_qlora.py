@@ -115,7 +115,7 @@ def test_a_bnb_4bit_base_is_trained_as_published_and_exported(
     write_dataset: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
     base = tmp_path / "base"
     options = BitsAndBytesConfig(
         load_in_4bit=True,

@@ -24,7 +24,7 @@ import torch
 from pydantic import BaseModel, PositiveInt, ValidationError
 from torch import Tensor
 
-from raylm.errors import ModelError
+from raylm.errors import ModelError, RunDirError
 from raylm.models.files.folder import convert_once, copy_model_files, digest_file, list_small_files, read_json
 from raylm.storage.files import get_user_cache
 from raylm.storage.locks import work_folder
@@ -132,7 +132,10 @@ def convert_to_bf16(folder: Path, files: Sequence[Path], name: str) -> Path:
 def find_converted_snapshot(snapshot: Path) -> Path | None:
     """Returns the bf16 form of a snapshot in the Hub cache, if it exists. The snapshot needs no weights."""
     name = _name_snapshot(snapshot)
-    folder = get_user_cache() / f"{name}-{_CONVERSION}"
+    try:
+        folder = get_user_cache() / f"{name}-{_CONVERSION}"
+    except RunDirError:  # most models load without the cache
+        return None
     return folder if name and folder.is_dir() else None
 
 
@@ -165,7 +168,7 @@ def _write_folder(source: Path, files: Sequence[Path], name: str, target: Path) 
     plans = _plan_files(files, get_quantization(config_json), name)
     total_bytes = sum(tensor.num_bytes for plan in plans for tensor in plan.values())
     size = f"{format_gib(total_bytes)} GiB"
-    remedy = "Free up space, or set XDG_CACHE_HOME to a folder on a larger disk."
+    remedy = "Free up space, or set HF_HOME to a folder on a larger disk."
     try:
         with work_folder(target) as work:
             free_bytes = shutil.disk_usage(work).free

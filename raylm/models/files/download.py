@@ -129,7 +129,7 @@ def _download_file(source: RemotePath, folder: Path, name: str, version: str) ->
             try:
                 copy_file(source / name, work / "file")
             except OSError as error:
-                remedy = "Check the object, and that the disk has room. XDG_CACHE_HOME moves the cache."
+                remedy = "Check the object, and that the disk has room. HF_HOME moves the cache."
                 raise ModelError(str(source / name), f"can't be copied to {folder}: {error}.", remedy) from None
             if read_file_version(source / name) != version:
                 raise ModelError(str(source), "was replaced during the download.", "Try again once it's complete.")

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from raylm.cluster.ray_jobs import suggest_upload
-from raylm.errors import ModelError
+from raylm.errors import ModelError, RunDirError
 from raylm.models.files.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri
 from raylm.models.files.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.models.files.licenses import copy_licenses, list_copied_licenses, list_licenses
@@ -407,14 +407,15 @@ def digest_file(file: Path) -> str:
     if stat.st_size < _LARGE_BYTES:
         return hashlib.sha256(file.read_bytes()).hexdigest()
     cache_key = f"{file.resolve()}:{stat.st_size}:{stat.st_mtime_ns}:{stat.st_ctime_ns}"  # a copy can keep the mtime
-    cache_file = get_user_cache() / "hashes" / hashlib.sha256(cache_key.encode()).hexdigest()[:24]
-    if cache_file.is_file():
-        return cache_file.read_text()
+    name = hashlib.sha256(cache_key.encode()).hexdigest()[:24]
+    with contextlib.suppress(OSError, RunDirError):
+        return (get_user_cache("hashes") / name).read_text()
     if stat.st_size > 2**30:
         logger.info("computing the digest of %s (first use only)", file)
     with file.open("rb") as handle:
         digest = hashlib.file_digest(handle, "sha256").hexdigest()
-    with contextlib.suppress(OSError):  # the cache may be read-only
+    with contextlib.suppress(OSError, RunDirError):  # the cache may be read-only
+        cache_file = get_user_cache("hashes") / name
         cache_file.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(cache_file, digest)
     return digest

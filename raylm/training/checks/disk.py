@@ -60,7 +60,7 @@ def find_disk_shortage(
         replaced = () if config.training.resume else (run.export, run.adapter)
         freed = _sum_sizes(file for folder in replaced for file in list_model_files(folder))
         added = export_bytes if config.export.enabled else 0
-        needs.append(DiskNeed("the export", run.path, "XDG_CACHE_HOME" if run.uri else "output", -freed, added - freed))
+        needs.append(DiskNeed("the export", run.path, "HF_HOME" if run.uri else "output", -freed, added - freed))
         if not isinstance(run.checkpoints, Path):
             return _find_shortage(needs, needs)
         plan = partial(plan_checkpoints, config, run.checkpoints, checkpoint_bytes, num_steps=num_steps)
@@ -204,7 +204,7 @@ def _list_downloads(config: TrainConfig) -> Iterator[DiskNeed]:
             num_bytes = sum(size for file, size in read_weight_sizes(model, revision).items() if not file.exists())
         if not num_bytes or _has_bf16_copy(folder):
             continue
-        setting = "XDG_CACHE_HOME" if get_scheme(model) else "HF_HUB_CACHE"
+        setting = "HF_HOME" if get_scheme(model) else "HF_HUB_CACHE"
         yield DiskNeed(f"the {format_gib(num_bytes)} GiB download of {model}", folder, setting, num_bytes, num_bytes)
 
 

@@ -5,6 +5,7 @@ events, heartbeats) to the driver every second, and fetches the user's requests 
 and uploads them (runs/storage.py). Checkpoints don't pass through here.
 """
 
+import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from raylm.cluster.connection import get_results, start_actor
+from raylm.errors import RunDirError
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.run_dir import RunDir
@@ -82,13 +84,22 @@ def start_receiver(run: RunDir) -> "ActorHandle":
     return start_actor(ray.get_runtime_context().get_node_id(), Receiver, run)
 
 
+def create_working_copy(run: RunDir) -> None:
+    """Creates this node's private folder for the run, or raises RunDirError if it can't use the driver's path."""
+    try:
+        run.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        problem = f"cannot be created on {socket.gethostname()}: {error.strerror}."
+        raise RunDirError(str(run.path), problem, "Set HF_HOME to a path that every node can write to.") from None
+
+
 @contextmanager
 def send_small_files(run: RunDir, driver: "ActorHandle") -> Iterator[Callable[[], None]]:
     """Sends changes to this node's small files to the driver until the block ends. Yields a function that returns once
     they are in object storage."""
     import ray
 
-    run.path.mkdir(parents=True, exist_ok=True)
+    create_working_copy(run)
     for name in (METRICS_FILE, EVENTS_FILE, run.completions.name, run.saved_step.name, *_REQUESTS):
         if content := ray.get(driver.read.remote(name)):
             write_atomically(run.path / name, content)

@@ -40,7 +40,7 @@ from raylm.training.launch.failures import (
     is_worker_lost,
     record_failure,
 )
-from raylm.training.launch.file_sync import send_small_files, start_receiver
+from raylm.training.launch.file_sync import create_working_copy, send_small_files, start_receiver
 from raylm.training.launch.nodes import (
     check_connections,
     choose_interface,
@@ -324,7 +324,7 @@ def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContex
         return contextlib.nullcontext(partial(upload_history, job.run))
     if driver is None:
         raise make_unshared_error(job.run, [socket.gethostname()])
-    job.run.path.mkdir(parents=True, exist_ok=True)
+    create_working_copy(job.run)
     if ray.train.get_context().get_local_rank() > 0:
         return contextlib.nullcontext(lambda: None)
     return send_small_files(job.run, driver)

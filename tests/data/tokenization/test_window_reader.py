@@ -164,7 +164,7 @@ def test_a_cache_that_cannot_be_written_gives_one_warning(
 def test_without_a_cache_nothing_is_stored(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("RAYLM_DATA_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
     dataset = open_windows(tiny_model_dir, tmp_path, write_rows(tmp_path / "a.jsonl.gz", ROWS), cache=False)
     assert _read(dataset) == _read_plainly(dataset)
     assert not (tmp_path / "cache").exists()

@@ -28,6 +28,7 @@ from raylm.models.files.weight_files import (
 )
 from raylm.models.load import load_as_stored, load_model_config, read_stored_dtype
 from raylm.runs.resolve import resolve_model
+from raylm.storage.files import get_user_cache
 from raylm.storage.locks import lock_file
 from tests.support.published_models import FP8_BLOCK, read_tensors
 
@@ -43,8 +44,8 @@ BLOCKS = {"a_blocks": torch.zeros(1, 2, 1, 16, dtype=torch.uint8), "a_scales": t
 
 @pytest.fixture(autouse=True)
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    return tmp_path / "cache/raylm/models"
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
+    return get_user_cache()
 
 
 def write_files(folder: Path, tensors: dict[str, Tensor], quantization: dict[str, Any] = FP8, **keys: Any) -> Path:
@@ -63,7 +64,7 @@ def convert(model: Path | str, revision: str | None = None) -> Path:
 
 
 def list_folders(cache: Path) -> list[str]:
-    return sorted(path.name for path in cache.glob("*") if path.name not in ("locks", "hashes"))
+    return sorted(path.name for path in cache.glob("*") if path.name != "locks")
 
 
 @pytest.mark.integration
@@ -237,7 +238,7 @@ def test_the_free_disk_is_checked_first(tmp_path: Path, cache: Path, monkeypatch
     model = write_files(tmp_path / "model", {"a.weight": CODES, "a.scale": SCALES})
     usage = shutil.disk_usage(tmp_path)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=2 * CODES.numel() - 1))
-    with pytest.raises(ModelError, match=r"GiB in bf16, but .* XDG_CACHE_HOME"):
+    with pytest.raises(ModelError, match=r"GiB in bf16, but .* HF_HOME"):
         convert(model)
     assert list_folders(cache) == []
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=2 * CODES.numel()))

@@ -21,7 +21,7 @@ WEIGHTS = "model.safetensors"
 
 @pytest.fixture
 def model(tiny_model_dir: Path, bucket: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AnyPath:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
     return upload(tiny_model_dir, URI)
 
 

@@ -73,7 +73,7 @@ def test_a_large_file_is_hashed_again_only_after_it_has_changed(
     monkeypatch.setattr("raylm.models.files.folder._LARGE_BYTES", 0)
     file = tmp_path / "model.safetensors"
     file.write_bytes(b"weights")
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
     digest = digest_file(file)
     with monkeypatch.context() as patched:
         patched.delattr(hashlib, "file_digest")

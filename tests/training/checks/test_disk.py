@@ -163,12 +163,12 @@ def test_only_missing_hub_weights_count(hub: FakeHub, tmp_path: Path) -> None:
 
 
 def test_object_storage_needs_no_checkpoints(bucket: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("HF_HOME", str(tmp_path))
     for name, content in MODEL.items():
         RemotePath.from_url(f"s3://data/teacher/{name}").write_bytes(content)
     settings = ["export.enabled=true", "objective.name=distill", "objective.teacher=s3://data/teacher"]
     config = make_config(tmp_path, tmp_path, *settings)
-    assert "XDG_CACHE_HOME" in assert_needs(config, 270, uri="s3://data/run").remedy
+    assert "HF_HOME" in assert_needs(config, 270, uri="s3://data/run").remedy
     fetch_model("s3://data/teacher", weights=True)
     assert_needs(config, 200, uri="s3://data/run")
 

@@ -160,7 +160,7 @@ def test_a_moved_run_finds_its_snapshots(tmp_path: Path) -> None:
 def test_the_snapshot_of_a_run_in_object_storage_is_there(
     bucket: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("HF_HOME", str(tmp_path))
     storage = {"run.storage_path": "s3://data/runs"}
 
     def list_keys() -> list[str]:
