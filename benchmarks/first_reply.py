@@ -52,14 +52,14 @@ def wait_for_reply(*arguments: str) -> float:
 
 def main() -> None:
     """Lets the sides take turns, and prints their ratios."""
-    from raylm.models.files.weight_files import download_model
+    from raylm.models.files.download import fetch_model
 
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a Hub ID or a folder")
     parser.add_argument("--max-tokens", default="16")
     options = parser.parse_args()
-    model = options.model if Path(options.model).is_dir() else str(download_model(options.model))
+    model = fetch_model(options.model, weights=True)
     settings = (f"max_tokens={options.max_tokens}", "temperature=0", "dtype=float32")
     sides = {
         "raylm": partial(wait_for_reply, "-m", "raylm.cli", "chat", model, PROMPT, *settings),

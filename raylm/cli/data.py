@@ -191,7 +191,9 @@ def _list_templates(options: Namespace) -> None:
 def _locate_tokenizer(config: "TrainConfig") -> "TokenizerSource":
     from raylm.data.tokenization.source import TokenizerSource
     from raylm.models.files.folder import resolve_model_folder
+    from raylm.models.files.hub_snapshot import resolve_commit
 
     model = config.model
     folder = resolve_model_folder(model.path)
-    return TokenizerSource(folder, model.path, model.revision, model.trust_remote_code, model.image_processor)
+    commit = resolve_commit(folder, model.revision)
+    return TokenizerSource(folder, model.path, commit, model.trust_remote_code, model.image_processor)

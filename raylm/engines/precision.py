@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
-from raylm.models.files.export_record import MIN_KEPT_RATIO, RECORD_FILE, ExportRecord, read_record
-from raylm.models.files.folder import fetch_model_files, read_config_json, resolve_model_folder
+from raylm.models.files.download import peek_model
+from raylm.models.files.export_record import MIN_KEPT_RATIO, ExportRecord, read_record
+from raylm.models.files.folder import read_config_json, resolve_model_folder
 from raylm.utils.formatting import format_percent
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ SHORT_NAMES = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
 
 def find_record(model: str, revision: str | None = None) -> ExportRecord | None:
     """Returns the record for a folder, or for a Hub model uploaded by `raylm export --push`."""
-    return read_record(Path(fetch_model_files([RECORD_FILE], model, revision)))
+    return read_record(Path(peek_model(model, revision)))
 
 
 def needs_more_than_bf16(model: str) -> bool:

@@ -12,13 +12,9 @@ from typing import Any
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.versions import supports_unequal_vocabularies
 from raylm.errors import ConfigError, ModelError
-from raylm.models.files.folder import (
-    fetch_model_files,
-    is_adapter,
-    locate_model,
-    read_config_json,
-    resolve_model_folder,
-)
+from raylm.models.files.download import peek_model
+from raylm.models.files.folder import is_adapter, locate_model, read_config_json, resolve_model_folder
+from raylm.models.files.hub_snapshot import is_snapshot, resolve_commit
 from raylm.models.mtp import MTP_KEYS
 from raylm.models.rope import get_max_positions
 
@@ -105,9 +101,9 @@ def make_speculative_config(
         )
     if config.model is None:
         return config.build_speculative_config(use_gpu=use_gpu)
-    draft = resolve_model_folder(config.model)
+    draft = config.model if is_snapshot(Path(config.model)) else resolve_model_folder(config.model)
     settings = config.build_speculative_config(draft, use_gpu=use_gpu)
-    if is_adapter(fetch_model_files(["adapter_config.json"], draft)):
+    if is_adapter(peek_model(draft)):
         raise ModelError(
             _WHERE, f"{config.model} is a LoRA adapter, not a full model.", "Merge it: raylm adapter merge"
         )
@@ -128,7 +124,17 @@ def make_draft_path_absolute(config: SpeculationConfig) -> SpeculationConfig:
     """Returns the config with an absolute draft path, for processes in a different working directory."""
     if config.model is None:
         return config
+    resolve_commit(config.model)  # updates the cached branch
     return config.model_copy(update={"model": locate_model(config.model).path})
+
+
+def fetch_draft(config: SpeculationConfig | None, engine: Mapping[str, Any]) -> SpeculationConfig | None:
+    """Returns the config with the draft model's folder on this node. Raises ModelError if it can't be downloaded."""
+    from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
+
+    if config is None or config.model is None:
+        return config
+    return config.model_copy(update={"model": resolve_engine_folder(config.model, engine, is_draft=True)})
 
 
 def _has_mtp_layers(model_config: Mapping[str, Any]) -> bool:
@@ -232,7 +238,7 @@ def _check_hidden_size(
 
 def _read_vocabulary(model: str) -> dict[int, str] | None:
     """Returns the text of each token id, including added tokens, or None without a tokenizer.json."""
-    file = Path(fetch_model_files(["tokenizer.json"], model)) / "tokenizer.json"
+    file = Path(peek_model(model)) / "tokenizer.json"
     if not file.is_file():
         return None
     from tokenizers import Tokenizer

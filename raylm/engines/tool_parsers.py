@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.models.files.folder import fetch_model_files, read_json
+from raylm.models.files.download import peek_model
+from raylm.models.files.folder import read_json
 from raylm.models.template_defaults import remove_default_system
 
 FALLBACK_PARSER = "hermes"
@@ -98,11 +99,10 @@ def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
     """Returns the folder with a model's tokenizer and chat template.
 
     Args:
-        model: Folder or Hub ID, see `fetch_model_files`.
+        model: Folder or Hub ID, see `peek_model`.
     """
-    names = ("chat_template.jinja", "tokenizer_config.json", "tokenizer.json")
     revision = engine.get("tokenizer_revision") or engine.get("revision")
-    return fetch_model_files(names, str(engine.get("tokenizer") or model), revision)
+    return peek_model(str(engine.get("tokenizer") or model), revision)
 
 
 def lacks_chat_template(model: str, engine: Mapping[str, Any]) -> bool:

@@ -15,16 +15,16 @@ from raylm.engines.defaults import prepare_engine
 from raylm.engines.footprint import BITSANDBYTES
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import describe_model_type, has_4bit_weights, needs_more_than_bf16
+from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_errors import find_start_error
 from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
 from raylm.models.files.download import ONLY_PICKLE
 from raylm.models.files.folder import read_config_json
+from raylm.models.files.hub_snapshot import fetch_snapshot, has_only_pickles, is_hub_id, list_snapshot
 from raylm.models.lora.files import check_cpu_lora_support, round_up_lora_rank
 from raylm.models.rope import build_rope_overrides
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.versions import explain_unknown_type
-from raylm.storage.filesystem import get_scheme
-from raylm.storage.urls import HUB_TIMEOUT_S
 from raylm.utils.sockets import shorten_for_socket
 
 if TYPE_CHECKING:
@@ -120,11 +120,11 @@ def cpu_lacks(instructions: str) -> bool:
     return cpuinfo.is_file() and instructions not in cpuinfo.read_text()
 
 
-def check_vllm(model: str) -> None:
+def check_vllm(model: str, revision: str | None = None) -> None:
     """Raises MissingVllmError if vLLM is not installed, and ModelError if it lacks torchvision for this model."""
     if reason := explain_missing_vllm():
         raise MissingVllmError(model, "cannot be loaded, because vLLM is not installed.", reason)
-    if find_spec("torchvision") is None and _needs_torchvision(read_config_json(model)):
+    if find_spec("torchvision") is None and _needs_torchvision(read_config_json(model, revision)):
         remedy = "Install the build that matches your PyTorch: see docs/vision.md."
         raise ModelError(model, "needs torchvision to run on vLLM, even for text.", remedy)
 
@@ -136,22 +136,14 @@ def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
         model: A folder or URI is not checked again (`locate_model`).
         engine: The options under vLLM's names.
     """
-    from huggingface_hub import HfApi
-
-    if get_scheme(model) or Path(model).is_dir():
+    if not is_hub_id(model):
         return
-    reason = "its response has no files"
     try:
-        files = HfApi().model_info(model, revision=engine.get("revision"), timeout=HUB_TIMEOUT_S).siblings
-    except Exception as error:  # the errors of the Hub and of its HTTP client have no common class
-        files = None
-        reason = type(error).__name__  # its text can have a URL with credentials
-    if not files:  # vLLM tries the cache
-        message = "%s: the Hub did not list its files (%s), so the safetensors check is skipped"
-        logger.warning(message, model, reason)
+        folder = fetch_snapshot(model, engine.get("revision"), "nothing")
+    except ModelError as error:  # the engine's node may have the model, or access to it
+        logger.warning("skipping the model's checks: %s", error)
         return
-    suffixes = {Path(file.rfilename).suffix for file in files if "/" not in file.rfilename}  # vLLM reads no subfolder
-    if ".safetensors" not in suffixes and suffixes & {".bin", ".pt"}:
+    if has_only_pickles(list_snapshot(model, folder)):
         raise ModelError(model, *ONLY_PICKLE)
 
 
@@ -285,6 +277,8 @@ def load_engine(
         "disable_log_stats": True,
         **(options or {}),
     }
+    if engine_args.get("tokenizer"):
+        engine_args["tokenizer"] = find_tokenizer_folder(folder, engine_args)
     engine_args |= prepare_engine(folder, engine_args, use_gpu=use_gpu)
     try:
         if asynchronous:

@@ -22,6 +22,7 @@ from raylm.exporting.weight_change import sample_tensors
 from raylm.models.files.download import fetch_adapter
 from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.files.folder import resolve_model_folder
+from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import load_model_config
 from raylm.models.lora.apply import untie_adapted
@@ -84,6 +85,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")
     revision = peft_config.revision if base == peft_config.base_model_name_or_path else None
+    revision = resolve_commit(base, revision)
     base_config = ModelConfig(path=base, revision=revision)
     if getattr(load_model_config(base_config), "quantization_config", None) is not None:
         raise ModelError(

@@ -20,14 +20,15 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.exporting.shards import iterate_unique_tensors, write_model
 from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import fetch_model_files, get_loaded_commit, hide_progress_bars, write_model_folder
+from raylm.models.files.folder import get_loaded_commit, write_model_folder
 from raylm.models.files.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
-from raylm.models.files.licenses import LICENSE_FILES, copy_licenses, is_own_file
+from raylm.models.files.hub_snapshot import is_complete_snapshot, is_hub_id
+from raylm.models.files.licenses import copy_licenses, is_own_file
 from raylm.models.load import read_stored_dtype
 from raylm.models.lora.base_model import BASE_FILE, sample_base
 from raylm.models.template_defaults import remove_default_system
 from raylm.models.tokenizer import load_tokenizer
-from raylm.models.vision import accepts_images, copy_processor
+from raylm.models.vision import PROCESSOR_FILES, accepts_images
 from raylm.utils.dtypes import DTYPES
 
 if TYPE_CHECKING:
@@ -104,11 +105,14 @@ def copy_base_files(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrain
     """Copies the base model's license and image processor, and its vocabulary files if they match `tokenizer`."""
     if not model.name_or_path:
         return
-    base = fetch_model(model.name_or_path, weights=False)
+    base = model.name_or_path
     commit = get_loaded_commit(model.config)
+    source = Path(fetch_model(base, commit, weights=False))
+    if is_hub_id(base) and not is_complete_snapshot(base, source, "settings"):
+        logger.warning("%s: copying only its cached license and vocabulary files", base)
     if accepts_images(model.config):
-        copy_processor(base, commit, folder)
-    source = Path(_download_base_files(base, commit) if commit and not Path(base).is_dir() else base)
+        for file in filter(Path.is_file, (source / name for name in PROCESSOR_FILES)):
+            shutil.copyfile(file, folder / file.name)
     copy_licenses(source, folder)
     files = [file for pattern in _VOCABULARY_FILES for file in source.glob(pattern) if is_own_file(file)]
     if tokenizer is None or not files:
@@ -118,18 +122,6 @@ def copy_base_files(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrain
         if tokenizer.get_vocab() == original.get_vocab():
             for file in files:
                 shutil.copyfile(file, folder / file.name)
-
-
-def _download_base_files(name: str, commit: str) -> str:
-    """Returns a Hub model's snapshot with its license and vocabulary files, which loading a model doesn't download."""
-    from huggingface_hub import snapshot_download
-
-    try:
-        with hide_progress_bars():
-            return snapshot_download(name, revision=commit, allow_patterns=[*LICENSE_FILES, *_VOCABULARY_FILES])
-    except Exception as error:  # the errors of the Hub and of its HTTP client have no common class
-        logger.warning("%s: copying only its cached license and vocabulary files: %s", name, first_line(error))
-        return fetch_model_files(["config.json"], name, commit)
 
 
 def check_savable(name: str, *writers: Callable[[Path], tuple[str, ...] | None]) -> None:

@@ -4,7 +4,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raylm.config.shared import ModelConfig
-from raylm.models.files.folder import ModelLocation, locate_model, resolve_local_model
+from raylm.models.files.folder import locate_model, resolve_local_model
+from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.resolved import ResolvedModel
 
 
@@ -18,9 +19,9 @@ def resolve_dequantized_folder(model: ResolvedModel, check: Callable[[ModelConfi
     from raylm.models.files.weight_files import is_converted, resolve_weights_folder
 
     location = locate_model(model.require_weights())
-    config = ModelConfig(path=location.path)
+    config = ModelConfig(path=location.path, revision=resolve_commit(location.path))
     if not is_converted(config):
-        return _fetch_folder(location)
+        return Path(resolve_local_model(config.path, config.revision))
     check(config)
     return Path(resolve_weights_folder(config))
 
@@ -31,12 +32,5 @@ def resolve_source_folder(model: ResolvedModel) -> Path:
     Raises:
         RaylmError: The model can't be found or downloaded, or it's an adapter.
     """
-    return _fetch_folder(locate_model(model.require_weights()))
-
-
-def _fetch_folder(location: ModelLocation) -> Path:
-    if location.kind != "hub":
-        return Path(resolve_local_model(location.path))
-    from raylm.models.files.weight_files import download_model
-
-    return download_model(location.path)
+    path = locate_model(model.require_weights()).path
+    return Path(resolve_local_model(path, resolve_commit(path)))

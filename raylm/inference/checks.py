@@ -18,6 +18,7 @@ from raylm.engines.vllm_engine import (
 )
 from raylm.errors import ModelError
 from raylm.inference.backends.codec import locate_tokenizer_files
+from raylm.models.files.download import peek_model
 from raylm.models.files.folder import has_score_head, is_embedding_model, read_config_json, resolve_model_folder
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import (
@@ -38,7 +39,7 @@ def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> 
         is_here: Whether it runs on this machine, whose packages and CPU then count.
     """
     folder = resolve_model_folder(config.model)
-    if is_embedding_model(folder):
+    if is_embedding_model(peek_model(folder, config.revision)):
         raise ModelError(config.model, "is an embedding model, which predicts no tokens.", "Use it with raylm serve.")
     warn_if_change_is_lost(folder, config.dtype, use_gpu=bool(config.use_gpu))
     if config.adapter:

@@ -18,7 +18,8 @@ from raylm.errors import ConfigError, ModelError
 from raylm.inference.backends.server_backend import select_body_options
 from raylm.inference.checks import check_engine, check_vllm_adapter
 from raylm.inference.fit import explain_need_for_vllm, fit_models, fit_to_vllm
-from raylm.models.files.folder import locate_model, read_config_json, resolve_commit, resolve_model_folder
+from raylm.models.files.folder import locate_model, read_config_json, resolve_model_folder
+from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.image_options import check_image_options
 from raylm.models.lora.files import locate_adapter
 from raylm.models.resolved import ResolvedModel

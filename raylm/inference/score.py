@@ -43,6 +43,7 @@ from raylm.inference.progress import ProgressLogger
 from raylm.inference.reading import read_like_run
 from raylm.inference.result_log import ResultBatch, ResultLog
 from raylm.models.files.folder import resolve_model_folder
+from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.utils.cores import count_cores
@@ -114,7 +115,8 @@ def _check_model(config: ScoreConfig) -> "ModelUse":
     from raylm.objectives.load import check_classifier
     from raylm.objectives.roles import COMMAND_REWARD_MODEL, ModelUse
 
-    model_config = ModelConfig(path=config.model, revision=config.revision, trust_remote_code=config.trust_remote_code)
+    commit = resolve_commit(config.model, config.revision)
+    model_config = ModelConfig(path=config.model, revision=commit, trust_remote_code=config.trust_remote_code)
     use = ModelUse(COMMAND_REWARD_MODEL, model_config, config.max_seq_len, scores=True, label=config.label)
     check_classifier(use)
     return use

@@ -24,7 +24,6 @@ from raylm.models.classes import check_decoder_only, explain_not_decoder_only, g
 from raylm.models.files.dequantize import describe_converted
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import (
-    fetch_model_files,
     has_score_head,
     hide_progress_bars,
     is_adapter,
@@ -69,17 +68,18 @@ def load_model_config(config: ModelConfig, *, setting: str = "model.path") -> "P
     from transformers import AutoConfig
 
     folder = resolve_model_folder(config.path, needs_weights=False)
-    # Transformers would load the base that a Hub adapter names, even a local path. A revision's answer is cached.
-    if is_adapter(fetch_model_files(["adapter_config.json"], folder, config.revision) if config.revision else folder):
+    try:
+        folder = fetch_model(folder, config.revision, weights=False)
+    except ModelError as error:
+        raise ModelError(error.where, error.problem, f"{_suggest_fix(config.path, setting)} {error.remedy}") from None
+    if is_adapter(folder):  # Transformers would load the base that it names, even a local path
         raise ModelError(config.path, "is an adapter, not a model.", "Use the model that it was trained on.")
     try:
-        hf_config = AutoConfig.from_pretrained(
-            fetch_model(folder, weights=False), revision=config.revision, trust_remote_code=config.trust_remote_code
-        )
+        hf_config = AutoConfig.from_pretrained(folder, trust_remote_code=config.trust_remote_code)
     except OSError as error:
         raise _make_load_error(config.path, error, setting) from None
     except (KeyError, ValueError) as error:
-        unknown = explain_unknown_type(config.path, read_config_json(folder, config.revision), error)
+        unknown = explain_unknown_type(config.path, read_config_json(folder), error)
         raise unknown or _make_load_error(config.path, error, setting) from None
     except ImportError as error:
         raise ModelError(config.path, f"cannot be loaded: {first_line(error)}", TORCHVISION) from None
@@ -318,6 +318,9 @@ def build_meta_model(
         hf_config = load_model_config(config)
     if not scores:
         check_decoder_only(hf_config, config.path)
+    origin = hf_config.name_or_path
+    if config.trust_remote_code:  # Transformers looks for the model's code there
+        hf_config.name_or_path = fetch_model(origin, config.revision, weights=False)
     with torch.device("meta"):
         try:
             auto_class = AutoModelForSequenceClassification if scores else get_auto_class(hf_config)
@@ -327,6 +330,9 @@ def build_meta_model(
                 problem = f"cannot become a reward model: Transformers has no classifier for {hf_config.model_type}."
                 raise ModelError(config.path, problem, "Use another model.") from None
             raise _make_load_error(config.path, error) from None
+        finally:
+            hf_config.name_or_path = origin
+    model.name_or_path = origin
     if not scores and model.get_output_embeddings() is None:
         raise explain_not_decoder_only(config.path, "has no output layer")
     return model
@@ -414,12 +420,16 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
 
 
 def _make_load_error(path: str, error: Exception, setting: str = "model.path") -> ModelError:
+    return ModelError(path, f"cannot be loaded: {first_line(error)}", _suggest_fix(path, setting))
+
+
+def _suggest_fix(path: str, setting: str) -> str:
     remedy = f"Check {setting}."
     if "/" not in path:
         remedy = f"Names on the Hub have the form ORGANIZATION/NAME: check {setting}."
     if not os.path.exists(path) and (advice := suggest_upload(path)):
         remedy += f" If it's a folder: {advice}"
-    return ModelError(path, f"cannot be loaded: {first_line(error)}", remedy)
+    return remedy
 
 
 def _from_pretrained(
@@ -443,7 +453,6 @@ def _from_pretrained(
                 stack.enter_context(contextlib.redirect_stderr(io.StringIO()))
             model, report = auto_class.from_pretrained(
                 folder,
-                revision=model_config.revision,
                 trust_remote_code=model_config.trust_remote_code,
                 use_safetensors=True,
                 use_kernels=False,

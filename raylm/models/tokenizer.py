@@ -25,9 +25,9 @@ def load_tokenizer(
     """
     from transformers import AutoTokenizer
 
-    local = fetch_model(folder, weights=False)
+    local = fetch_model(folder, revision, weights=False)
     try:
-        tokenizer = AutoTokenizer.from_pretrained(local, revision=revision, trust_remote_code=trust_remote_code)
+        tokenizer = AutoTokenizer.from_pretrained(local, trust_remote_code=trust_remote_code)
     except (OSError, ValueError) as error:
         problem = f"cannot load the tokenizer: {first_line(error)}"
         raise ModelError(folder, problem, "Check the path or Hub ID.") from None
@@ -35,6 +35,7 @@ def load_tokenizer(
         raise ModelError(folder, f"cannot load the tokenizer: {first_line(error)}", TORCHVISION) from None
     if not getattr(tokenizer, "is_fast", False):
         raise ModelError(folder, "has no fast tokenizer, which exact loss masks need.", "Add a tokenizer.json.")
+    tokenizer.name_or_path = folder  # the download's path means nothing on other nodes
     if tokenizer.eos_token is None:
         _adopt_special_tokens(tokenizer, read_config_json(folder, revision))
     return tokenizer
@@ -68,9 +69,9 @@ def load_processor(
     """
     from transformers import AutoProcessor
 
-    local = fetch_model(folder, weights=False)
+    local = fetch_model(folder, revision, weights=False)
     try:
-        processor = AutoProcessor.from_pretrained(local, revision=revision, trust_remote_code=trust_remote_code)
+        processor = AutoProcessor.from_pretrained(local, trust_remote_code=trust_remote_code)
     except (ImportError, OSError, ValueError) as error:
         problem = f"cannot load the image processor: {first_line(error)}"
         raise ModelError(folder, problem, "Some models need torchvision: see docs/vision.md.") from None
@@ -84,7 +85,7 @@ def read_image_settings(folder: str, revision: str | None) -> dict[str, Any]:
     """Returns the image processor's settings as a model's files have them."""
     from transformers import ImageProcessingMixin
 
-    settings, _ = ImageProcessingMixin.get_image_processor_dict(fetch_model(folder, weights=False), revision=revision)
+    settings, _ = ImageProcessingMixin.get_image_processor_dict(fetch_model(folder, revision, weights=False))
     return dict(settings)
 
 

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,7 +10,6 @@ import torch
 from torch import Tensor, nn
 
 from raylm.models.attention.switch import get_attention, set_attention
-from raylm.models.files.download import fetch_model
 from raylm.models.structure import get_decoder_blocks
 
 if TYPE_CHECKING:
@@ -135,21 +133,6 @@ def build_non_decoder_pattern(model: "PreTrainedModel") -> str | None:
 def build_audio_pattern(model: "PreTrainedModel") -> str | None:
     """Returns a regular expression for the names of all modules within `find_audio_modules`. None if there are none."""
     return "|".join(rf"{re.escape(name)}\..*" for name in find_audio_modules(model)) or None
-
-
-def copy_processor(folder: str, revision: str | None, target: Path) -> None:
-    """Copies the settings of the image processor from a model to an export.
-
-    Args:
-        folder: Hub ID or folder.
-    """
-    from transformers.utils import cached_file
-
-    folder = fetch_model(folder, weights=False)
-    for name in PROCESSOR_FILES:
-        options = {"revision": revision, "_raise_exceptions_for_missing_entries": False}
-        if path := cached_file(folder, name, **options):
-            shutil.copyfile(path, target / name)
 
 
 def write_image_options(folder: Path, options: Mapping[str, Any]) -> None:

@@ -21,17 +21,9 @@ from raylm.config.trainer import LoraConfig
 from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.models.files.download import fetch_adapter, fetch_model, read_model_version
-from raylm.models.files.folder import (
-    INDEX_FILE,
-    digest_file,
-    find_downloaded_commit,
-    list_code_files,
-    list_model_files,
-    locate_model,
-    read_json,
-    resolve_commit,
-)
+from raylm.models.files.folder import digest_file, list_code_files, list_model_files, locate_model, read_json
 from raylm.models.files.generation_config import GENERATION_FILE
+from raylm.models.files.hub_snapshot import INDEX_FILE, find_downloaded_commit, resolve_commit
 from raylm.models.files.weight_sample import sample_weights
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.storage.remote_path import parse_path

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from raylm.config.train import TrainConfig
 from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import RunDirError
-from raylm.models.files.folder import fetch_model_files, read_json, resolve_model_folder
+from raylm.models.files.download import fetch_model
+from raylm.models.files.folder import read_json, resolve_model_folder
 from raylm.runs.run_dir import RunDir
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust
     if trust_remote_code or not model.trust_remote_code:
         return config
     location = resolve_model_folder(model.path, needs_weights=False)
-    folder = fetch_model_files(_CLASS_FILES, location, model.revision)
+    folder = fetch_model(location, model.revision, weights=False)
     if any(read_json(Path(folder, name)).get("auto_map") for name in _CLASS_FILES):
         words = shlex.join(["raylm", command, str(run.store), "--trust-remote-code"])
         remedy = f"If you trust that code, run `{words}` {_IN_PYTHON}."

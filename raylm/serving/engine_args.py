@@ -12,6 +12,7 @@ from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.tool_parsers import make_tool_options
 from raylm.engines.vllm_engine import add_image_options, choose_engine_dtype, load_engine_tokenizer
+from raylm.models.files.download import peek_model
 from raylm.models.files.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
 from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.models.image_options import check_image_options
@@ -42,7 +43,8 @@ def is_pooling(args: ModelArgs) -> bool:
     """Returns whether the settings or the model call for embeddings or scores instead of text."""
     if args.engine.get("runner", "auto") != "auto":
         return bool(args.engine["runner"] == "pooling")
-    return is_embedding_model(args.model) or has_score_head(read_config_json(args.model).get("architectures"))
+    folder = peek_model(args.model, args.engine.get("revision"))
+    return is_embedding_model(folder) or has_score_head(read_config_json(folder).get("architectures"))
 
 
 def get_served_name(args: ModelArgs) -> str:

@@ -31,6 +31,7 @@ from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, choose_engine_dtype, load_rope_overrides
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.files.folder import locate_model, resolve_model_folder
+from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import check_lengths, get_max_positions
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files
@@ -246,6 +247,15 @@ def compute_replica_version(
     return compute_version(settings, fingerprints, fingerprint_engine_files(args.engine), admission, uses_all_cores)
 
 
+def _pin_commits(args: ModelArgs) -> ModelArgs:
+    """Pins a Hub model and tokenizer, so that replicas that start later load the same files."""
+    revision = args.engine.get("revision")
+    commits = {"revision": resolve_commit(args.model, revision)}
+    if tokenizer := args.engine.get("tokenizer"):
+        commits["tokenizer_revision"] = resolve_commit(tokenizer, args.engine.get("tokenizer_revision") or revision)
+    return args.model_copy(update={"engine": args.engine | {key: value for key, value in commits.items() if value}})
+
+
 def _plan_model(
     entry: ModelArgs,
     admission: AdmissionSettings | None,
@@ -258,10 +268,11 @@ def _plan_model(
     """Checks and plans one model. Its replicas enforce `admission`, which is None if they're behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
     folder = resolve_model_folder(entry.model)
-    check_hub_weights(folder, entry.engine)
-    rope_overrides = load_rope_overrides(folder, entry.rope, entry.engine)
+    args = _pin_commits(entry)
+    check_hub_weights(folder, args.engine)
+    rope_overrides = load_rope_overrides(folder, entry.rope, args.engine)
     check_lengths(folder, entry.max_model_len, entry.engine, rope_overrides)
-    args = add_adapter_image_options(resolve_template(entry, folder))
+    args = add_adapter_image_options(resolve_template(args, folder))
     args = args.model_copy(update={"engine": add_hf_overrides(args.engine, rope_overrides)})
     warn_about_model(args, folder)
     engine_gpus = count_engine_gpus(entry.engine)

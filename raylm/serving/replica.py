@@ -34,6 +34,7 @@ from raylm.engines.openai_app import (
     set_http_server,
 )
 from raylm.engines.request_parsing import list_tokenizer_arguments
+from raylm.engines.speculative import fetch_draft
 from raylm.engines.stream_merging import merge_busy_streams
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, has_engine_bf16, import_vllm, is_cpu_platform, shorten_socket_paths
@@ -101,7 +102,7 @@ class Replica:
         self._adapters = adapters or {}
         self._plan = plan
         logger.debug("starting an engine for %s", args.model)
-        check_vllm(args.model)
+        check_vllm(args.model, args.engine.get("revision"))
         shorten_socket_paths()
         with listen_to_activity(lambda text: announce_activity(plan, text) if plan else None):
             report_activity("importing vLLM")  # so the wait for this node no longer counts
@@ -115,7 +116,7 @@ class Replica:
     async def _start_engine(self, args: ModelArgs) -> None:
         from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
 
-        folder = resolve_engine_folder(args.model, args.engine.get("revision"))
+        folder = resolve_engine_folder(args.model, args.engine)
         tokenizer_folder = find_tokenizer_folder(folder, args.engine)
         self._supports_auto_tool_choice = supports_auto_tool_choice(
             args.tool_call_parser, args.engine, tokenizer_folder
@@ -216,16 +217,14 @@ class ReplicaProcess:
 def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None = None) -> Namespace:
     """Returns vLLM's server arguments for this machine. Raises ServingError if vLLM's parser rejects one."""
 
-    from raylm.models.files.weight_files import resolve_engine_folder
-
     on_cpu = is_cpu_platform()
     native_bf16 = has_engine_bf16(on_gpu=not on_cpu)
     arguments = {"max_model_len": args.max_model_len, "speculative_config": dict(args.speculation or {}), **args.engine}
     defaults = prepare_engine(folder, arguments, use_gpu=not on_cpu)
-    args = args.model_copy(update={"engine": args.engine | defaults})
-    if args.speculation and args.speculation.model:
-        speculation = args.speculation.model_copy(update={"model": resolve_engine_folder(args.speculation.model)})
-        args = args.model_copy(update={"speculation": speculation})
+    engine = args.engine | defaults
+    if engine.get("tokenizer"):
+        engine["tokenizer"] = tokenizer_folder
+    args = args.model_copy(update={"engine": engine, "speculation": fetch_draft(args.speculation, engine)})
     argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
     return parse_server_args(argv)
 

@@ -10,27 +10,30 @@ import logging
 import os
 import posixpath
 import shutil
-import time
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from functools import cache, partial
 from io import RawIOBase
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from raylm.errors import DataError
+from raylm.storage.hub_client import (
+    as_connection_error,
+    get_hub_cache,
+    list_commit,
+    log_once,
+    resolve_revision,
+    retry_request,
+)
 from raylm.storage.parquet_stream import ParquetStream
-from raylm.storage.urls import HUB_TIMEOUT_S
 from raylm.utils.formatting import format_gib
 
 if TYPE_CHECKING:
     from huggingface_hub import RepoFile
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 
 HUB_SCHEME = "hf"
 _REVISION = "?revision="
@@ -39,9 +42,6 @@ _MAX_PARQUET_BYTES = 10 * 2**30
 _QUIET_BYTES = 10 * 2**20
 """Smaller downloads aren't logged."""
 _NUM_THREADS = 8
-_RETRY_DELAYS_S = (1, 2, 4)
-_TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
-_LOGIN = "A private or gated dataset needs `hf auth login` or HF_TOKEN on every node"
 
 
 def split_hub_url(url: str) -> tuple[str, str]:
@@ -64,9 +64,8 @@ def list_hub_files(repository: str, revision: str | None) -> dict[str, str]:
     """
     if "/" not in repository:
         raise ConnectionError("the name needs its owner, as in hf://ORG/NAME")
-    with _as_connection_error():
-        commit = _retry(partial(_resolve_commit, repository, revision))
-    names = sorted(_list_commit(repository, commit, _get_cache()))
+    commit = resolve_revision(repository, "dataset", revision)
+    names = sorted(list_commit(repository, "dataset", commit))
     return {name: f"{HUB_SCHEME}://{repository}/{name}{_REVISION}{commit}" for name in names}
 
 
@@ -78,7 +77,7 @@ def find_hub_entry(url: str) -> "RepoFile":
         ConnectionError: The listing isn't cached and can't be downloaded.
     """
     repository, name = split_hub_url(url)
-    entries = _list_commit(repository, get_commit(url), _get_cache())
+    entries = list_commit(repository, "dataset", str(get_commit(url)))
     if name not in entries:  # a row can name any image
         raise FileNotFoundError(name)
     return entries[name]
@@ -116,7 +115,7 @@ def prepare_dataset(paths: Sequence[str]) -> None:
             pattern = os.path.commonprefix([split_hub_url(url)[1] for url in streamed])  # noqa: RUF071
             options = f"--repo-type dataset --revision {get_commit(streamed[0])} --include '{pattern}*'"
             raise DataError(where, problem, f"Unset HF_HUB_OFFLINE, or first run `hf download {repository} {options}`.")
-        _log_once(f"{where} {problem}")
+        log_once(f"{where} {problem}")
 
 
 def download_small_parquet(paths: Iterable[str]) -> None:
@@ -151,56 +150,17 @@ def _announce_download(sizes: Mapping[str, int]) -> None:
     _check_room(sizes)
     num_bytes = sum(sizes.values())
     if num_bytes > _QUIET_BYTES:
-        logger.info("downloading %s GiB of %s to %s", format_gib(num_bytes), _name_dataset(min(sizes)), _get_cache())
-
-
-def _resolve_commit(repository: str, revision: str | None) -> str:
-    """Returns a revision's commit, or the last known one if the Hub is unavailable."""
-    from huggingface_hub import HfApi, is_offline_mode
-    from huggingface_hub.errors import RevisionResolutionError
-
-    api = HfApi()
-    resolve = partial(api.resolve_revision, repository, repo_type="dataset", revision=revision)
-    known = None
-    with suppress(RevisionResolutionError):
-        known = resolve(local_files_only=True).resolved
-    if known and (known == revision or is_offline_mode()):
-        return known
-    try:  # `resolve_revision` alone would hang behind a firewall, and fail at the rate limit
-        latest = api.dataset_info(repository, revision=revision, timeout=HUB_TIMEOUT_S).sha
-    except Exception as error:
-        if not known or _get_status(error) not in (None, *_TRANSIENT_STATUSES):
-            raise
-        _log_once(f"{repository}: {_describe_failure(error)}, so the cached commit {known} is used")
-        return known
-    return known if known and known == latest else resolve().resolved  # which also stores it
-
-
-@cache
-def _list_commit(repository: str, commit: str, folder: Path) -> dict[str, "RepoFile"]:
-    from huggingface_hub import get_cached_repo_tree, snapshot_download
-    from huggingface_hub.errors import CachedRepoTreeNotFoundError
-    from huggingface_hub.utils.tqdm import disable_progress_bars
-
-    read_tree = partial(get_cached_repo_tree, repository, repo_type="dataset", revision=commit, cache_dir=folder)
-    with _as_connection_error():
-        try:
-            entries = read_tree()
-        except CachedRepoTreeNotFoundError:
-            # Only a snapshot stores the listing. Fetching this file, which the Hub adds itself, also proves access.
-            download = partial(snapshot_download, repository, repo_type="dataset", revision=commit, cache_dir=folder)
-            with disable_progress_bars():
-                _retry(lambda: download(allow_patterns=".gitattributes"))
-            entries = read_tree()
-    return {entry.path: entry for entry in entries}
+        logger.info("downloading %s GiB of %s to %s", format_gib(num_bytes), _name_dataset(min(sizes)), get_hub_cache())
 
 
 def _fetch_file(url: str) -> str:
     """Returns a file's path in the cache, downloading it if necessary."""
     from huggingface_hub import hf_hub_download
 
-    with _as_connection_error():
-        return _retry(lambda: hf_hub_download(*split_hub_url(url), repo_type="dataset", revision=get_commit(url)))
+    with as_connection_error():
+        return retry_request(
+            lambda: hf_hub_download(*split_hub_url(url), repo_type="dataset", revision=get_commit(url))
+        )
 
 
 def _read_range(url: str, start: int, stop: int) -> bytes:
@@ -208,7 +168,7 @@ def _read_range(url: str, start: int, stop: int) -> bytes:
     from huggingface_hub import constants, hf_hub_url
     from huggingface_hub.utils import build_hf_headers, http_backoff  # type: ignore[attr-defined]
 
-    with _as_connection_error():
+    with as_connection_error():
         address = hf_hub_url(*split_hub_url(url), repo_type="dataset", revision=get_commit(url))
         headers = {**build_hf_headers(), "Range": f"bytes={start}-{stop - 1}", "Accept-Encoding": "identity"}
         response = http_backoff("GET", address, headers=headers, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT)
@@ -222,7 +182,9 @@ def _check_room(sizes: Mapping[str, int]) -> None:
     num_bytes = sum(sizes.values())
     if not num_bytes or num_bytes <= (free_bytes := _measure_free_bytes()):
         return
-    problem = f"needs a {format_gib(num_bytes)} GiB download, but {_get_cache()} has {format_gib(free_bytes)} GiB free."
+    problem = (
+        f"needs a {format_gib(num_bytes)} GiB download, but {get_hub_cache()} has {format_gib(free_bytes)} GiB free."
+    )
     remedy = "Free up space, or set HF_HUB_CACHE to a folder on a larger disk."
     urls = sorted(sizes)
     if len(urls) > 1:
@@ -249,13 +211,7 @@ def _measure_missing(paths: Iterable[str]) -> dict[str, int]:
 
 
 def _measure_free_bytes() -> int:
-    return shutil.disk_usage(next(filter(Path.exists, [_get_cache(), *_get_cache().parents]))).free
-
-
-def _get_cache() -> Path:
-    from huggingface_hub import constants
-
-    return Path(constants.HF_HUB_CACHE)
+    return shutil.disk_usage(next(filter(Path.exists, [get_hub_cache(), *get_hub_cache().parents]))).free
 
 
 def _is_cached(url: str) -> bool:
@@ -270,48 +226,3 @@ def _is_parquet(url: str) -> bool:
 
 def _name_dataset(url: str) -> str:
     return f"{HUB_SCHEME}://{split_hub_url(url)[0]}"
-
-
-@cache
-def _log_once(message: str) -> None:
-    logger.info("%s", message)
-
-
-def _retry(request: Callable[[], T]) -> T:
-    """Fills two gaps in the library's retries: server errors while resolving a revision, and those from the CDN."""
-    from huggingface_hub.errors import HfHubHTTPError, RevisionResolutionError
-
-    for delay_s in _RETRY_DELAYS_S:
-        try:
-            return request()
-        except (HfHubHTTPError, RevisionResolutionError) as error:
-            if _get_status(error) not in _TRANSIENT_STATUSES:
-                raise
-            time.sleep(delay_s)
-    return request()
-
-
-def _get_status(error: BaseException) -> int | None:
-    response = getattr(error, "response", None) or getattr(error.__cause__, "response", None)
-    return response.status_code if response else None
-
-
-@contextmanager
-def _as_connection_error() -> Iterator[None]:
-    """Replaces the client's errors, whose messages can contain a signed download URL."""
-    try:
-        yield
-    except Exception as error:  # the Hub library and its HTTP client have no common error class
-        raise ConnectionError(_describe_failure(error)) from None
-
-
-def _describe_failure(error: Exception) -> str:
-    from huggingface_hub import is_offline_mode
-
-    if is_offline_mode():
-        return f"it isn't in {_get_cache()}, and HF_HUB_OFFLINE is set. Run once without HF_HUB_OFFLINE to download it"
-    if status := _get_status(error):
-        return f"the Hub returned {status}" + (f". {_LOGIN}" if status in (401, 403) else "")
-    if isinstance(error, OSError) and error.strerror:
-        return f"{_get_cache()} can't be written ({error.strerror}). Set HF_HUB_CACHE to another folder"
-    return f"the request failed ({type(error.__cause__ or error).__name__})"

@@ -4,7 +4,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from huggingface_hub import HfApi, ModelInfo
 
 import raylm
 from raylm.cluster.placement import Node
@@ -19,6 +18,7 @@ from raylm.inference.plan import check_settings_apply
 from raylm.runs.fingerprint import fingerprint_engine_files
 from raylm.serving.plan import plan_server
 from raylm.training.resolve import make_inputs_absolute
+from tests.support.fake_hub import FakeHub
 from tests.support.ports import free_port
 
 ONLINE = {"model.path": "m", "data.train": "d", "objective.name": "grpo", "rollout.rewards": "r.py:f"}
@@ -76,18 +76,11 @@ def test_paths_are_absolute_for_engines_with_another_working_directory(
     assert rollout.engine == expected
 
 
-def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    files = {
-        None: ["config.json", "pytorch_model.bin", "other/model.safetensors"],
-        "converted": ["pytorch_model.bin", "model.safetensors"],
-    }
-
-    def describe(_: HfApi, model: str, revision: str | None, timeout: float) -> ModelInfo:
-        return ModelInfo(id=model, siblings=[{"rfilename": name} for name in files[revision]])
-
-    monkeypatch.setattr(HfApi, "model_info", describe)
+def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(hub: FakeHub, tmp_path: Path) -> None:
+    hub.repository = "org/old"
+    files = {"config.json": b"{}", "pytorch_model.bin": b"1"}
+    converted = hub.commit({**files, "model.safetensors": b"2"})
+    hub.commit({**files, "other/model.safetensors": b"2"})
     message = "org/old: contains weights in pickle format only"
     with pytest.raises(ModelError, match=message):
         plan_server(ServeConfig(model="org/old"), [Node({"CPU": 4})])
@@ -98,7 +91,7 @@ def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(
             backend="vllm",
             max_tokens=8,
         )
-    check_hub_weights("org/old", {"revision": "converted"})
+    check_hub_weights("org/old", {"revision": converted})
 
 
 @pytest.mark.parametrize("is_offline_mode", [True, False])
@@ -108,8 +101,4 @@ def test_a_model_that_cannot_be_checked_for_pickle_files_gets_a_warning(
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", is_offline_mode)
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{free_port()}")
     check_hub_weights("org/old", {})
-    reason = "OfflineModeIsEnabled" if is_offline_mode else "ConnectError"
-    assert f"org/old: the Hub did not list its files ({reason})" in caplog.text
-    monkeypatch.setattr(HfApi, "model_info", lambda *_, **__: ModelInfo(id="org/old"))
-    check_hub_weights("org/old", {})
-    assert "(its response has no files)" in caplog.text
+    assert "hf download org/old" in caplog.text

@@ -174,7 +174,7 @@ def test_offline_mode_explains_what_is_not_cached(hub: FakeHub, monkeypatch: pyt
 
 
 def test_server_errors_are_retried_or_answered_from_the_cache(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.storage.hub_files._RETRY_DELAYS_S", [0])
+    monkeypatch.setattr("raylm.storage.hub_client._RETRY_DELAYS_S", [0])
     hub.commit({"a.jsonl": LINES})
     hub.failures = dict.fromkeys(["revision", "tree", "resolve", "cdn"], 503)
     assert values_of(read("hf://org/rows")) == ROWS
@@ -189,7 +189,7 @@ def test_server_errors_are_retried_or_answered_from_the_cache(hub: FakeHub, monk
 def test_a_hub_that_never_answers_is_not_waited_for(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
     hub.commit({"a.jsonl": LINES})
     read("hf://org/rows")
-    monkeypatch.setattr("raylm.storage.hub_files.HUB_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("raylm.storage.hub_client.HUB_TIMEOUT_S", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setattr(constants, "ENDPOINT", f"http://127.0.0.1:{silent.getsockname()[1]}")
         assert values_of(read("hf://org/rows")) == ROWS

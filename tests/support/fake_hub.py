@@ -24,6 +24,8 @@ class FakeHub:
     commits: dict[str, dict[str, bytes]] = field(default_factory=dict)
     sent_bytes: int = 0
     is_cdn_down: bool = False
+    is_silent: bool = False
+    """Whether requests get no answer, as behind a firewall."""
     repository: str = "org/rows"
     requests: Counter[str] = field(default_factory=Counter)
     """Requests by kind: revision, tree, resolve or cdn. The real Hub limits all but the last."""
@@ -45,14 +47,16 @@ class _Handler(BaseHTTPRequestHandler):
         commits = self.hub.commits
         kind = next((kind for kind in ("cdn", "resolve", "tree") if f"/{kind}/" in path), "revision")
         self.hub.requests[kind] += 1
-        if status := self.hub.failures.pop(kind, None):
+        if self.hub.is_silent:
+            self.rfile.read()  # until the client gives up
+        elif status := self.hub.failures.pop(kind, None):
             self._send(status)
         elif match := re.fullmatch(r"/cdn/.*?/resolve/(\w+)/(.+)", path):
             self._send_range(commits[match[1]][match[2]])
         elif self.headers["Authorization"] != f"Bearer {TOKEN}":
             self._send(401)
         elif match := re.fullmatch(r"/api/(?:datasets|models)/org/rows(?:/revision/(\w+))?", path):
-            sha = match[1] or list(commits)[-1]
+            sha = list(commits)[-1] if match[1] in (None, "main") else match[1]
             self._send(200 if sha in commits else 404, json.dumps({"id": "org/rows", "sha": sha}).encode())
         elif match := re.fullmatch(r"/api/(?:datasets|models)/org/rows/tree/(\w+)", path):
             entries = [

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 import torch
+from huggingface_hub import try_to_load_from_cache
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
-from transformers.utils import hub
 
 import raylm
 from raylm.config.data import DataConfig
@@ -21,6 +21,7 @@ from raylm.models.load import read_stored_dtype
 from raylm.models.template_defaults import set_default_system
 from raylm.training.checks.run import check_run
 from tests.support.conversations import PAIRS
+from tests.support.fake_hub import FakeHub
 from tests.support.tiny_model import CHATML, build_tiny_model, build_tokenizer
 from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
 
@@ -80,31 +81,20 @@ def test_an_end_token_that_cannot_be_learned_is_reported(
 
 
 def test_no_weights_of_a_hub_model_are_downloaded(
-    check: Check, write_dataset: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    check: Check, write_dataset: Any, tmp_path: Path, hub: FakeHub
 ) -> None:
-    """The cache of the hub has the other files, so the end tokens are judged by the configuration."""
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    commit = "a" * 40
-    (build_base_model(tmp_path / "models--team--base/snapshots" / commit) / "model.safetensors").unlink()
-    requested: list[str] = []
-    cached_files = hub.cached_files
-
-    def record(**options: Any) -> Any:
-        if not options.get("local_files_only"):
-            requested.extend(options["filenames"])
-        return cached_files(**options)
-
-    monkeypatch.setattr(hub, "cached_files", record)
+    """The end tokens are judged by the configuration."""
+    hub.repository = "team/base"
+    commit = hub.commit({file.name: file.read_bytes() for file in build_base_model(tmp_path / "base").glob("*.*")})
     model = Path("team/base")
     settings = (*LORA, f"model.revision={commit}")
     assert "has probably not learned <|im_end|>" in check(model, *settings)
     assert check(model, *settings, "data.template=deepseek") == ""
     config = make_config(model, tmp_path / "run", f"data.train={write_dataset(PAIRS)}", *settings)
     raylm.plan(config, tokens_per_second=1)
-    assert "model.safetensors" not in requested
+    assert not try_to_load_from_cache("team/base", "model.safetensors", revision=commit)
     read_stored_dtype(config.model)  # as a worker does
-    assert "model.safetensors" in requested
+    assert try_to_load_from_cache("team/base", "model.safetensors", revision=commit)
 
 
 def test_a_base_model_can_have_a_chat_template(check: Check, tiny_model_dir: Path, tmp_path: Path) -> None:

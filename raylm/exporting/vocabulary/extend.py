@@ -17,6 +17,7 @@ from raylm.exporting.vocabulary.tokenizer import VocabularyExtension, check_supp
 from raylm.models.files.download import fetch_model
 from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import resolve_model_folder, write_model_folder
+from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.files.weight_files import check_conversion
 from raylm.models.load import load_as_stored, read_stored_dtype
 from raylm.models.tokenizer import load_tokenizer
@@ -70,9 +71,10 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
         RaylmError: The settings, model or data can't be used.
     """
     output = Path(config.output).expanduser()
+    config = config.model_copy(update={"revision": resolve_commit(config.model, config.revision)})
     old_vocab_size = check_extension(config)
     config = resolve_models(config)
-    folder = fetch_model(resolve_model_folder(config.model), weights=False)
+    folder = fetch_model(resolve_model_folder(config.model), config.revision, weights=False)
     tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if config.corpus:
         check_supports_merges(tokenizer.backend_tokenizer, config.model)

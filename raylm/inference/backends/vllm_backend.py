@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.config.inference import InferenceConfig
-from raylm.engines.speculative import make_speculation_options
+from raylm.engines.speculative import fetch_draft, make_speculation_options
 from raylm.engines.vllm_engine import load_engine, make_model_options, make_sampling_params
 from raylm.engines.vllm_errors import is_about_nan_logits
 from raylm.errors import DataError, ModelError, RaylmError, explain_non_finite, first_line
 from raylm.inference.backends.codec import EncodedPrompt, TextCodec
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, TokenLogprob
 from raylm.inference.backends.vllm_loop import EngineLoop, Submission
-from raylm.models.files.download import fetch_model
+from raylm.models.files.download import fetch_model, peek_model
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
@@ -124,15 +124,17 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
 
     folder = resolve_model_folder(config.model)
     use_gpu = config.use_gpu is True
-    options = make_speculation_options(config.speculation, folder, use_gpu=use_gpu, engine=config.engine)
+    files = peek_model(folder, config.revision)
+    speculation = fetch_draft(config.speculation, config.engine)
+    options = make_speculation_options(speculation, files, use_gpu=use_gpu, engine=config.engine)
     adapter = None
     if config.adapter:
         adapter = fetch_model(config.adapter, weights=True)
-        rank = round_up_lora_rank(check_adapter_folder(config.adapter, folder))
+        rank = round_up_lora_rank(check_adapter_folder(config.adapter, files))
         options |= {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
     load = partial(
         load_engine,
-        resolve_engine_folder(folder, config.revision),
+        resolve_engine_folder(folder, {**config.engine, "revision": config.revision}),
         dtype=config.dtype,
         max_model_len=config.max_model_len,
         seed=secrets.randbits(31),  # for requests without their own

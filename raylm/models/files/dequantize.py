@@ -26,6 +26,7 @@ from torch import Tensor
 
 from raylm.errors import ModelError, RunDirError
 from raylm.models.files.folder import convert_once, copy_model_files, digest_file, list_small_files, read_json
+from raylm.models.files.hub_snapshot import is_snapshot
 from raylm.storage.files import get_user_cache
 from raylm.storage.locks import work_folder
 from raylm.storage.safetensors_header import encode_header
@@ -150,7 +151,7 @@ def get_quantization(config_json: Mapping[str, Any]) -> Mapping[str, Any]:
 def _name_snapshot(folder: Path) -> str | None:
     """Returns the repository and the commit of a snapshot in the Hub cache, and None for other folders."""
     repository = folder.parent.parent.name
-    if folder.parent.name == "snapshots" and repository.startswith("models--"):
+    if is_snapshot(folder):
         return f"{repository.removeprefix('models--')}-{folder.name[:12]}"
     return None
 

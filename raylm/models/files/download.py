@@ -1,4 +1,4 @@
-"""Downloads models and adapters from object storage into this node's cache.
+"""Downloads models and adapters from object storage or the Hub (hub_snapshot.py) into this node's cache.
 
 A URI is passed around like a Hub ID, and becomes a local folder only where files are read. So each node downloads for
 itself, and a driver that only runs checks never gets the weights. Each version of the objects has its own folder, in
@@ -17,6 +17,14 @@ from functools import partial
 from pathlib import Path
 
 from raylm.errors import ModelError
+from raylm.models.files.hub_snapshot import (
+    SUBFOLDER,
+    fetch_snapshot,
+    has_only_pickles,
+    is_hub_id,
+    list_snapshot,
+    locate_repository,
+)
 from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_scheme
 from raylm.storage.locks import lock_file, work_folder
@@ -36,21 +44,25 @@ ONLY_PICKLE = (
 """Problem and remedy of a model without safetensors."""
 _LICENSE = r"(?i:[\w-]*LICEN[SC]E|NOTICE|COPYING|USE_POLICY)[\w-]*"
 _FILE = re.compile(r"\w[\w.-]*\.(safetensors|json|jinja|txt|model(\.v\d+)?|tiktoken|py|md)|" + _LICENSE)
-_SUBFOLDER = re.compile(r"additional_chat_templates|\d_\w+|\w*Pooling")
 """Only these names are downloaded. That rules out pickles, checkpoints, and keys that lead out of the cache."""
 _NUM_THREADS = 8
 
 
-def fetch_model(model: str, *, weights: bool) -> str:
-    """Returns a local folder for a model or adapter URI. Returns folders and Hub IDs unchanged.
+def fetch_model(model: str, revision: str | None = None, *, weights: bool) -> str:
+    """Returns a local folder for a Hub ID, or for a model's or adapter's URI. Returns folders unchanged.
 
     Args:
         weights: Whether to download the safetensors files too.
 
     Raises:
-        ModelError: The URI has no usable model.
+        ModelError: There's no usable model.
         StorageError: The storage is unreachable or rejects a request.
     """
+    if is_hub_id(model):
+        folder = fetch_snapshot(model, revision, "safetensors" if weights else "settings")
+        if weights and has_only_pickles(list_snapshot(model, folder)):
+            raise ModelError(model, *ONLY_PICKLE)
+        return str(folder)
     if not get_scheme(model):
         return model
     source = open_model_uri(model)
@@ -66,9 +78,18 @@ def fetch_model(model: str, *, weights: bool) -> str:
     return str(folder)
 
 
+def peek_model(model: str, revision: str | None = None) -> str:
+    """Returns a folder with a model's small files for an optional check, or the Hub ID if they aren't available."""
+    if not is_hub_id(model):
+        return fetch_model(model, weights=False)
+    with suppress(ModelError):  # the node that loads the model may have access, and otherwise reports why not
+        return str(fetch_snapshot(model, revision, "nothing"))
+    return model
+
+
 def fetch_adapter(adapter: str) -> Path:
     """Returns the local folder of an adapter, given its folder or URI."""
-    return Path(fetch_model(adapter, weights=True)).expanduser()
+    return Path(fetch_model(adapter, weights=True) if get_scheme(adapter) else adapter).expanduser()
 
 
 def read_model_version(uri: str) -> str:
@@ -90,11 +111,9 @@ def open_model_uri(uri: str) -> RemotePath:
 
 
 def watch_hub_download(model: str, cache: str | None = None) -> AbstractContextManager[None]:
-    """Within the block, reports how much of a Hub model has been downloaded. It watches the cache, because vLLM
-    downloads in another process. Reports nothing for a folder or URI."""
-    from huggingface_hub import constants
-
-    return _watch_download(model, Path(cache or constants.HF_HUB_CACHE, f"models--{model.replace('/', '--')}", "blobs"))
+    """Within the block, reports how much of a Hub model has been downloaded. It watches the cache, because another
+    process may be downloading. Reports nothing for a folder or URI."""
+    return _watch_download(model, locate_repository(model, cache) / "blobs")
 
 
 def _watch_download(name: str, folder: Path) -> AbstractContextManager[None]:
@@ -111,7 +130,7 @@ def _watch_download(name: str, folder: Path) -> AbstractContextManager[None]:
 
 def _list_versions(source: RemotePath) -> dict[str, str]:
     """Returns the version of each file to download, by relative path."""
-    versions = source.list_versions(_FILE, _SUBFOLDER)
+    versions = source.list_versions(_FILE, SUBFOLDER)
     if versions.keys().isdisjoint(MODEL_CONFIGS):
         remedy = "Use the URI of a model or adapter, such as RUN/export or RUN/adapter."
         raise ModelError(str(source), f"has no {' or '.join(MODEL_CONFIGS)}.", remedy)

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 from raylm.cluster.ray_jobs import suggest_upload
 from raylm.errors import ModelError, RunDirError
-from raylm.models.files.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri
+from raylm.models.files.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri, peek_model
+from raylm.models.files.hub_snapshot import INDEX_FILE, find_downloaded_commit, is_hub_id
 from raylm.models.files.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.models.files.licenses import copy_licenses, list_copied_licenses, list_licenses
 from raylm.storage.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
@@ -37,10 +38,11 @@ _RUNS = "runs/"
 """Folder of runs in the default of `output`."""
 _COMMIT = "_commit_hash"
 """Attribute of a Transformers configuration. Transformers does not set it, and never writes it to config.json."""
-INDEX_FILE = "model.safetensors.index.json"
 _LARGE_BYTES = 32 * 2**20
 _SIGNATURE = "\n<!-- written by raylm: "
-SMALL_FILES = (
+_MODEL_FILES = (
+    "*.safetensors",
+    "*.safetensors.index.json",
     "*config.json",
     "raylm_export.json",
     "base_weights.json",
@@ -53,8 +55,6 @@ SMALL_FILES = (
     "*.model",
     "vocab.*",
 )
-"""Patterns for the files of a model other than its weights and its code."""
-_MODEL_FILES = ("*.safetensors", "*.safetensors.index.json", *SMALL_FILES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,9 +104,10 @@ def resolve_model_folder(path: str, *, needs_weights: bool = True) -> str:
     return locate_model(path, needs_weights=needs_weights).path
 
 
-def resolve_local_model(path: str) -> str:
-    """Returns a folder or Hub ID that Transformers and vLLM can load on this node. Downloads the weights at a URI."""
-    return resolve_model_folder(fetch_model(path, weights=True))
+def resolve_local_model(path: str, revision: str | None = None) -> str:
+    """Returns a folder that Transformers and vLLM can load on this node. Downloads the weights if necessary."""
+    folder = fetch_model(path, revision, weights=True)
+    return folder if is_hub_id(path) else resolve_model_folder(folder)
 
 
 def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
@@ -127,25 +128,6 @@ def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
     return target
 
 
-def fetch_model_files(names: Sequence[str], model: str, revision: str | None = None) -> str:
-    """Returns the folder with small files of a model, such as its configuration. Downloads them if necessary.
-
-    Returns the Hub ID if its download fails; the library that loads it reports why.
-
-    Args:
-        model: Folder, URI or Hub ID.
-    """
-    if get_scheme(model) or Path(model).is_dir():
-        return fetch_model(model, weights=False)
-    from transformers.utils import cached_file
-
-    folder = model
-    for name in names:
-        with contextlib.suppress(OSError):  # not every model has all of these files
-            folder = str(Path(cached_file(model, name, revision=revision)).parent)
-    return folder
-
-
 def derive_model_name(path: str) -> str:
     """Returns the last part of a path or Hub ID. The exported model of a run or sweep has the name of its
     directory: `runs/sft/export` becomes sft."""
@@ -153,16 +135,6 @@ def derive_model_name(path: str) -> str:
         path = format_path(path)
     folder = re.sub(r"(?<=[^/])(/best)?/export$", "", str(Path(path).expanduser().absolute()))
     return Path(folder).name
-
-
-def find_downloaded_commit(path: str, revision: str | None = None) -> str | None:
-    """Returns the commit of a Hub model. Returns `revision` for other models, and if the model is not downloaded."""
-    from transformers.utils.hub import try_to_load_from_cache
-
-    if get_scheme(path) or locate_model(path, needs_weights=False).kind != "hub":
-        return revision
-    config_file = try_to_load_from_cache(path, "config.json", revision=revision)
-    return Path(config_file).parent.name if isinstance(config_file, str) else revision
 
 
 def record_origin(hf_config: "PreTrainedConfig", path: str, revision: str | None) -> None:
@@ -177,15 +149,6 @@ def get_loaded_commit(hf_config: "PreTrainedConfig") -> str | None:
     return getattr(hf_config, _COMMIT, None)
 
 
-def resolve_commit(path: str, revision: str | None = None) -> str | None:
-    """Resolves a Hub model's revision to its current commit and downloads its config. Returns `revision` for other
-    models, or if the download fails."""
-    if get_scheme(path) or locate_model(path, needs_weights=False).kind != "hub":
-        return revision
-    fetch_model_files(["config.json"], path, revision)
-    return find_downloaded_commit(path, revision)
-
-
 def has_score_head(architectures: Sequence[str] | None) -> bool:
     """Returns whether `architectures` of a model's config.json names a reward model or another classifier."""
     return any(name.endswith("ForSequenceClassification") for name in architectures or ())
@@ -194,7 +157,7 @@ def has_score_head(architectures: Sequence[str] | None) -> bool:
 def is_embedding_model(model: str) -> bool:
     """Returns whether a folder or Hub model has the files of sentence-transformers, or a class without an output
     layer."""
-    if (Path(fetch_model_files(["modules.json"], model)) / "modules.json").is_file():
+    if (Path(peek_model(model)) / "modules.json").is_file():
         return True
     names = read_config_json(model).get("architectures") or ()
     if not (configs := {name.removesuffix("Model") + "Config" for name in names if name.endswith("Model")}):
@@ -250,7 +213,7 @@ def copy_model_files(source: Path, target: Path) -> None:
 
 def read_config_json(model: str, revision: str | None = None) -> dict[str, Any]:
     """Returns the content of config.json of a folder or Hub model; empty if there is none."""
-    return read_json(Path(fetch_model_files(["config.json"], model, revision)) / "config.json")
+    return read_json(Path(peek_model(model, revision)) / "config.json")
 
 
 def has_vision_tower(path: str | None, revision: str | None = None) -> bool:
@@ -391,8 +354,7 @@ def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None
     tokenizer_config = read_json(folder / "tokenizer_config.json")
     base = {}
     if hf_config is not None and hf_config.name_or_path:
-        with contextlib.suppress(ValueError):  # a folder that was deleted is no valid Hub ID
-            base = read_config_json(hf_config.name_or_path, get_loaded_commit(hf_config))
+        base = read_config_json(hf_config.name_or_path, get_loaded_commit(hf_config))
     add_config_keys(config, base, hf_config)
     add_tokenizer_keys(tokenizer_config)
     for name, content in (("config.json", config), ("tokenizer_config.json", tokenizer_config)):

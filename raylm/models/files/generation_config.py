@@ -28,9 +28,9 @@ def check_generation_config(folder: str, revision: str | None, name: str) -> Non
     """Raises ModelError if Transformers can't load the generation settings from a model folder or Hub ID."""
     from transformers import GenerationConfig
 
-    folder = fetch_model(folder, weights=False)
+    folder = fetch_model(folder, revision, weights=False)
     try:
-        GenerationConfig.from_pretrained(folder, revision=revision or "main")
+        GenerationConfig.from_pretrained(folder)
     except Exception as error:  # the constructor checks few types, so wrong types raise various errors
         if isinstance(error, OSError) and not (Path(folder) / GENERATION_FILE).exists():
             return  # most base models have no such file

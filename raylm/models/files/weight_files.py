@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from raylm.config.engine import spans_nodes
 from raylm.config.shared import ModelConfig
-from raylm.errors import ModelError, first_line
+from raylm.errors import ModelError
 from raylm.models.files.dequantize import (
     check_convertible,
     convert_to_bf16,
@@ -26,18 +27,14 @@ from raylm.models.files.dequantize import (
     get_quantization,
     needs_conversion,
 )
-from raylm.models.files.download import fetch_model
+from raylm.models.files.download import peek_model
 from raylm.models.files.folder import (
-    SMALL_FILES,
-    check_weight_files,
-    fetch_model_files,
     read_config_json,
     read_json,
     resolve_local_model,
     resolve_model_folder,
 )
-from raylm.models.files.licenses import LICENSE_FILES
-from raylm.storage.filesystem import get_scheme
+from raylm.models.files.hub_snapshot import fetch_snapshot, is_hub_id
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -121,7 +118,7 @@ def check_conversion(config: ModelConfig) -> None:
 
 
 def resolve_weights_folder(config: ModelConfig) -> str:
-    """Returns the folder or Hub ID to load weights from when training or modifying a model.
+    """Returns the folder to load weights from when training or modifying a model.
 
     It's the result of `resolve_local_model`, unless the model `is_converted`. Then it's downloaded and converted once
     (dequantize.py), so checks must not call this.
@@ -129,33 +126,34 @@ def resolve_weights_folder(config: ModelConfig) -> str:
     Raises:
         ModelError: The model can't be found or converted.
     """
-    location = resolve_local_model(config.path)
     if not is_converted(config):
-        return location
+        return resolve_local_model(config.path, config.revision)
     if converted := _find_converted_commit(config):
         return str(converted)
     check_convertible(read_original_config(config), (), config.path)  # before the download
-    folder = Path(location)
-    if not folder.is_dir():
-        folder = download_model(location, config.revision)
+    folder = Path(resolve_local_model(config.path, config.revision))
     files = list_weight_files(folder)
     if not files or not all(file.is_file() for file in files):
         raise ModelError(config.path, "has no complete weights (*.safetensors).", "Copy or download it again.")
     return str(convert_to_bf16(folder, files, config.path))
 
 
-def resolve_engine_folder(path: str, revision: str | None = None) -> str:
-    """Returns the folder or Hub ID from which vLLM loads a model for inference.
+def resolve_engine_folder(path: str, engine: Mapping[str, Any], *, is_draft: bool = False) -> str:
+    """Returns the folder from which vLLM loads a model, or its Hub ID if `engine` needs vLLM to download it.
 
     vLLM reads FP8 and MXFP4 files itself, but needs the bf16 form of a bitsandbytes model.
 
     Raises:
         ModelError: The model can't be found or converted.
     """
-    config = ModelConfig(path=path, revision=revision)
+    config = ModelConfig(path=path, revision=None if is_draft else engine.get("revision"))
     if get_quantization(read_original_config(config)).get("load_in_4bit"):
         return resolve_weights_folder(config)
-    return resolve_local_model(path)
+    if is_hub_id(path) and (spans_nodes(engine) or engine.keys() & {"download_dir", "load_format", "config_format"}):
+        return path
+    if is_hub_id(path) and is_draft:  # many EAGLE heads are published only as pickles
+        return str(fetch_snapshot(path, None, "any weights"))
+    return resolve_local_model(path, config.revision)
 
 
 def find_weight_files(config: ModelConfig, *, download: bool) -> list[Path]:
@@ -172,57 +170,13 @@ def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
     """Returns a local or Hub model's weight files, or none if any are missing from this machine.
 
     Args:
-        download: Download a Hub model's files. If that fails, Transformers reports the reason when it loads the model.
+        download: Download them if necessary. Raises ModelError if that fails.
     """
-    from transformers.utils.hub import cached_file, cached_files
-
     location = resolve_model_folder(config.path, needs_weights=False)
-    folder = Path(fetch_model(location, weights=download))
-    if download and get_scheme(location):
-        check_weight_files(folder)
-    if not folder.is_dir():
-        options = {
-            "revision": config.revision,
-            "local_files_only": not download,
-            "_raise_exceptions_for_missing_entries": False,
-        }
-        try:
-            candidates = ("model.safetensors", "model.safetensors.index.json")
-            first = next(filter(None, (cached_file(location, name, **options) for name in candidates)), None)
-            if first is None:
-                return []
-            folder = Path(first).parent
-            if download:
-                names = [str(file.relative_to(folder)) for file in list_weight_files(folder)]
-                cached_files(location, names, **options)
-        except OSError:
-            return []
+    fetch = resolve_local_model if download and not Path(location).is_dir() else peek_model
+    folder = Path(fetch(location, config.revision))
     files = list_weight_files(folder)
     return files if all(file.is_file() for file in files) else []
-
-
-def download_model(name: str, revision: str | None = None) -> Path:
-    """Returns the snapshot of a Hub model. Skips further copies of the weights, such as `original/` of gpt-oss.
-
-    If the Hub cannot be reached, a snapshot with the weights and the tokenizer is enough.
-
-    Raises:
-        ModelError: The model can't be downloaded.
-    """
-    from huggingface_hub import snapshot_download
-    from huggingface_hub.errors import LocalEntryNotFoundError
-
-    try:
-        patterns = [*SMALL_FILES, *LICENSE_FILES, "*.py", "modules.json", "model.safetensors.index.json"]
-        folder = Path(snapshot_download(name, revision=revision, allow_patterns=patterns))
-        patterns = [str(file.relative_to(folder)) for file in list_weight_files(folder)] or ["model.safetensors"]
-        return Path(snapshot_download(name, revision=folder.name, allow_patterns=patterns))
-    except OSError as error:
-        if isinstance(error, LocalEntryNotFoundError):  # the patterns also match files that Transformers does not fetch
-            files = find_original_files(ModelConfig(path=name, revision=revision), download=False)
-            if files and files[0].with_name("tokenizer_config.json").is_file():
-                return files[0].parent
-        raise ModelError(name, f"cannot be downloaded: {first_line(error)}", "Check the path or Hub ID.") from None
 
 
 def read_headers(files: Iterable[Path]) -> dict[str, StoredTensor]:
@@ -333,7 +287,7 @@ def read_original_config(config: ModelConfig) -> dict[str, Any]:
 def _find_converted_commit(config: ModelConfig) -> Path | None:
     """Returns the bf16 form of a Hub model if it exists, even after its original weights were deleted."""
     location = resolve_model_folder(config.path, needs_weights=False)
-    return find_converted_snapshot(Path(fetch_model_files(["config.json"], location, config.revision)))
+    return find_converted_snapshot(Path(peek_model(location, config.revision)))
 
 
 def _select_exact_keys(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> set[str]:

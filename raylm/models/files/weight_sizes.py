@@ -4,9 +4,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from raylm.models.files.download import open_model_uri
-from raylm.models.files.folder import INDEX_FILE, fetch_model_files, read_json
+from raylm.models.files.download import open_model_uri, peek_model
+from raylm.models.files.folder import read_json
+from raylm.models.files.hub_snapshot import INDEX_FILE
 from raylm.storage.filesystem import get_scheme
+from raylm.storage.hub_client import ask_for_commit
 from raylm.storage.urls import HUB_TIMEOUT_S
 
 
@@ -18,16 +20,16 @@ def read_weight_sizes(model: str, revision: str | None = None) -> dict[Path, int
     """
     from huggingface_hub import get_hf_file_metadata, hf_hub_url
 
-    folder = Path(fetch_model_files(["config.json"], model, revision))
+    folder = Path(peek_model(model, revision))
     names = {"model.safetensors"}
     if not (folder / "model.safetensors").is_file():
-        fetch_model_files([INDEX_FILE], model, revision)
         names = set(read_json(folder / INDEX_FILE).get("weight_map", {}).values()) or names
     if get_scheme(model):
         source = open_model_uri(model)
         return {folder / name: (source / name).read_size() for name in names}
     if folder == Path(model) or all((folder / name).is_file() for name in names):
         return {folder / name: (folder / name).stat().st_size for name in names}
+    ask_for_commit(model, "model", folder.name, is_needed=False)  # fails at once during an outage
     urls = [hf_hub_url(model, name, revision=folder.name) for name in names]  # a mirror's file list may have no sizes
     with ThreadPoolExecutor() as pool:
         files = pool.map(partial(get_hf_file_metadata, timeout=HUB_TIMEOUT_S), urls)

@@ -44,7 +44,7 @@ def fingerprint_inputs(config: TrainConfig) -> dict[str, str]:
         teacher = Model(objective.teacher, objective.teacher_revision, "sample")
         fingerprint["objective.teacher"] = fingerprint_content(teacher)
     if config.rollout and objective.is_online:
-        folder = fetch_model(resolve_model_folder(config.model.path), weights=False)
+        folder = fetch_model(resolve_model_folder(config.model.path), config.model.revision, weights=False)
         generation = read_json(Path(folder, GENERATION_FILE))
         # Rollouts ignore the file's sampling settings, and only agents' requests get its length limit.
         max_tokens = generation.get("max_new_tokens") if config.rollout.is_multi_turn else None

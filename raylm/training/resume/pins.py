@@ -8,7 +8,8 @@ from raylm.config.data import SourceConfig
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.models.files.folder import has_vision_tower, resolve_commit
+from raylm.models.files.folder import has_vision_tower
+from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.storage.hub_files import get_commit
 
 

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from raylm.config.train import TrainConfig
 from raylm.models.files.download import watch_hub_download
-from raylm.models.files.weight_files import find_weight_files, is_converted, resolve_weights_folder
+from raylm.models.files.weight_files import is_converted, resolve_weights_folder
 from raylm.objectives.roles import make_reward_model_use, make_teacher_use
 from raylm.utils.activity import report_activity
 
@@ -39,7 +39,6 @@ def fetch_models(config: TrainConfig, device: torch.device, world_size: int) -> 
             for model in models:
                 with watch_hub_download(model.path):
                     resolve_weights_folder(model)
-                    find_weight_files(model, download=True)
 
     if world_size == 1:
         fetch()

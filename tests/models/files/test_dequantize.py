@@ -109,7 +109,7 @@ def test_4_bit_weights_match_bitsandbytes(
     tensors = {"a.weight": packed, **{f"a.weight.{key}": value for key, value in state.as_dict(packed=True).items()}}
     model = write_files(tmp_path / "model", tensors, {"load_in_4bit": True})
     torch.testing.assert_close(read_tensors(convert(model)), expected, rtol=0, atol=0)
-    assert resolve_engine_folder(str(model)) == str(convert(model))
+    assert resolve_engine_folder(str(model), {}) == str(convert(model))
     for missing in tensors:
         others = {key: tensor for key, tensor in tensors.items() if key != missing}
         with pytest.raises(ModelError, match="unknown quantization variant"):
@@ -271,7 +271,7 @@ def test_each_commit_of_a_hub_model_has_its_folder_and_checks_need_no_weights(
     model = load_as_stored(config)
     assert (model.name_or_path, model.config.name_or_path, model.dtype) == ("team/oss", "team/oss", torch.bfloat16)
     assert {file.parent for file in find_weight_files(config, download=False)} == {convert(snapshots / ("a" * 40))}
-    with pytest.raises(ModelError, match="has no complete weights"):
+    with pytest.raises(ModelError, match="hf download team/oss --revision bbb"):
         convert("team/oss", "b" * 40)
     for file in (snapshots / ("a" * 40)).glob("*.safetensors"):
         file.unlink()
@@ -299,7 +299,7 @@ def test_offline_a_snapshot_needs_only_the_files_that_are_read(
         assert resolve_source_folder(resolve_model("team/fp8")) == snapshot
         assert read_tensors(convert("team/fp8"))["a.weight"].tolist() == SCALED
     else:
-        with pytest.raises(ModelError, match="cannot be downloaded"):
+        with pytest.raises(ModelError, match="hf download team/fp8"):
             convert("team/fp8")
 
 

@@ -1,0 +1,165 @@
+"""Finds a Hub model's snapshot in this node's cache, and downloads what it lacks.
+
+Transformers and vLLM get the folder, because with an ID they ask the Hub for every file that a model might have. The
+commit's cached listing tells which files exist, so a complete snapshot needs no request. Only `resolve_commit` checks
+whether a branch has moved. A command calls it once, and passes on the ID and the commit.
+"""
+
+import json
+import os
+import re
+from collections.abc import Collection
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+from raylm.errors import ModelError
+from raylm.models.files.licenses import LICENSE_FILES
+from raylm.storage import hub_client
+
+Need = Literal["nothing", "settings", "safetensors", "any weights"]
+"""What a caller can't do without. Files other than weights are always downloaded if possible."""
+
+INDEX_FILE = "model.safetensors.index.json"
+SUBFOLDER = re.compile(r"additional_chat_templates|\d_\w+|\w*Pooling")
+"""The subfolders that belong to a model. Others hold checkpoints or more copies of the weights."""
+_HUB_ID = re.compile(r"(?!runs/)\w[\w.-]*(/[\w.-]+)?")
+_TOKENIZER = ("*tokenizer*", "*vocab*", "*.model", "*.tiktoken", "*.spm", "*.codes")
+_SETTINGS = ("*.json", "*.jinja", "*merges.txt", "*.py", *_TOKENIZER, *LICENSE_FILES)
+_WEIGHTS = (".safetensors", ".bin", ".pt")
+_ESSENTIAL = ("config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja", "generation_config.json")
+"""Transformers would silently use defaults for these. Other files may be missing from a cache that it has filled."""
+_NUM_THREADS = 8
+
+
+def is_hub_id(model: str) -> bool:
+    """Returns whether a model's name is a Hub ID rather than a path or URI."""
+    return bool(_HUB_ID.fullmatch(model)) and not os.path.exists(model)
+
+
+def is_snapshot(folder: Path) -> bool:
+    """Returns whether a folder is a model's commit in the Hub cache."""
+    return folder.parent.name == "snapshots" and folder.parent.parent.name.startswith("models--")
+
+
+def resolve_commit(model: str, revision: str | None = None) -> str | None:
+    """Returns a Hub model's current commit, or else the result of `find_downloaded_commit`."""
+    if is_hub_id(model):
+        with suppress(ConnectionError):  # loading the model reports it
+            return hub_client.resolve_revision(model, "model", revision, is_needed=False)
+    return find_downloaded_commit(model, revision)
+
+
+def find_downloaded_commit(model: str, revision: str | None = None) -> str | None:
+    """Returns a Hub model's last known commit. Returns `revision` if there is none, and for other models."""
+    commit = hub_client.find_cached_commit(model, "model", revision) if is_hub_id(model) else None
+    return commit or revision
+
+
+def locate_repository(model: str, cache: str | None = None) -> Path:
+    """Returns a Hub model's folder in the cache, which may not exist."""
+    return Path(cache or hub_client.get_hub_cache(), f"models--{model.replace('/', '--')}").absolute()
+
+
+def fetch_snapshot(model: str, revision: str | None, need: Need) -> Path:
+    """Returns a Hub model's snapshot. Raises ModelError if what's needed is neither cached nor downloadable."""
+    try:
+        commit = hub_client.find_cached_commit(model, "model", revision)
+        commit = commit or hub_client.resolve_revision(model, "model", revision, is_needed=need != "nothing")
+        folder = locate_repository(model) / "snapshots" / commit
+        _complete(model, folder, need)
+    except ConnectionError as error:
+        is_main = revision in (None, find_downloaded_commit(model))
+        command = f"hf download {model}" if is_main else f"hf download {model} --revision {revision}"
+        remedy = f"If this node is offline, run `{command}` on a node that's online, with the same HF_HOME."
+        raise ModelError(model, f"cannot be loaded: {error}.", remedy) from None
+    return folder
+
+
+def has_only_pickles(names: Collection[str]) -> bool:
+    """Returns whether a model with these files has weights, but none in safetensors. Ignores subfolders."""
+    suffixes = {Path(name).suffix for name in names if "/" not in name}
+    return ".safetensors" not in suffixes and not suffixes.isdisjoint(_WEIGHTS)
+
+
+def list_snapshot(model: str, folder: Path) -> Collection[str]:
+    """Returns the files in a snapshot's commit, or the cached files if the cache has no listing."""
+    return hub_client.find_cached_listing(model, "model", folder.name) or [file.name for file in folder.glob("*")]
+
+
+def is_complete_snapshot(model: str, folder: Path, need: Need) -> bool:
+    """Returns whether a snapshot is known to have everything that `fetch_snapshot` would download."""
+    names = hub_client.find_cached_listing(model, "model", folder.name)
+    return bool(names) and not _list_missing(folder, [*_select_settings(names), *_select_weights(names, folder, need)])
+
+
+def _complete(model: str, folder: Path, need: Need) -> None:
+    """Downloads the missing files. Raises ConnectionError only if the snapshot is unusable without them."""
+    if is_complete_snapshot(model, folder, need):
+        return
+    ask = partial(hub_client.ask_for_commit, model, "model", folder.name)
+    try:
+        with hub_client.as_connection_error():
+            if _is_usable(model, folder, need):
+                ask(is_needed=False)
+            else:
+                hub_client.retry_request(partial(ask, is_needed=True))
+        names = hub_client.list_commit(model, "model", folder.name)
+        _download(model, folder, _select_settings(names), is_quiet=True)  # with the index, which names the shards
+        _download(model, folder, _select_weights(names, folder, need), is_quiet=False)
+    except ConnectionError:
+        if not folder.is_dir() or not _is_usable(model, folder, need):
+            raise
+
+
+def _is_usable(model: str, folder: Path, need: Need) -> bool:
+    if need == "nothing":
+        return True
+    names = list_snapshot(model, folder)
+    if need == "settings":
+        needed = [name for name in names if _matches(name, _TOKENIZER) and (folder / name).exists()]
+    else:
+        needed = _select_weights(names, folder, need)
+    return bool(needed) and not _list_missing(folder, [*needed, *(name for name in _ESSENTIAL if name in names)])
+
+
+def _select_settings(names: Collection[str]) -> list[str]:
+    own = [name for name in names if "/" not in name or SUBFOLDER.fullmatch(os.path.dirname(name))]
+    return [name for name in own if _matches(name, _SETTINGS) and not name.endswith(_WEIGHTS)]
+
+
+def _select_weights(names: Collection[str], folder: Path, need: Need) -> list[str]:
+    """Leaves out second copies, such as Mistral's consolidated file."""
+    if need in ("nothing", "settings"):
+        return []
+    heads = [name for name in names if name.endswith(_WEIGHTS) and SUBFOLDER.fullmatch(os.path.dirname(name))]
+    if "model.safetensors" in names:
+        return ["model.safetensors", *heads]
+    if INDEX_FILE in names or any(fnmatchcase(name, "model-*-of-*.safetensors") for name in names):
+        shards = set[str]()
+        with suppress(OSError, ValueError, KeyError):  # it isn't downloaded yet, or loading reports it
+            shards = set(json.loads((folder / INDEX_FILE).read_bytes())["weight_map"].values())
+        return [INDEX_FILE, *sorted(shards), *heads]
+    suffixes = _WEIGHTS if need == "any weights" and has_only_pickles(names) else (".safetensors",)
+    return [name for name in names if "/" not in name and name.endswith(suffixes)] + heads
+
+
+def _download(model: str, folder: Path, names: list[str], *, is_quiet: bool) -> None:
+    from huggingface_hub import hf_hub_download
+    from huggingface_hub.utils.tqdm import disable_progress_bars
+
+    downloads = [partial(hf_hub_download, model, name, revision=folder.name) for name in _list_missing(folder, names)]
+    bars = disable_progress_bars() if is_quiet else nullcontext()
+    with hub_client.as_connection_error(), bars, ThreadPoolExecutor(_NUM_THREADS) as pool:
+        list(pool.map(hub_client.retry_request, downloads))
+
+
+def _list_missing(folder: Path, names: list[str]) -> list[str]:
+    return [name for name in names if not (folder / name).exists()]
+
+
+def _matches(name: str, patterns: tuple[str, ...]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)

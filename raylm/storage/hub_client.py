@@ -1,0 +1,183 @@
+"""Asks the Hugging Face Hub about a model's or dataset's commits, and falls back to its cache without a network.
+
+The Hub library waits for minutes behind a firewall, so a request with a short timeout always goes first. If that gets
+no answer, this node's processes ask only for what they can't do without, until `_OUTAGE_S` have passed.
+"""
+
+import hashlib
+import logging
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal, TypeVar
+
+from raylm.storage.files import get_user_cache
+from raylm.storage.urls import HUB_TIMEOUT_S
+
+if TYPE_CHECKING:
+    from huggingface_hub import RepoFile
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+RepoType = Literal["model", "dataset"]
+
+_OUTAGE_S = 600
+_RETRY_DELAYS_S = (1, 2, 4)
+_TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
+_LOGIN = "A private or gated repository needs `hf auth login` or HF_TOKEN on every node"
+_outages: dict[Path, float] = {}
+"""When the Hub last failed to answer, by marker file. The file alone won't do, since the cache may be read-only."""
+
+
+def resolve_revision(repository: str, kind: RepoType, revision: str | None, *, is_needed: bool = True) -> str:
+    """Returns a revision's commit, or the last known one if the Hub is unavailable.
+
+    Args:
+        is_needed: Whether to ask for an unknown revision even during an outage.
+
+    Raises:
+        ConnectionError: The repository or revision is unknown or inaccessible.
+    """
+    from huggingface_hub import HfApi, is_offline_mode
+
+    known = find_cached_commit(repository, kind, revision)
+    if known and (known == revision or is_offline_mode()):
+        return known
+    ask = partial(ask_for_commit, repository, kind, revision, is_needed=is_needed and not known)
+    with as_connection_error():
+        try:
+            latest = ask() if known else retry_request(ask)
+        except Exception as error:
+            if not known or _get_status(error) not in (None, *_TRANSIENT_STATUSES):
+                raise
+            log_once("the Hugging Face Hub is unavailable, so cached models and datasets are used")
+            return known
+        if known and known == latest:
+            return known
+        store = partial(HfApi().resolve_revision, repository, repo_type=kind, revision=revision)
+        return retry_request(store).resolved
+
+
+def find_cached_commit(repository: str, kind: RepoType, revision: str | None) -> str | None:
+    """Returns a revision's last known commit, without a request."""
+    from huggingface_hub import HfApi
+    from huggingface_hub.errors import HFValidationError, RevisionResolutionError
+
+    with suppress(HFValidationError, RevisionResolutionError):
+        return HfApi().resolve_revision(repository, repo_type=kind, revision=revision, local_files_only=True).resolved
+    return None
+
+
+def ask_for_commit(repository: str, kind: RepoType, revision: str | None, *, is_needed: bool) -> str | None:
+    """Makes one request with a short timeout, and passes on its errors. Fails at once during an outage, unless the
+    answer `is_needed`."""
+    from huggingface_hub import HfApi, constants, is_offline_mode
+
+    route = f"{socket.gethostname()} {constants.ENDPOINT} {get_hub_cache()}"  # a login node may share the cache
+    marker = get_user_cache("hub-outages") / hashlib.sha256(route.encode()).hexdigest()[:16]
+    with suppress(OSError):
+        _outages[marker] = marker.stat().st_mtime
+    if not is_needed and time.time() < _outages.get(marker, 0) + _OUTAGE_S:
+        raise TimeoutError
+    try:
+        commit = HfApi().repo_info(repository, repo_type=kind, revision=revision, timeout=HUB_TIMEOUT_S).sha
+    except Exception as error:
+        if not (_get_status(error) or is_offline_mode() or isinstance(error, ValueError)):  # as for an invalid name
+            _outages[marker] = time.time()
+            with suppress(OSError):
+                marker.parent.mkdir(parents=True, exist_ok=True)
+                marker.touch()
+        raise
+    if _outages.pop(marker, None):
+        with suppress(OSError):
+            marker.unlink()
+    return commit
+
+
+def list_commit(repository: str, kind: RepoType, commit: str) -> dict[str, "RepoFile"]:
+    """Returns a commit's files by path. Raises ConnectionError if the listing isn't cached and can't be downloaded."""
+    from huggingface_hub import snapshot_download
+    from huggingface_hub.utils.tqdm import disable_progress_bars
+
+    if entries := find_cached_listing(repository, kind, commit):
+        return entries
+    # Only a snapshot stores the listing. Fetching a file that's always there also proves access.
+    pattern = "config.json" if kind == "model" else ".gitattributes"
+    with as_connection_error(), disable_progress_bars():
+        retry_request(lambda: snapshot_download(repository, repo_type=kind, revision=commit, allow_patterns=pattern))
+        return _read_listing(repository, kind, commit, get_hub_cache())
+
+
+def find_cached_listing(repository: str, kind: RepoType, commit: str) -> dict[str, "RepoFile"]:
+    """Returns the result of `list_commit` if it's cached, and otherwise no files."""
+    from huggingface_hub.errors import CachedRepoTreeNotFoundError
+
+    with suppress(CachedRepoTreeNotFoundError):
+        return _read_listing(repository, kind, commit, get_hub_cache())
+    return {}
+
+
+@cache
+def _read_listing(repository: str, kind: RepoType, commit: str, folder: Path) -> dict[str, "RepoFile"]:
+    from huggingface_hub import get_cached_repo_tree
+
+    entries = get_cached_repo_tree(repository, repo_type=kind, revision=commit, cache_dir=folder)
+    return {entry.path: entry for entry in entries}
+
+
+def get_hub_cache() -> Path:
+    """Returns the Hub library's cache folder."""
+    from huggingface_hub import constants
+
+    return Path(constants.HF_HUB_CACHE)
+
+
+@cache
+def log_once(message: str) -> None:
+    """Logs a message unless this process already has."""
+    logger.info("%s", message)
+
+
+def retry_request(request: Callable[[], T]) -> T:
+    """Fills two gaps in the library's retries: server errors while resolving a revision, and those from the CDN."""
+    from huggingface_hub.errors import HfHubHTTPError, RevisionResolutionError
+
+    for delay_s in _RETRY_DELAYS_S:
+        try:
+            return request()
+        except (HfHubHTTPError, RevisionResolutionError) as error:
+            if _get_status(error) not in _TRANSIENT_STATUSES:
+                raise
+            time.sleep(delay_s)
+    return request()
+
+
+def _get_status(error: BaseException) -> int | None:
+    response = getattr(error, "response", None) or getattr(error.__cause__, "response", None)
+    return response.status_code if response else None
+
+
+@contextmanager
+def as_connection_error() -> Iterator[None]:
+    """Replaces the client's errors, whose messages can contain a signed download URL."""
+    try:
+        yield
+    except Exception as error:  # the Hub library and its HTTP client have no common error class
+        raise ConnectionError(_describe_failure(error)) from None
+
+
+def _describe_failure(error: Exception) -> str:
+    from huggingface_hub import is_offline_mode
+
+    if is_offline_mode():
+        return (
+            f"it isn't in {get_hub_cache()}, and HF_HUB_OFFLINE is set. Run once without HF_HUB_OFFLINE to download it"
+        )
+    if status := _get_status(error):
+        return f"the Hub returned {status}" + (f". {_LOGIN}" if status in (401, 403) else "")
+    if isinstance(error, OSError) and error.strerror:
+        return f"{get_hub_cache()} can't be written ({error.strerror}). Set HF_HUB_CACHE to another folder"
+    return f"the request failed ({type(error.__cause__ or error).__name__})"

@@ -1,0 +1,156 @@
+"""Hub models load from the cache without a network, and a cached commit needs no request."""
+
+import json
+import logging
+import shutil
+from pathlib import Path
+
+import pytest
+from huggingface_hub import snapshot_download
+
+import raylm
+from raylm.cluster.placement import Node
+from raylm.config.serving import ServeConfig
+from raylm.config.shared import ModelConfig
+from raylm.engines.speculative import fetch_draft, make_speculative_config
+from raylm.errors import ModelError
+from raylm.models.files.download import fetch_model
+from raylm.models.files.hub_snapshot import resolve_commit
+from raylm.models.files.weight_files import resolve_engine_folder
+from raylm.models.load import build_meta_model, load_as_stored, load_model_config
+from raylm.serving.plan import plan_server
+from raylm.storage import hub_client
+from tests.support.fake_hub import FakeHub
+from tests.support.small_updates import LORA, train_and_export
+
+MODEL = "org/rows"
+INDEX = json.dumps({"weight_map": {"a": "a.safetensors", "b": "b.safetensors"}}).encode()
+SETTINGS = {"config.json": b"{}", "tokenizer.json": b"[]", "LICENSE": b"free", "model.safetensors.index.json": INDEX}
+SHARDS = {"a.safetensors": b"a", "b.safetensors": b"b"}
+
+
+@pytest.fixture
+def files(tiny_model_dir: Path) -> dict[str, bytes]:
+    return {"LICENSE": b"free", **{file.name: file.read_bytes() for file in tiny_model_dir.iterdir()}}
+
+
+def silence(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub_client, "HUB_TIMEOUT_S", 0.2)
+    hub_client.log_once.cache_clear()
+    hub.is_silent = True
+    hub.requests.clear()
+
+
+def list_names(folder: str) -> set[str]:
+    return {file.name for file in Path(folder).iterdir()}
+
+
+@pytest.mark.lengthy
+def test_commands_ask_a_silent_hub_once_and_store_no_cache_path(
+    hub: FakeHub, files: dict[str, bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = hub.commit(files)
+    snapshot_download(MODEL)
+    silence(hub, monkeypatch)
+    run = train_and_export(Path(MODEL), tmp_path / "run", *LORA, "training.max_steps=1")
+    raylm.merge_adapter(run / "adapter", tmp_path / "merged")
+    settings = {"model": str(run / "adapter"), "prompts": ["hi"], "output": str(tmp_path / "out.jsonl")}
+    raylm.generate(settings, backend="transformers", max_tokens=2)
+    plan = plan_server(ServeConfig(model=MODEL, adapter=str(run / "adapter")), [Node({"CPU": 4})])
+    assert hub.requests.total() <= 1
+    assert plan.models[0].args.engine["revision"] == commit
+    adapter = json.loads((run / "adapter/adapter_config.json").read_text())
+    assert (adapter["base_model_name_or_path"], adapter["revision"]) == (MODEL, commit)
+    assert (run / "export/LICENSE").is_file()
+    assert [file for file in tmp_path.rglob("*") if file.is_file() and b"models--" in file.read_bytes()] == []
+
+
+def test_only_what_is_needed_is_downloaded_and_only_once(hub: FakeHub) -> None:
+    copies = dict.fromkeys(["consolidated.safetensors", "pytorch_model.bin", "original/config.json"], b"copy")
+    commit = hub.commit(SETTINGS | SHARDS | copies)
+    assert list_names(fetch_model(MODEL, weights=False)) == {*SETTINGS}
+    folder = fetch_model(MODEL, commit, weights=True)
+    assert list_names(folder) == {*SETTINGS, *SHARDS}
+    newer = hub.commit(SETTINGS)
+    hub.requests.clear()
+    assert resolve_engine_folder(MODEL, {"revision": commit}) == folder
+    assert resolve_engine_folder(MODEL, {"distributed_executor_backend": "ray"}) == MODEL
+    assert not hub.requests
+    assert resolve_commit(MODEL) == newer
+
+
+@pytest.mark.parametrize("has_listing", [True, False])
+@pytest.mark.parametrize("missing", ["b.safetensors", "tokenizer.json"])
+def test_a_partial_snapshot_gets_the_download_command_until_the_hub_is_back(
+    hub: FakeHub, monkeypatch: pytest.MonkeyPatch, missing: str, has_listing: bool
+) -> None:
+    hub.commit(SETTINGS | SHARDS)
+    folder = Path(snapshot_download(MODEL, ignore_patterns=missing))
+    if not has_listing:
+        shutil.rmtree(folder.parents[1] / "trees")
+    with monkeypatch.context() as patch:
+        silence(hub, patch)
+        with pytest.raises(ModelError, match=f"`hf download {MODEL}`"):
+            fetch_model(MODEL, weights=missing in SHARDS)
+    hub.is_silent = False
+    assert missing in list_names(fetch_model(MODEL, weights=missing in SHARDS))
+
+
+def test_a_node_s_processes_share_one_timeout(
+    hub: FakeHub, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    commit = hub.commit(SETTINGS | SHARDS)
+    folder = snapshot_download(MODEL, ignore_patterns="LICENSE")  # as Transformers leaves it
+    with monkeypatch.context() as patch, caplog.at_level(logging.INFO, hub_client.__name__):
+        silence(hub, patch)
+        for _ in range(3):
+            hub_client._outages.clear()  # as in a new process
+            assert resolve_commit(MODEL) == commit
+            assert fetch_model(MODEL, commit, weights=True) == folder
+    assert hub.requests.total() <= 1
+    assert [record.name for record in caplog.records].count(hub_client.__name__) == 1
+    hub.is_silent = False
+    monkeypatch.setattr(hub_client, "_OUTAGE_S", 0)
+    assert "LICENSE" in list_names(fetch_model(MODEL, commit, weights=True))
+
+
+def test_misspelled_gated_and_private_models_say_why(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    hub.commit(SETTINGS)
+    with pytest.raises(ModelError, match=r"org/typo: .*404.*model\.path"):
+        load_model_config(ModelConfig(path="org/typo"))
+    hub.failures["resolve"] = 403
+    with pytest.raises(ModelError, match=r"403.*HF_TOKEN"):
+        load_model_config(ModelConfig(path=MODEL))
+    monkeypatch.setenv("HF_TOKEN", "hf_other")
+    with pytest.raises(ModelError, match=r"401.*HF_TOKEN"):
+        load_model_config(ModelConfig(path=MODEL))
+
+
+def test_only_a_draft_may_be_a_pickle(hub: FakeHub, files: dict[str, bytes], tiny_model_dir: Path) -> None:
+    hub.commit({"config.json": files["config.json"], "pytorch_model.bin": b"pickle"})
+    with pytest.raises(ModelError, match="pickle"):
+        resolve_engine_folder(MODEL, {})
+    draft = fetch_draft(raylm.SpeculationConfig(method="eagle", model=MODEL), {"revision": "the target's"})
+    assert draft is not None
+    settings = make_speculative_config(draft, str(tiny_model_dir), use_gpu=True)
+    assert "pytorch_model.bin" in list_names(settings["model"])
+
+
+def test_a_model_s_code_comes_from_its_snapshot(
+    hub: FakeHub, files: dict[str, bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path))
+    monkeypatch.syspath_prepend(tmp_path)
+    classes = {"AutoConfig": "own.OwnConfig", "AutoModelForCausalLM": "own.OwnModel"}
+    settings = {**json.loads(files["config.json"]), "model_type": "own", "auto_map": classes}
+    code = b"""from transformers import LlamaConfig, LlamaForCausalLM
+class OwnConfig(LlamaConfig): model_type = "own"
+class OwnModel(LlamaForCausalLM): config_class = OwnConfig
+"""
+    commit = hub.commit({**files, "config.json": json.dumps(settings).encode(), "own.py": code})
+    fetch_model(MODEL, commit, weights=True)
+    hub.requests.clear()
+    config = ModelConfig(path=MODEL, revision=commit, trust_remote_code=True)
+    for model in (build_meta_model(config), load_as_stored(config)):
+        assert (type(model).__name__, model.name_or_path, model.config.name_or_path) == ("OwnModel", MODEL, MODEL)
+    assert not hub.requests
