@@ -108,6 +108,12 @@ def get_serving_models(app: "FastAPI") -> "OpenAIServingModels":
     return app.state.openai_serving_models
 
 
+def set_model_root(models: "OpenAIServingModels", root: str) -> None:
+    """Sets what /v1/models reports as the model's source, from which clients load its tokenizer."""
+    for path in models.base_model_paths:
+        path.model_path = root
+
+
 class ServedModels:
     """The table where vLLM's routes look up a request's `model`.
 

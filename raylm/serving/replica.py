@@ -32,6 +32,7 @@ from raylm.engines.openai_app import (
     parse_server_args,
     remove_unsafe_routes,
     set_http_server,
+    set_model_root,
 )
 from raylm.engines.request_parsing import list_tokenizer_arguments
 from raylm.engines.speculative import fetch_draft
@@ -42,6 +43,7 @@ from raylm.engines.vllm_errors import find_start_error, read_engine_output
 from raylm.errors import ServingError, explain_non_finite
 from raylm.models.files.download import watch_hub_download
 from raylm.models.files.folder import read_config_json
+from raylm.models.files.hub_snapshot import is_hub_id
 from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.ingress import add_admission
@@ -137,6 +139,8 @@ class Replica:
         app = await build_openai_app(self._engine, self._server_args)
         remove_unsafe_routes(app)
         models = get_serving_models(app)
+        if is_hub_id(self._args.model):  # its snapshot exists only on this node
+            set_model_root(models, self._args.model)
         load_adapter = await serve_adapters(models, self._engine, self._args, self._exit_stack, self._adapters)
         if load_adapter:
             add_adapter_end_tokens(self._engine)

@@ -96,7 +96,7 @@ def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(hub: Fake
 
 @pytest.mark.parametrize("is_offline_mode", [True, False])
 def test_a_model_that_cannot_be_checked_for_pickle_files_gets_a_warning(
-    is_offline_mode: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    is_offline_mode: bool, hub: FakeHub, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", is_offline_mode)
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{free_port()}")

@@ -117,4 +117,5 @@ def serve_hub(cache: Path) -> Iterator[FakeHub]:
         patch.setattr(constants, "HF_HUB_OFFLINE", False)
         patch.setattr(constants, "HF_HUB_CACHE", str(cache))
         patch.setenv("HF_TOKEN", TOKEN)
+        patch.setattr("raylm.storage.hub_client.get_user_cache", cache.joinpath)
         yield Handler.hub
