@@ -271,8 +271,8 @@ def flash(
     copies, parts = q.shape[1] // k.shape[1], []
     spans = (pairwise(boundaries.elem.tolist()) for boundaries in (cu_seqlens_q, cu_seqlens_k))
     for (start, end), (key_start, key_end) in zip(*spans, strict=True):
-        x = q[start:end].transpose(0, 1).float()
-        y, z = (one[key_start:key_end].repeat_interleave(copies, 1).transpose(0, 1).float() for one in (k, v))
+        x = q[start:end].transpose(0, 1).double()  # autocast would round fp32 scores, which the kernel never does
+        y, z = (one[key_start:key_end].repeat_interleave(copies, 1).transpose(0, 1).double() for one in (k, v))
         scores = x @ y.transpose(1, 2) * (softmax_scale or q.shape[-1] ** -0.5)
         scores = softcap * torch.tanh(scores / softcap) if softcap else scores
         place = torch.arange(key_end - key_start, device=q.device)
