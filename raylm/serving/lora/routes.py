@@ -83,8 +83,8 @@ async def serve_adapters(
     base = await asyncio.to_thread(sample_base, args.model, args.engine.get("revision"))
     await asyncio.gather(*(asyncio.to_thread(_check_planned_adapter, store, name, base, planned) for name in planned))
     folder = exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-adapters-", ignore_cleanup_errors=True))
-    folder = await asyncio.to_thread(peek_model, resolve_model_folder(args.model), args.engine.get("revision"))
-    linear = await asyncio.to_thread(read_linear_shapes, folder)
+    base_folder = await asyncio.to_thread(peek_model, resolve_model_folder(args.model), args.engine.get("revision"))
+    linear = await asyncio.to_thread(read_linear_shapes, base_folder)
     max_rank = args.max_lora_rank or DEFAULT_RANK
     pool = AdapterPool(
         store,

@@ -24,7 +24,7 @@ from raylm.models.lora.files import round_up_lora_rank
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.lora.checks import make_lora_options, resolve_adapters
 from raylm.serving.lora.routes import serve_adapters
-from tests.serving.lora.support import edit_config
+from tests.serving.lora.support import CountingEngine, edit_config
 from tests.support.ports import free_port
 
 
@@ -67,6 +67,21 @@ def test_a_later_export_of_the_single_adapter_does_not_prevent_a_restart(
         asyncio.run(start())
     ExportRecord(step=2).write(folder)
     asyncio.run(start())
+
+
+def test_serving_an_adapter_leaves_the_base_folder_unchanged(adapter_root: Path, served_model_dir: Path) -> None:
+    args = ServeArgs(model=str(served_model_dir), adapter=str(adapter_root / "one"))
+    files = set(served_model_dir.iterdir())
+    engine = CountingEngine()
+
+    async def start() -> None:
+        models = SimpleNamespace(base_model_paths=[SimpleNamespace(name="m")])
+        async with AsyncExitStack() as stack:
+            await serve_adapters(models, engine, args, stack, {})
+            assert set(served_model_dir.iterdir()) == files
+
+    asyncio.run(start())
+    assert len(engine.loads) == 1
 
 
 def test_the_engine_gets_max_lora_rank_and_max_loras(served_model_dir: Path) -> None:
