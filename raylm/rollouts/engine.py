@@ -14,7 +14,7 @@ from uuid import uuid4
 
 from raylm.cluster.connection import get_results, uses_local_ray
 from raylm.cluster.placement import GpuAddress
-from raylm.config.engine import count_engine_gpus
+from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.readers import format_position
@@ -307,7 +307,7 @@ class RolloutEngine:
     @cached_property
     def _engine(self) -> "AsyncLLM":
         """vLLM starts on first use. If the constructor failed, Ray would report a lost actor, and restart the run."""
-        from raylm.models.files.weight_files import resolve_weights_folder
+        from raylm.models.files.weight_files import is_converted, resolve_engine_folder, resolve_weights_folder
 
         config = self._config
         folder = resolve_weights_folder(config.model)  # the trainer's weights would not fit into FP8 or MXFP4 layers
@@ -325,6 +325,8 @@ class RolloutEngine:
             if footprint := read_footprint(folder, {**options, "max_model_len": config.max_seq_len}):
                 cache_gib = _CPU_CACHED_SEQUENCES * footprint.count_cache_bytes(1) / 2**30
                 os.environ["VLLM_CPU_KVCACHE_SPACE"] = str(math.ceil(max(_CPU_CACHE_GIB, cache_gib)))
+        if spans_nodes(custom) and not is_converted(config.model):  # each node downloads a Hub model for itself
+            folder = resolve_engine_folder(config.model.path, {**custom, "revision": config.model.revision})
         try:
             engine = load_engine(
                 folder,

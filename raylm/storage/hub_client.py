@@ -6,6 +6,7 @@ no answer, this node's processes ask only for what they can't do without, until 
 
 import hashlib
 import logging
+import os
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypeVar
 
+from raylm.errors import RunDirError
 from raylm.storage.files import get_user_cache
 from raylm.storage.urls import HUB_TIMEOUT_S
 
@@ -28,8 +30,8 @@ _OUTAGE_S = 600
 _RETRY_DELAYS_S = (1, 2, 4)
 _TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
 _LOGIN = "A private or gated repository needs `hf auth login` or HF_TOKEN on every node"
-_outages: dict[Path, float] = {}
-"""When the Hub last failed to answer, by marker file. The file alone won't do, since the cache may be read-only."""
+_outages: dict[str, float] = {}
+"""When the Hub last failed to answer, by route. A marker file alone won't do, since the cache may be read-only."""
 
 
 def resolve_revision(repository: str, kind: RepoType, revision: str | None, *, is_needed: bool = True) -> str:
@@ -77,24 +79,28 @@ def ask_for_commit(repository: str, kind: RepoType, revision: str | None, *, is_
     from huggingface_hub import HfApi, constants, is_offline_mode
 
     route = f"{socket.gethostname()} {constants.ENDPOINT} {get_hub_cache()}"  # a login node may share the cache
-    marker = get_user_cache("hub-outages") / hashlib.sha256(route.encode()).hexdigest()[:16]
-    with suppress(OSError):
-        _outages[marker] = marker.stat().st_mtime
-    if not is_needed and time.time() < _outages.get(marker, 0) + _OUTAGE_S:
+    with suppress(OSError, RunDirError):
+        _outages[route] = _locate_marker(route).stat().st_mtime
+    if not is_needed and time.time() < _outages.get(route, 0) + _OUTAGE_S:
         raise TimeoutError
     try:
         commit = HfApi().repo_info(repository, repo_type=kind, revision=revision, timeout=HUB_TIMEOUT_S).sha
     except Exception as error:
         if not (_get_status(error) or is_offline_mode() or isinstance(error, ValueError)):  # as for an invalid name
-            _outages[marker] = time.time()
-            with suppress(OSError):
+            _outages[route] = time.time()
+            with suppress(OSError, RunDirError):
+                marker = _locate_marker(route)
                 marker.parent.mkdir(parents=True, exist_ok=True)
                 marker.touch()
         raise
-    if _outages.pop(marker, None):
-        with suppress(OSError):
-            marker.unlink()
+    if _outages.pop(route, None):
+        with suppress(OSError, RunDirError):
+            _locate_marker(route).unlink()
     return commit
+
+
+def _locate_marker(route: str) -> Path:
+    return get_user_cache("hub-outages") / hashlib.sha256(route.encode()).hexdigest()[:16]
 
 
 def list_commit(repository: str, kind: RepoType, commit: str) -> dict[str, "RepoFile"]:
@@ -108,6 +114,9 @@ def list_commit(repository: str, kind: RepoType, commit: str) -> dict[str, "Repo
     pattern = "config.json" if kind == "model" else ".gitattributes"
     with as_connection_error(), disable_progress_bars():
         retry_request(lambda: snapshot_download(repository, repo_type=kind, revision=commit, allow_patterns=pattern))
+        listing = _locate_listing(repository, kind, commit)
+        with suppress(OSError):  # the library makes it private, even in a shared cache
+            listing.chmod(listing.parent.stat().st_mode & 0o666)
         return _read_listing(repository, kind, commit, get_hub_cache())
 
 
@@ -115,9 +124,14 @@ def find_cached_listing(repository: str, kind: RepoType, commit: str) -> dict[st
     """Returns the result of `list_commit` if it's cached, and otherwise no files."""
     from huggingface_hub.errors import CachedRepoTreeNotFoundError
 
-    with suppress(CachedRepoTreeNotFoundError):
-        return _read_listing(repository, kind, commit, get_hub_cache())
+    if os.access(_locate_listing(repository, kind, commit), os.R_OK):  # or the library warns about another user's
+        with suppress(CachedRepoTreeNotFoundError):
+            return _read_listing(repository, kind, commit, get_hub_cache())
     return {}
+
+
+def _locate_listing(repository: str, kind: RepoType, commit: str) -> Path:
+    return get_hub_cache() / f"{kind}s--{repository.replace('/', '--')}" / "trees" / f"{commit}.json"
 
 
 @cache

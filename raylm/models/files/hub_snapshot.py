@@ -30,8 +30,18 @@ _HUB_ID = re.compile(r"(?!runs/)\w[\w.-]*(/[\w.-]+)?")
 _TOKENIZER = ("*tokenizer*", "*vocab*", "*.model", "*.tiktoken", "*.spm", "*.codes")
 _SETTINGS = ("*.json", "*.jinja", "*merges.txt", "*.py", *_TOKENIZER, *LICENSE_FILES)
 _WEIGHTS = (".safetensors", ".bin", ".pt")
-_ESSENTIAL = ("config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja", "generation_config.json")
-"""Transformers would silently use defaults for these. Other files may be missing from a cache that it has filled."""
+_ESSENTIAL = (
+    "config.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "added_tokens.json",
+    "special_tokens_map.json",
+    "chat_template.*",
+    "generation_config.json",
+    "modules.json",
+    "*/*",
+)
+"""Settings that would silently be replaced by defaults. Others may be missing from a cache that Transformers filled."""
 _NUM_THREADS = 8
 
 
@@ -110,9 +120,23 @@ def _complete(model: str, folder: Path, need: Need) -> None:
         names = hub_client.list_commit(model, "model", folder.name)
         _download(model, folder, _select_settings(names), is_quiet=True)  # with the index, which names the shards
         _download(model, folder, _select_weights(names, folder, need), is_quiet=False)
+        _link_unchanged_weights(model, folder, names)
     except ConnectionError:
         if not folder.is_dir() or not _is_usable(model, folder, need):
             raise
+        if not hub_client.find_cached_listing(model, "model", folder.name):
+            hub_client.log_once(f"using the cached files of {model}, but can't check whether any are missing")
+
+
+def _link_unchanged_weights(model: str, folder: Path, names: Collection[str]) -> None:
+    """Adds the weights that are cached for another commit, so that the model still works offline after an update."""
+    from huggingface_hub import hf_hub_download
+
+    with hub_client.as_connection_error():
+        for name in _list_missing(folder, _select_weights(names, folder, "any weights")):
+            is_known = any((snapshot / name).exists() for snapshot in folder.parent.iterdir())
+            if is_known and hf_hub_download(model, name, revision=folder.name, dry_run=True).is_cached:
+                hf_hub_download(model, name, revision=folder.name)
 
 
 def _is_usable(model: str, folder: Path, need: Need) -> bool:
@@ -120,10 +144,12 @@ def _is_usable(model: str, folder: Path, need: Need) -> bool:
         return True
     names = list_snapshot(model, folder)
     if need == "settings":
-        needed = [name for name in names if _matches(name, _TOKENIZER) and (folder / name).exists()]
+        vocabularies = [name for name in names if _matches(name, _TOKENIZER) and not name.endswith("_config.json")]
+        needed = [name for name in vocabularies if (folder / name).exists()]
     else:
         needed = _select_weights(names, folder, need)
-    return bool(needed) and not _list_missing(folder, [*needed, *(name for name in _ESSENTIAL if name in names)])
+    essential = [name for name in _select_settings(names) if _matches(name, _ESSENTIAL)]
+    return bool(needed) and not _list_missing(folder, [*needed, *essential])
 
 
 def _select_settings(names: Collection[str]) -> list[str]:

@@ -7,6 +7,7 @@ attributes of Transformers 5.19, until it keeps each tensor's stored dtype and e
 """
 
 import copy
+import fnmatch
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -34,7 +35,7 @@ from raylm.models.files.folder import (
     resolve_local_model,
     resolve_model_folder,
 )
-from raylm.models.files.hub_snapshot import fetch_snapshot, is_hub_id
+from raylm.models.files.hub_snapshot import fetch_snapshot, is_hub_id, list_snapshot, resolve_commit
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -139,20 +140,24 @@ def resolve_weights_folder(config: ModelConfig) -> str:
 
 
 def resolve_engine_folder(path: str, engine: Mapping[str, Any], *, is_draft: bool = False) -> str:
-    """Returns the folder from which vLLM loads a model, or its Hub ID if `engine` needs vLLM to download it.
+    """Returns the folder from which vLLM loads a model, or its Hub ID if vLLM has to download it.
 
     vLLM reads FP8 and MXFP4 files itself, but needs the bf16 form of a bitsandbytes model.
 
     Raises:
         ModelError: The model can't be found or converted.
     """
-    config = ModelConfig(path=path, revision=None if is_draft else engine.get("revision"))
+    config = ModelConfig(path=path, revision=resolve_commit(path) if is_draft else engine.get("revision"))
     if get_quantization(read_original_config(config)).get("load_in_4bit"):
         return resolve_weights_folder(config)
-    if is_hub_id(path) and (spans_nodes(engine) or engine.keys() & {"download_dir", "load_format", "config_format"}):
+    if not is_hub_id(path):
+        return resolve_local_model(path)
+    if spans_nodes(engine) or engine.keys() & {"download_dir", "load_format", "config_format"}:
         return path
-    if is_hub_id(path) and is_draft:  # many EAGLE heads are published only as pickles
-        return str(fetch_snapshot(path, None, "any weights"))
+    if fnmatch.filter(list_snapshot(path, Path(peek_model(path, config.revision))), "consolidated*.safetensors"):
+        return path  # vLLM prefers Mistral's own weights, config and tokenizer
+    if is_draft:  # many EAGLE heads are published only as pickles
+        return str(fetch_snapshot(path, config.revision, "any weights"))
     return resolve_local_model(path, config.revision)
 
 

@@ -13,7 +13,7 @@ from raylm.cluster.placement import Node
 from raylm.config.serving import ServeConfig
 from raylm.config.shared import ModelConfig
 from raylm.engines.speculative import fetch_draft, make_speculative_config
-from raylm.errors import ModelError
+from raylm.errors import ModelError, RunDirError
 from raylm.models.files.download import fetch_model
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.files.weight_files import resolve_engine_folder
@@ -65,18 +65,56 @@ def test_commands_ask_a_silent_hub_once_and_store_no_cache_path(
     assert [file for file in tmp_path.rglob("*") if file.is_file() and b"models--" in file.read_bytes()] == []
 
 
-def test_only_what_is_needed_is_downloaded_and_only_once(hub: FakeHub) -> None:
-    copies = dict.fromkeys(["consolidated.safetensors", "pytorch_model.bin", "original/config.json"], b"copy")
+@pytest.mark.parametrize("copy", ["consolidated.safetensors", "other.safetensors"])
+def test_only_what_is_needed_is_downloaded_and_only_once(hub: FakeHub, copy: str) -> None:
+    copies = dict.fromkeys([copy, "pytorch_model.bin", "original/config.json"], b"copy")
     commit = hub.commit(SETTINGS | SHARDS | copies)
     assert list_names(fetch_model(MODEL, weights=False)) == {*SETTINGS}
     folder = fetch_model(MODEL, commit, weights=True)
     assert list_names(folder) == {*SETTINGS, *SHARDS}
     newer = hub.commit(SETTINGS)
     hub.requests.clear()
-    assert resolve_engine_folder(MODEL, {"revision": commit}) == folder
+    assert resolve_engine_folder(MODEL, {"revision": commit}) == (MODEL if copy.startswith("consolidated") else folder)
     assert resolve_engine_folder(MODEL, {"distributed_executor_backend": "ray"}) == MODEL
     assert not hub.requests
     assert resolve_commit(MODEL) == newer
+
+
+def test_a_new_commit_keeps_unchanged_weights_and_downloads_no_others(hub: FakeHub) -> None:
+    hub.commit(SETTINGS | SHARDS)
+    fetch_model(MODEL, weights=True)
+    hub.commit(SETTINGS | SHARDS | {"b.safetensors": b"new"})
+    assert list_names(fetch_model(MODEL, resolve_commit(MODEL), weights=False)) == {*SETTINGS, "a.safetensors"}
+
+
+def test_an_engine_gets_the_latest_draft(hub: FakeHub) -> None:
+    for _ in range(2):
+        commit = hub.commit(SETTINGS | SHARDS)
+        assert Path(resolve_engine_folder(MODEL, {}, is_draft=True)).name == commit
+
+
+def test_whoever_can_read_a_model_can_read_its_listing(hub: FakeHub) -> None:
+    commit = hub.commit(SETTINGS)
+    folder = Path(fetch_model(MODEL, weights=False))
+    assert (folder.parents[1] / f"trees/{commit}.json").stat().st_mode == (folder / "config.json").stat().st_mode
+
+
+def test_an_unwritable_user_cache_is_no_outage(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(kind: str) -> Path:
+        raise RunDirError(kind, "is read-only.")
+
+    monkeypatch.setattr(hub_client, "get_user_cache", refuse)
+    commit = hub.commit(SETTINGS)
+    assert resolve_commit(MODEL) == commit
+
+
+@pytest.mark.parametrize("missing", ["modules.json", "1_Pooling/config.json"])
+def test_an_embedding_model_needs_its_pooling_settings(hub: FakeHub, missing: str) -> None:
+    hub.commit(SETTINGS | SHARDS | {missing: b"pooling"})
+    snapshot_download(MODEL, ignore_patterns=missing)
+    hub.is_cdn_down = True
+    with pytest.raises(ModelError):
+        fetch_model(MODEL, weights=True)
 
 
 @pytest.mark.parametrize("has_listing", [True, False])
@@ -84,7 +122,7 @@ def test_only_what_is_needed_is_downloaded_and_only_once(hub: FakeHub) -> None:
 def test_a_partial_snapshot_gets_the_download_command_until_the_hub_is_back(
     hub: FakeHub, monkeypatch: pytest.MonkeyPatch, missing: str, has_listing: bool
 ) -> None:
-    hub.commit(SETTINGS | SHARDS)
+    hub.commit(SETTINGS | SHARDS | {"tokenizer_config.json": b"{}"})
     folder = Path(snapshot_download(MODEL, ignore_patterns=missing))
     if not has_listing:
         shutil.rmtree(folder.parents[1] / "trees")
