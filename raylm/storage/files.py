@@ -18,9 +18,13 @@ LFS_START = b"version https://git-lfs."
 
 
 def locate_user_cache() -> Path:
-    """Returns the cache's path on this node, without checking it. Users get one each, because labs share HF_HOME."""
-    base = os.environ.get("HF_HOME") or os.environ.get("XDG_CACHE_HOME") or "~/.cache"
-    return Path(os.path.expandvars(os.path.expanduser(base)), f"raylm-{os.geteuid()}").absolute()
+    """Returns the cache's path on this node, without creating it. Users get one each, because labs share HF_HOME."""
+    for base in filter(None, (os.environ.get("HF_HOME"), os.environ.get("XDG_CACHE_HOME") or "~/.cache")):
+        root = Path(os.path.expandvars(os.path.expanduser(base)), f"raylm-{os.geteuid()}").absolute()
+        existing = next(path for path in (root, *root.parents) if os.path.exists(path))
+        if os.access(existing, os.W_OK):  # not a trial write, or a full disk would move the cache mid-run
+            break
+    return root
 
 
 def get_user_cache(kind: str = "models") -> Path:

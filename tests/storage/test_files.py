@@ -27,9 +27,16 @@ def test_a_failed_write_leaves_no_temporary_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("hf_home", "xdg_home", "base"), [("", "", ".cache"), ("", "~/xdg", "xdg"), ("$HOME/lab", "~/xdg", "lab")]
+    ("hf_home", "xdg_home", "base"),
+    [
+        ("", "", ".cache"),
+        ("", "~/xdg", "xdg"),
+        ("$HOME/lab", "~/xdg", "lab"),
+        ("/proc/sys", "", ".cache"),  # read-only, even for root
+        ("/proc/sys/missing", "~/xdg", "xdg"),
+    ],
 )
-def test_the_cache_follows_hf_home_and_stays_private(
+def test_the_cache_follows_a_writable_hf_home_and_stays_private(
     hf_home: str, xdg_home: str, base: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
