@@ -2,6 +2,7 @@
 
 import hashlib
 import itertools
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -38,7 +39,7 @@ def claim_output(config: TrainConfig) -> Iterator[TrainConfig]:
     for number in itertools.count(1):
         candidate = _replace_output(config, name if number == 1 else f"{name}-{number}")
         run = _locate(candidate)
-        claim = get_user_cache("runs") / "claims" / hashlib.sha256(bytes(run.path)).hexdigest()[:16]
+        claim = get_user_cache("runs") / "claims" / hashlib.sha256(os.fsencode(run.uri or run.path)).hexdigest()[:16]
         if is_unused(run) and not is_locked(claim):
             with lock_file(claim):
                 yield candidate

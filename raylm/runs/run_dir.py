@@ -11,6 +11,7 @@ import fnmatch
 import hashlib
 import re
 import secrets
+import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -340,8 +341,9 @@ def resolve_storage_uri(config: TrainConfig) -> str | None:
 
 
 def _get_local_base(storage: str) -> Path:
-    """Returns the local folder with the run directories whose results are stored below a URI."""
-    return get_user_cache("runs") / hashlib.sha256(storage.encode()).hexdigest()[:8]
+    """Returns the driver's folder for working copies of the runs below a URI. Each host has its own, because in a
+    shared cache, a dead host's lock would block the job that takes over."""
+    return get_user_cache("runs") / hashlib.sha256(f"{socket.gethostname()} {storage}".encode()).hexdigest()[:8]
 
 
 def check_run_dir(config: TrainConfig) -> RunDir:

@@ -192,3 +192,15 @@ def test_relative_folders_in_a_job_need_a_storage_path(monkeypatch: pytest.Monke
     assert locate_run_dir(_config("runs/a", f"run.storage_path={tmp_path}")) == tmp_path / "runs/a"
     with pytest.raises(RunDirError, match="is not absolute"):
         locate_run_dir(_config("runs/a", "run.storage_path=shared"))
+
+
+@pytest.mark.usefixtures("bucket")
+def test_hosts_that_share_a_cache_have_separate_working_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = _config("one", "run.storage_path=s3://data/runs")
+    with open_run_dir(config) as older:
+        with pytest.raises(RunDirError), open_run_dir(config):
+            pass
+        monkeypatch.setattr("socket.gethostname", lambda: "new-head")
+        with open_run_dir(config) as newer:
+            assert newer.uri == older.uri
+            assert older.attempt_marker.is_file()
