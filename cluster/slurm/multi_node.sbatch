@@ -46,9 +46,11 @@ start_ray --head --port=0 --dashboard-port=0 --ray-client-server-port=$((20000 +
 head_node=$SLURMD_NODENAME
 RAY_ADDRESS=$(cat "$RAY_TMPDIR/ray/ray_current_cluster")
 
+# A job that's submitted from inside another inherits its memory settings and CPU binding, which srun would reject.
+if [ -n "${SLURM_MEM_PER_NODE:-}" ]; then unset SLURM_MEM_PER_CPU SLURM_MEM_PER_GPU; fi
 # With --wait, a task that fails takes the others with it.
 srun --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
-  --export=ALL --wait=1 bash -euc run_node &
+  --cpu-bind=none --export=ALL --wait=1 bash -euc run_node &
 python - <<END &
 import sys, time, ray
 ray.init(logging_level="error")

@@ -82,6 +82,7 @@ class SlurmJob:
         login = ["setpriv", f"--reuid={user}", f"--regid={pwd.getpwnam(user).pw_gid}", "--clear-groups", "env"]
         login += [f"--chdir=/mnt/{user}", f"HOME=/mnt/{user}", f"USER={user}", f"LOGNAME={user}"]
         login += ["RAY_AUTH_MODE=disabled"]  # the templates must override this, and the hosts' address and token
+        login += ["SLURM_MEM_PER_CPU=100", "SLURM_CPU_BIND=quiet,mask_cpu:0x8000000000"]  # as inside another job
         sbatch = ["sbatch", "--parsable", "--cpus-per-task=3", "--mem=5G", f"{ROOT}/cluster/slurm/{template}.sbatch"]
         self.id = run(hosts, "h1", *login, *sbatch, *command)
 
