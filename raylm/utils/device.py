@@ -40,6 +40,7 @@ def check_gpu(where: str, alternative: str = "") -> None:
         remedy += " If you can't upgrade, see docs/installation.md#older-drivers."
     else:
         remedy = "This is its CPU build: on every node, delete .venv and run `make setup DEVICE=gpu`."
+        remedy += " If your NVIDIA driver is older than 580, follow docs/installation.md#older-drivers instead."
     raise ClusterError(where, problem, f"{remedy} {alternative}".rstrip())
 
 

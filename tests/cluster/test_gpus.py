@@ -44,6 +44,7 @@ def assert_stops(command: Callable[[], object], way_out: str) -> None:
     assert caught.value.where == way_out.partition("=")[0]
     assert way_out in caught.value.remedy
     assert "make setup DEVICE=gpu" in caught.value.remedy
+    assert "#older-drivers" in caught.value.remedy
 
 
 @pytest.mark.parametrize(
