@@ -18,7 +18,11 @@ from typing import Any
 from unittest import mock
 from urllib.request import Request, urlopen
 
-# Never the user's own caches. Hugging Face's libraries read this when they're imported.
+# For tests that download real models, so that they only do it once.
+os.environ.setdefault(
+    "USER_HF_HOME", os.environ.get("HF_HOME") or f"{os.environ.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
+)
+# Otherwise, never the user's own caches. Hugging Face's libraries read this when they're imported.
 os.environ["HF_HOME"] = tempfile.mkdtemp(prefix="raylm-test-cache-")
 
 import pytest

@@ -36,7 +36,7 @@ def write_shapes(folder: Path, margins: range) -> None:
 
 def run_raylm(folder: Path, *arguments: str) -> str:
     command = [str(Path(sys.executable).with_name("raylm")), *arguments]
-    environment = os.environ | {"HF_HUB_OFFLINE": "0"}
+    environment = {"HF_HUB_CACHE": f"{os.environ['USER_HF_HOME']}/hub", **os.environ, "HF_HUB_OFFLINE": "0"}
     process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stdout + process.stderr[-4000:]
     return process.stdout
