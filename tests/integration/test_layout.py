@@ -92,7 +92,7 @@ def test_a_refused_command_prints_one_that_trains(
     limit_memory(1, 0.99 * raylm.plan(settings).chosen.required)
     assert main(["train", *(f"{key}={value}" for key, value in settings.items())]) == 2
     assert not read_attempts(tmp_path / "run")
-    command = shlex.split(capsys.readouterr().err.rpartition(": raylm ")[2])
+    command = shlex.split(capsys.readouterr().err.rpartition(" raylm ")[2])
     assert main(command) == 0
     training = yaml.safe_load((tmp_path / "run/config.yaml").read_text())["training"]
     assert (training["method"], training["strategy"], training["micro_batch_tokens"]) == ("lora", "auto", "auto")
