@@ -64,7 +64,7 @@ class MasterWeights:
         self._offload(block, self._names[block])
 
     def train_only(self, names: frozenset[str]) -> None:
-        """Gives the matrices in `names` their master weights in fp32, and offloads those of all others."""
+        """Gives the matrices in `names` their fp32 master weights, and offloads all other master weights."""
         for block, matrices in self._names.items():  # first, to make room
             self._offload(block, [name for name in matrices if name not in names and self._is_trained(name)])
         for block, matrices in self._names.items():
