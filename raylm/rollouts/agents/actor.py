@@ -13,6 +13,7 @@ import random
 import signal
 import subprocess
 import sys
+import threading
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -178,10 +179,13 @@ def _is_user_module(name: str) -> bool:
 
 
 def _has_user_threads() -> bool:
-    """Returns whether a thread is still in the user's code, from where it could call the next conversation's URL."""
-    stacks = map(traceback.walk_stack, sys._current_frames().values())
-    files = {frame.f_code.co_filename for stack in stacks for frame, _ in stack}
-    return any(map(is_user_file, files))
+    """Returns whether a thread may still run the user's code, which could call the next conversation's URL."""
+    for innermost in sys._current_frames().values():
+        files = {frame.f_code.co_filename for frame, _ in traceback.walk_stack(innermost)}
+        is_pending = files == {threading.__file__}  # it has only just started, or it's a timer
+        if is_pending or any(map(is_user_file, files)):
+            return True
+    return False
 
 
 def _seed_global_generators(seed: int) -> None:

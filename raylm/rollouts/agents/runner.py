@@ -32,7 +32,7 @@ _PATIENCE_S = 1.0
 """How long a conversation waits for an idle actor before it starts another."""
 _START_TIMEOUT_S = 300.0
 _GRACE_S = 5.0
-"""Time to react to STOP_SIGNAL, on top of the time for cleanup."""
+"""Time to react to `ray.kill`, or to STOP_SIGNAL on top of the time for cleanup."""
 _MIN_FREE_MEMORY = 0.15
 """Fraction of RAM that a growing pool leaves free. At 0.05, Ray starts killing workers."""
 
@@ -157,6 +157,13 @@ class AgentRunner:
         self._num_actors -= 1
         with suppress(psutil.NoSuchProcess):
             for child in actor.process.children(recursive=True):  # Ray would miss those in other process groups
-                with suppress(psutil.Error):
-                    child.kill()
+                _kill_process(child)
         ray.kill(actor.handle)
+        # Ray doesn't check that the process ends, and a thread can keep it alive (ray-project/ray#52322).
+        # Killing it right away would be logged as a crash.
+        asyncio.get_running_loop().call_later(_GRACE_S, _kill_process, actor.process)
+
+
+def _kill_process(process: psutil.Process) -> None:
+    with suppress(psutil.Error):
+        process.kill()

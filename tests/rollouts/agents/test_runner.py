@@ -78,6 +78,10 @@ def leave_thread(row):
     threading.Thread(target=lambda: time.sleep(1000)).start()
     note(os.getpid())
 
+def leave_timer(row):
+    threading.Timer(1000, note, [0]).start()
+    note(os.getpid())
+
 def leave_daemon(row):
     script = "trap '' TERM; sleep 1000 >/dev/null & echo $!"
     note(int(subprocess.check_output(script, shell=True, start_new_session=True)))
@@ -182,11 +186,18 @@ def test_the_guides_wrapper_runs_a_command(agent: Agent) -> None:
     assert agent.run("run_command", seed=3).has_failed  # NODE exits with its seed
 
 
-@pytest.mark.parametrize("case", ["leave_thread", "leave_daemon", "crash"])
+@pytest.mark.parametrize("case", ["leave_thread", "leave_timer", "leave_daemon", "crash"])
 def test_nothing_outlives_a_conversation_or_affects_the_next(agent: Agent, case: str) -> None:
     assert agent.run(case).has_failed == (case == "crash")
     wait_until(partial(has_ended, agent.read_note()), "the process has ended")
     assert agent.run("reward", reward=1) == AgentOutcome(1.0)
+
+
+def test_a_process_ends_even_if_rays_kill_is_lost(agent: Agent) -> None:
+    with start_engine({}, agent=f"{agent.folder}/agent.py:solve") as engine:
+        ray.get(engine.__ray_call__.remote(lambda _: setattr(sys.modules["ray"], "kill", lambda _: None)))
+        assert ray.get(engine.run.remote({"case": "leave_thread"}, "http://policy/v1")) == AgentOutcome(None)
+        wait_until(partial(has_ended, agent.read_note()), "the process has ended")
 
 
 NOT_REPEATABLE = {
