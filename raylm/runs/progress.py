@@ -231,8 +231,7 @@ class RunProgress:
         self._has_tenth_ended = step * _NUM_LOSS_LINES // total > self._previous_step * _NUM_LOSS_LINES // total
         self._previous_step = step
         if self._has_tenth_ended and not self._is_trial:
-            means = _format_means(self._recent) + _format_rollout_means(self._recent)
-            logger.info("step %*d/%d  %s", len(str(total)), step, total, "  ".join(means))
+            logger.info("%s", _format_steps(self._recent, total))
 
     def _format_progress(self) -> ProgressLines:
         if not (self._recent and self._takes_steps):
@@ -240,22 +239,28 @@ class RunProgress:
             elapsed = format_duration((self._ended or time.monotonic()) - self._started)
             model = f"  model: {self._model}" if self._model else ""
             return ProgressLines(self._phase, [f"{phase}  {elapsed} elapsed{model}"], WAITING_INTERVAL_S)
-        recent = self._recent[-_RECENT_STEPS:]
-        step = recent[-1]["step"]
-        left_s = (self._num_steps - step) * fmean(line["train/step_s"] for line in recent)
-        parts = [f"step {step}/{self._num_steps}", _format_bar(step, self._num_steps), *_format_means(recent)]
-        parts.append(f"{format_duration(left_s)} left")
-        if self._phase != Phase.TRAINING:
-            parts.append(f"({self._label})")
-        elif speed := recent[-1].get("train/tokens_per_second"):
-            parts.append(f"{speed:,.0f} tokens/s" if speed >= 10 else f"{speed:.2g} tokens/s")
-        return ProgressLines("steps", ["  ".join(parts)], is_repeat=self._has_tenth_ended)
+        activity = "" if self._phase == Phase.TRAINING else self._label
+        line = _format_steps(self._recent[-_RECENT_STEPS:], self._num_steps, activity)
+        return ProgressLines("steps", [line], is_repeat=self._has_tenth_ended)
 
     def _is_new(self, line: dict[str, Any], loss: str) -> bool:
         if loss not in line or line["step"] <= self._shown.get(loss, math.inf):
             return False
         self._shown[loss] = line["step"]
         return True
+
+
+def _format_steps(lines: Sequence[JsonLine], total: int, activity: str = "") -> str:
+    """Formats the progress after these steps, with their means. An activity between steps replaces the speed."""
+    step = lines[-1]["step"]
+    left_s = max(0, total - step) * fmean(line["train/step_s"] for line in lines)
+    parts = [f"step {step:{len(str(total))}}/{total}", _format_bar(step, total), *_format_means(lines)]
+    parts.append(f"{format_duration(left_s)} left")
+    if activity:
+        parts.append(f"({activity})")
+    elif speed := lines[-1].get("train/tokens_per_second"):
+        parts.append(f"{speed:,.0f} tokens/s" if speed >= 10 else f"{speed:.2g} tokens/s")
+    return "  ".join(parts + _format_rollout_means(lines))
 
 
 def _format_means(lines: Sequence[JsonLine]) -> list[str]:

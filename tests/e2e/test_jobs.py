@@ -302,7 +302,7 @@ def test_train_runs_as_a_job(
     assert "runs in         Ray Train, 1 worker on 1 node" in job.stdout
     assert "attention implementation: segments" in (run_dir / "events.jsonl").read_text()
     assert "attention implementation" not in job.stdout
-    assert re.search(r"^[\d-]{10} [\d:]{8} INFO step 4/4  loss \S+$", job.stdout, re.MULTILINE)
+    assert re.search(r"^[\d-]{10} [\d:]{8} INFO step 4/4  \[#+\]  loss \S+  0:00 left", job.stdout, re.MULTILINE)
     assert "starting a local Ray" not in job.stdout
     assert "core_worker.cc" not in job.stdout
 

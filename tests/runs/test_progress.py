@@ -72,7 +72,8 @@ def test_each_tenth_of_a_run_leaves_a_line_with_its_mean_loss(
         write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": first_step, "num_steps": 40, "workers": 1})
         steps = range(interval, 41, interval)
         write_lines(tmp_path / "metrics.jsonl", *({"step": step, **STEP, "train/loss": step} for step in steps))
-    assert caplog.messages == [f"step {step:2}/40  loss {loss}" for step, loss in expected]
+    for message, (step, loss) in zip(caplog.messages, expected, strict=True):
+        assert re.fullmatch(rf"step {step:2}/40  \[#+-*\]  loss {loss}  \S+ left", message)
 
 
 def test_details_only_go_to_the_log_of_a_run(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -110,9 +111,9 @@ def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
         with (tmp_path / "metrics.jsonl").open("a") as file:
             file.write('{"step": 5, "tra')
     assert caplog.messages == [
-        "step 2/4  loss 1.873",
+        "step 2/4  [#####-----]  loss 1.873  0:04 left",
         "step 2: validation loss 1.5, perplexity 4.482",
-        "step 4/4  loss 1.873",
+        "step 4/4  [##########]  loss 1.873  0:00 left",
         "saving  0:00 elapsed",
     ]
 
@@ -127,7 +128,7 @@ def test_a_log_has_rewards_and_lost_workers(tmp_path: Path, caplog: pytest.LogCa
         write_lines(tmp_path / "metrics.jsonl", {"step": 2, "eval/loss": -0.5, "eval/reward": 0.5})
     assert caplog.messages[:3] == [
         "rank 0: out of memory",
-        "step 2/4  reward 0.25",
+        "step 2/4  [#####-----]  reward 0.25  0:04 left",
         "step 2: validation reward 0.5",
     ]
 
@@ -221,8 +222,9 @@ def test_a_slow_first_step_is_logged_once_and_has_a_speed(tmp_path: Path, caplog
     write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 2, "workers": 1})
     write_lines(tmp_path / "metrics.jsonl", {"step": 1, **STEP, "train/tokens_per_second": 0.333})
     pending = [progress.read_lines()]
-    assert pending[0].lines[0].endswith("0.33 tokens/s")
+    line = "step 1/2  [#####-----]  loss 1.873  0:02 left  0.33 tokens/s"
+    assert pending[0].lines == [line]
     with show_progress(lambda: pending.pop() if pending else ProgressLines("done", ["done"])):
         while pending:
             time.sleep(0.05)
-    assert caplog.messages == ["step 1/2  loss 1.873", "done"]
+    assert caplog.messages == [line, "done"]
