@@ -20,6 +20,7 @@ parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", he
 parser.add_argument("--data", default="examples/tickets.csv", help="CSV file, folder or URI")
 parser.add_argument("--output", default="~/raylm-runs/zero3", help="a folder that all nodes share")
 parser.add_argument("--num-workers", type=int, default=2, help="one per GPU")
+parser.add_argument("--batch-size", type=int, default=16, help="examples per step, across all workers")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
 
@@ -43,6 +44,7 @@ def main(args: argparse.Namespace) -> None:
             num_workers=args.num_workers,
             use_gpu=args.use_gpu,
             num_epochs=1,
+            global_batch_size=args.batch_size,  # each step gathers all the weights, so tiny batches are slow
             output=args.output,
             resume="auto",
         )

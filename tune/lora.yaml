@@ -4,7 +4,8 @@
 base: examples/methods/lora.yaml
 set:
   data.eval: examples/data/identity_eval.json
-  training.num_epochs: 4
+  training.num_epochs: 1
+  training.global_batch_size: 8
   training.eval_interval_steps: 4
   schedule.warmup_steps: 2
 output: runs/sweeps/lora
@@ -13,5 +14,5 @@ space:
   lora.alpha: {choice: [8, 16, 32, 64]}
   optimizer.learning_rate: suggested  # centered on the default
 search: {name: optuna, startup_trials: 6}
-scheduler: {name: asha, grace_percent: 16, reduction_factor: 3}
+scheduler: {name: asha, grace_percent: 20, reduction_factor: 3}
 budget: {trials: 12}

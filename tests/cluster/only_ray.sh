@@ -40,7 +40,7 @@ request=(curl --silent --fail --max-time 60 --retry 150 --retry-delay 2 --retry-
 "${request[@]}" --header "Authorization: Bearer $RAY_AUTH_TOKEN" "http://127.0.0.1:$agent/api/local_raylet_healthz" >/dev/null
 
 ray job submit --address "$address" --runtime-env runtime_env.yaml --working-dir project -- \
-    python jobs/train_zero3.py --data tickets.csv --model "$work/tiny" --output "$work/tickets"
+    python jobs/train_zero3.py --data tickets.csv --batch-size 2 --model "$work/tiny" --output "$work/tickets"
 test -f tickets/export/model.safetensors
 
 serve deploy --address "$address" serve.yaml

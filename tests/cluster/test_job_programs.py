@@ -1,8 +1,8 @@
 """The README's job on a cluster like KubeRay's template: a head without CPUs, and a host for each worker."""
 
 import json
-import re
 import runpy
+import subprocess
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from raylm.cluster.placement import Node
+from raylm.cluster.ray_jobs import DEFAULT_STOP_WAIT_S, STOP_WAIT_VARIABLE
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
@@ -18,6 +19,7 @@ from raylm.runs.metrics import read_metrics
 from raylm.training.launch.nodes import plan_resources
 from tests.cluster.hosts import Hosts
 from tests.cluster.support import SUBMIT, share_inputs
+from tests.e2e.documentation import read_commands
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.in_process import train
 
@@ -25,8 +27,12 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_the_readmes_job_fits_the_readmes_cluster() -> None:
-    """The flag is only in a comment, because it would leave most of a large machine's GPUs idle."""
-    [num_cpus] = re.findall(r"ray start --head  # .* --num-cpus (\d+)", (ROOT / "README.md").read_text())
+    """A shell expands the command, as on a machine with two cores."""
+    [start] = [command.line for command in read_commands(ROOT / "README.md") if "ray start" in command.line]
+    script = f'nproc() {{ echo 2; }}; ray() {{ echo "${STOP_WAIT_VARIABLE}" "$@"; }}; {start}'
+    stop_wait_s, *words = subprocess.check_output(["bash", "-c", script], text=True).split()
+    assert int(stop_wait_s) > DEFAULT_STOP_WAIT_S
+    num_cpus = words[words.index("--num-cpus") + 1]
     args = runpy.run_path(str(ROOT / "jobs/train_zero3.py"))["parser"].parse_args([])
     config = load_config(TrainConfig, None, {"model": args.model, "data": args.data, "num_workers": args.num_workers})
     assert plan_resources(config, [Node({"CPU": int(num_cpus)})]).num_workers == 2

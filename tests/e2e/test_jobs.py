@@ -191,9 +191,8 @@ def test_train_zero3_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_pat
     run_dir = tmp_path / "run"
     tickets = tmp_path / "tickets.csv"
     tickets.write_text("\n".join((ROOT / "examples/tickets.csv").read_text().splitlines()[:13]))
-    job = submit(
-        "python", "jobs/train_zero3.py", f"--model={tiny_model_dir}", f"--data={tickets}", f"--output={run_dir}"
-    )
+    options = [f"--model={tiny_model_dir}", f"--data={tickets}", f"--output={run_dir}", "--batch-size=2"]
+    job = submit("python", "jobs/train_zero3.py", *options)
     assert job.returncode == 0, job.stdout[-4000:]
     assert re.search(r"workers +2 on CPU, \w+, strategy deepspeed", job.stdout), job.stdout
     config = load_config(TrainConfig, run_dir / "config.yaml")

@@ -154,6 +154,13 @@ def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) ->
         start(RESUME)
 
 
+def test_resuming_without_a_checkpoint_warns_only_of_lost_steps(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "raylm")
+    take_step(start(RESUME))
+    start(RESUME)
+    assert [record.levelname for record in caplog.records if record.module == "point"] == ["INFO", "WARNING"]
+
+
 def test_each_attempt_is_recorded_and_its_changes_are_logged(
     start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -130,7 +130,8 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
     origin = hide_secrets(config.training.resume) if location else None
     unsaved = _check_without_checkpoint(run, origin)
     if location is None:
-        logger.warning("%s has no checkpoint yet: starting a new run on %s", run.store, hide_secrets(config.model.path))
+        log = logger.warning if unsaved else logger.info  # a job that always resumes loses nothing on its first start
+        log("%s has no checkpoint yet: starting a new run on %s", run.store, hide_secrets(config.model.path))
         return ResumePoint(unsaved=unsaved)
     return _read_resume_point(location, origin=origin, unsaved=unsaved)
 
