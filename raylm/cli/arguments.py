@@ -11,7 +11,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Sequence
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Literal, TypeAlias, get_args, get_origin
+from typing import TYPE_CHECKING, Literal, NoReturn, TypeAlias, get_args, get_origin
 
 import yaml
 
@@ -131,10 +131,13 @@ def read_settings(options: argparse.Namespace, words: Sequence[str], literal_wor
     Raises:
         ConfigError: A word is neither a setting nor an argument of the command.
     """
+    from raylm.config.names import is_setting
+
     config_class = find_class(options.config_class)
     own_options = _list_own_options(options)
     arguments: list[str] = []
     respelled: list[str] = []
+    unknown: list[str] = []
     options.overrides = []
     remaining = deque(words)
     while remaining:
@@ -150,10 +153,13 @@ def read_settings(options: argparse.Namespace, words: Sequence[str], literal_wor
             respelled += _respell_option(own_name, value, remaining, is_switch=own_options[own_name])
         elif name == "config":
             arguments.insert(0, _check_config_file(_take_value(name, remaining) if value is None else value))
-        else:
-            _check_name(options, name)
+        elif is_setting(config_class, name):
             value = _take_setting_value(config_class, name, remaining) if value is None else value
             options.overrides.append(f"{name}={value}")
+        else:
+            unknown.append(name)
+    if unknown:
+        _refuse_names(options, unknown)
     if mistaken := [word for word in arguments if re.fullmatch(r"-+[A-Za-z]\S*", word)]:
         raise ConfigError(mistaken[0], "is not an option.", f"See {options.command.prog} --help.")
     _assign_arguments(options, deque([*arguments, *literal_words]))
@@ -176,17 +182,20 @@ def _is_sentence(options: argparse.Namespace, word: str, name: str) -> bool:
     return not (is_close or name in _list_own_options(options) or is_setting(config_class, name))
 
 
-def _check_name(options: argparse.Namespace, name: str) -> None:
-    from raylm.config.names import is_setting, suggest_setting
+def _refuse_names(options: argparse.Namespace, names: Sequence[str]) -> NoReturn:
+    """Reports all unknown names at once, since a command pasted from another tool has many."""
+    from raylm.config.names import suggest_setting
 
     config_class = find_class(options.config_class)
-    if is_setting(config_class, name):
-        return
-    remedy = suggest_setting(config_class, name.replace("-", "_").split(".")[:1], list(config_class.model_fields))
-    remedy = remedy or f"See {options.command.prog} --help."
+    hints = {}
+    for name in names:
+        hint = suggest_setting(config_class, name.replace("-", "_").split(".")[:1], list(config_class.model_fields))
+        hints[name] = hint or f"See {options.command.prog} --help."
+    remedy = hints.pop(names[0])
     if options.takes_prompts:
         remedy += " If it's a prompt, put -- before it."
-    raise ConfigError(name, f"is not a setting of {options.command.prog}.", remedy)
+    others = [f"Neither is {name}. {hint}" for name, hint in hints.items()]
+    raise ConfigError(names[0], f"is not a setting of {options.command.prog}.", "\n".join([remedy, *others]))
 
 
 def _check_config_file(path: str) -> str:

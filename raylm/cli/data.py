@@ -106,18 +106,20 @@ def _preview(options: Namespace) -> None:
     tokenizer = _locate_tokenizer(config)
     rows = list(preview_rows(config.data, tokenizer, count=options.rows, prompts=prompts))
     if not options.json:
-        _print_rows(rows)
+        _print_rows(rows, config.max_seq_len)
     check_dataset(config, config.data.train, tokenizer, "data.train", prompts=prompts, max_rows=NUM_FIRST_ROWS)
     if options.json:
         print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
 
 
-def _print_rows(rows: "list[PreviewRow]") -> None:
+def _print_rows(rows: "list[PreviewRow]", max_seq_len: int) -> None:
     from raylm.data.preview import mark_trained
 
     previous_problem = ""
     for row in rows:
-        print(f"{row.where}  {len(row.tokens)} tokens, {sum(loss for _, _, loss in row.tokens)} used in the loss")
+        counts = f"{len(row.tokens)} tokens, {sum(loss for _, _, loss in row.tokens)} used in the loss"
+        limit = f", before data.max_seq_len={max_seq_len} is applied" if len(row.tokens) > max_seq_len else ""
+        print(f"{row.where}  {counts}{limit}")
         problem = "the same problem" if row.problem == previous_problem else row.problem
         marked = mark_trained([text for _, text, _ in row.tokens], [loss for _, _, loss in row.tokens])
         print(f"rejected: {problem}" if row.problem else marked)

@@ -247,6 +247,15 @@ def test_a_suggested_name_works(command: str, name: str, value: str, key: str) -
     load(f"{command} {key}={value}")
 
 
+def test_a_pasted_command_gets_advice_for_every_flag() -> None:
+    with pytest.raises(ConfigError) as caught:
+        load("train --model_name_or_path M --dataset_path d --seed 1 --use_lisa --lisa_interval_steps=20")
+    assert caught.value.where == "model_name_or_path"
+    keys = ["model.path", "data.train", "training.method=lisa", "lisa.interval_steps"]
+    for key, line in zip(keys, caught.value.remedy.splitlines(), strict=True):
+        assert key in line
+
+
 @pytest.mark.parametrize(
     ("name", "suggestion"),
     [("adamw_schedule_free", "schedulefree_adamw"), ("SGDScheduleFree", "schedulefree_sgd"), ("AdamW", "adamw")],

@@ -88,7 +88,9 @@ def test_a_preview_ends_as_training_would(
 ) -> None:
     command = ["data", "preview", str(tiny_model_dir), f"data={_written(tmp_path / 'a.jsonl', row)}", "max_seq_len=32"]
     assert main(command) == 2
-    assert advice in capsys.readouterr().err
+    shown = capsys.readouterr()
+    assert advice in shown.err
+    assert ("max_seq_len=32" in shown.out) == (advice == "max_seq_len")
     assert main([*command, advice + setting]) == 0
 
 

@@ -41,7 +41,7 @@ STAND_INS = {
     "server.yaml": "{model: m}",
     "tools.yaml": "{model: m}",
     "axolotl.yaml": "{base_model: m}",
-    "configs/ds_config_zero3.json": '{"zero_optimization": {"stage": 3}}',
+    "configs/deepspeed/zero3.json": '{"zero_optimization": {"stage": 3}}',
 }
 """Files that the documentation mentions without showing them."""
 REFUSED = {"raylm train axolotl.yaml": "is a configuration for Axolotl"}
@@ -107,7 +107,7 @@ def check_command(line: str, page: Path, folder: Path) -> None:
         (folder / name).symlink_to(ROOT / name)
     for name, text in read_shown_files(page).items():
         if name in line:
-            (folder / name).parent.mkdir(exist_ok=True)
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_text(text)
     options = parse(shlex.split(line, comments=True)[1:])
     assert all(Path(path).exists() for path in re.findall(r"\bexamples/[\w./-]+", line))

@@ -56,7 +56,7 @@ def build_folder(folder: Path) -> None:
     for name, text in read_files(PAGE).items():
         # At this rate, random weights learn ANSWERS in one epoch.
         (folder / name).write_text(re.sub(r"learning_rate: \S+", "learning_rate: 3.0e-3", text))
-    _write_json(folder / "configs/ds_config_zero3.json", _ZERO_3)
+    _write_json(folder / "configs/deepspeed/zero3.json", _ZERO_3)
     _write_datasets(folder / "data")
     _write_tasks(folder / "tasks")
     _build_models(folder)
