@@ -15,11 +15,13 @@ from tests.cluster.hosts import Hosts
 def hosts() -> Iterator[Callable[..., Hosts]]:
     """Returns a function that creates hosts, with the arguments of Hosts. They are removed at the end of the file."""
     missing = [name for name in ("ip", "unshare", "nsenter") if not shutil.which(name)]
-    if os.geteuid() or missing:
-        pytest.skip("isolated hosts need root" if os.geteuid() else f"isolated hosts need {', '.join(missing)}")
+    if os.geteuid():
+        pytest.skip("run as root to create isolated hosts")
+    if missing:
+        pytest.skip(f"isolated hosts need {', '.join(missing)}: install iproute2 and util-linux")
     allowed = subprocess.run(["unshare", "--net", "--mount", "--pid", "--fork", "true"], capture_output=True, text=True)
     if allowed.returncode:  # root in a container
-        pytest.skip(f"isolated hosts need the right to create namespaces: {allowed.stderr.strip()}")
+        pytest.skip(f"isolated hosts need namespaces, so use a VM or a privileged container: {allowed.stderr.strip()}")
     created: list[Hosts] = []
 
     def create(*arguments: Any, **options: Any) -> Hosts:

@@ -205,7 +205,9 @@ def _strict(schema: Any) -> Any:
     return strict
 
 
-@pytest.mark.skipif(not CRDS.is_dir(), reason="RAYLM_SHARED names no folder with kuberay-crds")
+@pytest.mark.skipif(
+    not CRDS.is_dir(), reason="set RAYLM_SHARED to a folder with kuberay-crds (CONTRIBUTING.md#real-data)"
+)
 @pytest.mark.parametrize("kind", ["RayJob", "RayService"])
 def test_manifests_follow_the_schemas_of_kuberay(kind: str) -> None:
     import jsonschema

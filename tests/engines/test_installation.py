@@ -51,7 +51,7 @@ def test_serve_asks_for_torchvision_before_it_starts_ray(
 
 
 @pytest.mark.needs_vllm
-@pytest.mark.skipif(find_spec("torchvision") is not None, reason="torchvision is installed")
+@pytest.mark.skipif(find_spec("torchvision") is not None, reason="uninstall torchvision to test its absence")
 @pytest.mark.parametrize(
     ("module", "model_type", "has_tower"),
     [

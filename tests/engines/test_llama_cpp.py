@@ -23,7 +23,7 @@ def damaged(tmp_path: Path) -> Path:
 def test_a_chat_in_the_terminal_and_in_python(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    pytest.importorskip("xllamacpp")
+    pytest.importorskip("xllamacpp", reason="run `make setup-dev` to install xllamacpp")
     file = tmp_path / "tiny.gguf"
     write_gguf(tiny_model_dir, file, "f32")
     reply = raylm.chat(file, "hello", max_tokens=8, temperature=0)

@@ -52,7 +52,7 @@ print([found[token].logprob for token, found in zip(range(21, 50), output.prompt
 """
 
 
-NEEDS_AVX512 = pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="vLLM needs AVX-512 for this type")
+NEEDS_AVX512 = pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="run on a CPU with AVX-512")
 
 
 @pytest.mark.slow

@@ -40,7 +40,7 @@ def test_without_lm_eval_the_error_names_the_extra(monkeypatch: pytest.MonkeyPat
 @pytest.fixture
 def harness(monkeypatch: pytest.MonkeyPatch) -> Any:
     """lm-eval, without the description of the machine, for which it runs `pip list` at each evaluation."""
-    module = pytest.importorskip("lm_eval", reason="needs the extra `harness`")
+    module = pytest.importorskip("lm_eval", reason="run `make setup-dev` to install lm_eval")
     monkeypatch.setattr("lm_eval.evaluator.add_env_info", lambda results: None)
     return module
 

@@ -102,7 +102,7 @@ def _save_model(folder: Path, family: str, tokenizer: Any) -> Any:
 @contextmanager
 def _llama_cpp(file: Path) -> Iterator[Any]:
     """Runs llama.cpp's server, and yields a function that sends a request."""
-    pytest.importorskip("xllamacpp", reason="needs the extra `llamacpp`")
+    pytest.importorskip("xllamacpp", reason="run `make setup-dev` to install xllamacpp")
     with serve_gguf(file, context=256, num_threads=1) as address:
 
         def post(route: str, body: dict[str, Any]) -> Any:
@@ -221,7 +221,7 @@ def test_llama_cpp_adds_the_exported_system_prompt(tmp_path: Path) -> None:
 def test_the_advice_for_a_quantized_file_compares_it_with_the_original(
     tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    pytest.importorskip("xllamacpp")
+    pytest.importorskip("xllamacpp", reason="run `make setup-dev` to install xllamacpp")
     rows = tmp_path / "rows.jsonl"
     rows.write_text('{"messages": [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]}')
     raylm.export_gguf(tiny_model_dir, tmp_path / "a.gguf", "q8_0")

@@ -57,14 +57,14 @@ def _assert_same_losses(folder: Path, run: list[str], on_gpu: list[str], rows: R
 @pytest.mark.parametrize("method", METHODS)
 def test_methods(method: str, precision: str, tmp_path: Path) -> None:
     if method == "qlora":
-        pytest.importorskip("bitsandbytes")
+        pytest.importorskip("bitsandbytes", reason="run `make setup-dev` to install bitsandbytes")
     _assert_same_losses(tmp_path, METHODS[method], [], Rows(), precision)
 
 
 @pytest.mark.parametrize("precision", ["fp32", "bf16", "fp16"])
 @pytest.mark.parametrize("expert_rank", [0, 2])
 def test_quantized_experts(precision: str, expert_rank: int, published: Callable[[str], Path], tmp_path: Path) -> None:
-    pytest.importorskip("bitsandbytes")
+    pytest.importorskip("bitsandbytes", reason="run `make setup-dev` to install bitsandbytes")
     run = [*METHODS["qlora"], f"model.path={published('qwen3_moe')}", f"lora.expert_rank={expert_rank}"]
     _assert_same_losses(tmp_path, run, [], Rows(), precision)
 
@@ -91,7 +91,7 @@ def test_adapters_on_experts(rank: int, compiles: bool, published: Callable[[str
 )
 def test_attention(attention: str, package: str | None, tmp_path: Path) -> None:
     if package:
-        pytest.importorskip(package)
+        pytest.importorskip(package, reason=f"install {package} (for version 2, run `make flash-attn`)")
     unpacked = ["training.micro_batch_tokens=1"] if attention in ("sdpa", "eager") else []
     precision = "bf16" if package or attention == "varlen" else "fp32"
     _assert_same_losses(tmp_path, unpacked, [f"model.attention={attention}"], Rows(), precision)
@@ -108,7 +108,7 @@ def test_attention(attention: str, package: str | None, tmp_path: Path) -> None:
 )
 def test_prefix_trees(attention: str, feature: str, option: str) -> None:
     if module := ATTENTIONS[attention].module:
-        pytest.importorskip(module)
+        pytest.importorskip(module, reason=f"install {module} (for version 2, run `make flash-attn`)")
     torch.compiler.reset()  # otherwise, the cases together exceed the limit of compiled variants
     check_random_trees(feature, attention, GPU, option, num_trees=10)
 

@@ -26,7 +26,7 @@ def test_nvml_agrees_with_pytorch() -> None:
 
 def test_a_kv_cache_as_large_as_one_gpu_is_served_on_two(tmp_path: Path) -> None:
     if torch.cuda.device_count() < 2:
-        pytest.skip("needs two GPUs")
+        pytest.skip("run on a machine with two GPUs")
     length = torch.cuda.mem_get_info(0)[1] // 2**19  # these heads cache 512 KiB per token
     heads = {"num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 32, "head_dim": 128}
     model = build_tiny_model(tmp_path / "model", hidden_size=128, max_position_embeddings=length, **heads)

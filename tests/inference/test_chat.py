@@ -186,7 +186,7 @@ def test_rope_extends_the_context(model: Path) -> None:
 
 
 def test_a_quantized_export_replies_like_its_original(served_model_dir: Path, tmp_path: Path) -> None:
-    pytest.importorskip("compressed_tensors")
+    pytest.importorskip("compressed_tensors", reason="run `make setup-dev` to install compressed_tensors")
     write_quantized(served_model_dir, tmp_path / "int8", "int8")
     settings = GREEDY | {"max_tokens": 1}
     assert raylm.chat(tmp_path / "int8", "hello", **settings) == raylm.chat(served_model_dir, "hello", **settings)

@@ -69,7 +69,7 @@ def test_each_automatic_strategy_exports_and_a_resumed_run_chooses_again(
 ) -> None:
     """share: the memory relative to what DDP requires, which wants a tenth to stay free."""
     if use_gpu and (torch.cuda.device_count() < 2 or torch.cuda.get_device_capability() < (8, 0)):
-        pytest.skip("needs two GPUs with bf16")
+        pytest.skip("run on a machine with two GPUs that support bf16")
     # ZeRO-3's buffers would outweigh a smaller model.
     model = build_tiny_model(tmp_path / "larger", hidden_size=512, intermediate_size=1024, num_hidden_layers=8)
     settings["model"] = str(model)

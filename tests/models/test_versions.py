@@ -117,6 +117,6 @@ def test_hub_kernels_stay_off(tiny_model_dir: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_bitsandbytes_finds_no_kernel_to_download() -> None:
-    kernels = pytest.importorskip("kernels", reason="only the newest Transformers installs it")
+    kernels = pytest.importorskip("kernels", reason="needs a newer Transformers: run `make test-newest`")
     with pytest.raises(Exception, match="/dev/null"):
         kernels.get_kernel("kernels-community/quantization-bitsandbytes", version=1)

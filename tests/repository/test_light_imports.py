@@ -107,7 +107,10 @@ def test_the_package_itself_is_light() -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.skipif(not version("torch").endswith("+cpu"), reason="other builds are imported to count the GPUs")
+@pytest.mark.skipif(
+    not version("torch").endswith("+cpu"),
+    reason="other builds are imported to count GPUs: install with `make setup-dev DEVICE=cpu`",
+)
 def test_a_server_is_planned_and_built_without_pytorch(tiny_model_dir: Path) -> None:
     """The command runs as long as the server, and PyTorch would take hundreds of MiB in it."""
     code = f"""

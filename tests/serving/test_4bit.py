@@ -25,7 +25,7 @@ def test_without_the_plugin_only_4_bits_are_refused(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.slow
 def test_the_server_has_the_loss_of_training(vllm: VllmPrograms, served_model_dir: Path, tmp_path: Path) -> None:
-    pytest.importorskip("vllm_bnb_plugin")
+    pytest.importorskip("vllm_bnb_plugin", reason="install vllm-bnb-plugin as in docs/serving.md")
     data = tmp_path / "chats.jsonl"
     run = in_process.train(configure_sft(served_model_dir, tmp_path / "run"), ["method=qlora", f"data.eval={data}"])
     settings = [f"model={served_model_dir}", f"adapter={run.adapter_dir}", "engine.quantization=bitsandbytes"]

@@ -88,7 +88,7 @@ class Layout:
 
 EVERY_COMMIT = (Layout("gateway", ("int8", "images")), Layout("direct", ("adapter",)))
 SLOW = (Layout("gateway", ("int4", "fp8")),)
-NEEDS_AVX512 = pytest.mark.skipif(cpu_lacks("avx512f"), reason="vLLM needs AVX-512 for INT4 and FP8")
+NEEDS_AVX512 = pytest.mark.skipif(cpu_lacks("avx512f"), reason="run on a CPU with AVX-512 for INT4 and FP8")
 
 
 def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **settings: Any) -> None:

@@ -260,7 +260,7 @@ def test_an_engine_refuses_grpc_calls_without_the_ray_token(client: httpx.Client
     from ray._private.authentication.authentication_utils import is_token_auth_enabled
 
     if not is_token_auth_enabled():
-        pytest.skip("this Ray version has no token by default")
+        pytest.skip("this Ray version has no token by default: use the one that `make setup` installs")
     engine = psutil.Process(int(client.post("/v1/completions?echo").headers["pid"]))
     codes = set()
     for address in (entry.laddr for entry in engine.net_connections() if entry.status == psutil.CONN_LISTEN):

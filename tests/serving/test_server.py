@@ -159,7 +159,10 @@ OFFICIAL = (
 )
 
 
-@pytest.mark.skipif("RAYLM_SHARED" not in os.environ, reason="RAYLM_SHARED names no folder of real data")
+@pytest.mark.skipif(
+    "RAYLM_SHARED" not in os.environ,
+    reason="set RAYLM_SHARED to a folder with chat-templates (CONTRIBUTING.md#real-data)",
+)
 def test_assistant_turns_are_trained_after_the_ids_that_vllm_makes_of_their_prompt(
     server: Running, tokenizer: Any
 ) -> None:

@@ -102,7 +102,7 @@ def save_tiny_model(model_type: str, folder: Path, *, auto_class: Any = None, **
     for weight in model.parameters():
         if weight.ndim == 1:  # biases of 0 and norms of 1 would hide mistakes
             weight.data += 0.1 * torch.randn_like(weight)
-    model.to(torch.bfloat16).save_pretrained(folder)
+    model.bfloat16().save_pretrained(folder)
     build_tokenizer().save_pretrained(folder)
     return folder
 

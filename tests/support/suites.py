@@ -218,7 +218,7 @@ def _find_missing_requirement(suite: str) -> str:
     if suite == "gpu":
         import torch
 
-        return "" if torch.cuda.is_available() else "a GPU"
+        return "" if torch.cuda.is_available() else "a GPU: run `make test-gpu` on a machine with one"
     if suite == "cuda_build" and not list(importlib.metadata.distributions(name="vllm")):
         return "the GPU packages: run `make test-cuda-build`"
     if suite == "slurm":

@@ -34,7 +34,7 @@ def _inputs(processor: Any, folder: Path, line: str) -> dict[str, torch.Tensor]:
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_packed_rows_equal_those_of_transformers(architecture: str, tmp_path: Path) -> None:
     if architecture in NEED_TORCHVISION and not find_spec("torchvision"):
-        pytest.skip(f"the processor of {architecture} needs torchvision, which setup does not install (docs/vision.md)")
+        pytest.skip("its image processor needs torchvision: install it as in docs/vision.md")
     from transformers import AutoModelForImageTextToText, AutoProcessor
 
     folder = build_vision_model(architecture, tmp_path / "model")

@@ -10,7 +10,7 @@ import pytest
 
 from raylm.utils.cores import _read_quotas, count_cores, read_host_bytes
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has affinity masks and cgroups")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="run on Linux, which has affinity masks and cgroups")
 
 
 def count_after(code: str, **variables: str) -> int:

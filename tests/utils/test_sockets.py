@@ -60,7 +60,7 @@ def make_link(path: Path) -> None:
 
 def make_foreign(path: Path) -> None:
     if os.geteuid() != 0:
-        pytest.skip("needs root")
+        pytest.skip("run as root")
     path.mkdir(mode=0o700)
     os.chown(path, 12345, 12345)
 

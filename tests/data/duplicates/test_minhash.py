@@ -47,7 +47,7 @@ def test_200_copies_with_one_word_changed_in_30_are_found() -> None:
     assert all(row == 2000 + original for row, original in matches.items())
 
 
-@pytest.mark.skipif(not GSM8K.is_file(), reason="RAYLM_SHARED names no folder with GSM8K")
+@pytest.mark.skipif(not GSM8K.is_file(), reason="set RAYLM_SHARED to a folder with GSM8K (CONTRIBUTING.md#real-data)")
 def test_distinct_questions_of_gsm8k_are_not_flagged_and_their_copies_are() -> None:
     rows = json.loads(GSM8K.read_text())
     questions = list(dict.fromkeys(f"{row['instruction']}\n{row.get('input') or ''}" for row in rows))

@@ -31,6 +31,7 @@ from tests.support.tiny_model import AWKWARD_TEXT
 FILES = list(OFFICIAL_TEMPLATES.values())
 DOCS = Path(__file__).parents[3] / "docs" / "data.md"
 NEED_CONTENT_PARTS = ("idefics3", "llava_next", "smolvlm")
+UNSUPPORTED = "CohereForAI-c4ai-command-r-plus-tool_use"  # see docs/data.md
 
 RESULT = {"role": "tool", "tool_call_id": "abcde1234", "name": "read_thermometer", "content": '{"celsius": 7}'}
 CHATS: dict[str, dict[str, Any]] = {
@@ -131,10 +132,8 @@ def test_an_assistant_turn_is_trained_after_the_prompt_of_a_server(file: Path, k
     ]
 
 
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+@pytest.mark.parametrize("file", [file for file in FILES if file.stem != UNSUPPORTED], ids=lambda file: file.stem)
 def test_a_conversation_can_open_with_the_assistant(file: Path) -> None:
-    if file.stem == "CohereForAI-c4ai-command-r-plus-tool_use":
-        pytest.skip("unsupported with or without a greeting (docs/data.md)")
     for system in ([], [{"role": "system", "content": "Be brief."}]):
         chat = {"messages": [*system, bot("Ahoy."), user("High tide?"), bot("At noon.")]}
         if file.stem.endswith("tool_use"):  # these render nothing without tools

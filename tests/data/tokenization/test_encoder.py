@@ -24,7 +24,9 @@ from tests.support.tiny_model import smollm2_gguf
 
 TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="<"), max_size=20)
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
-needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="RAYLM_SHARED names no folder of real data")
+needs_shared = pytest.mark.skipif(
+    not SHARED.is_dir(), reason="set RAYLM_SHARED to a folder with tokenizers (CONTRIBUTING.md#real-data)"
+)
 
 
 def _encoded(tokenizer: Any, *rows: list[Segment]) -> list[TokenSequence]:

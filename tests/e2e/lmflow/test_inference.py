@@ -59,7 +59,7 @@ def test_the_benchmark_has_all_tasks_and_the_nll_of_the_answers(shell: Shell, co
 def test_llama_cpp_gives_the_trained_answers_from_4_bits(shell: Shell, command: str) -> None:
     from gguf import GGUFReader
 
-    pytest.importorskip("xllamacpp", reason="needs the extra `llamacpp`")
+    pytest.importorskip("xllamacpp", reason="run `make setup-dev` to install xllamacpp")
     shell.run("run_finetune.sh --conversation_template llama3")
     shell.run(command)
     matrices = [tensor for tensor in GGUFReader("llama3.gguf").tensors if len(tensor.shape) == 2]

@@ -48,7 +48,9 @@ print(before, allowed())
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not torch.cpu._is_amx_tile_supported(), reason="the CPU has no AMX")
+@pytest.mark.skipif(
+    not torch.cpu._is_amx_tile_supported(), reason="run on a CPU with AMX, such as a 4th-generation Xeon"
+)
 def test_a_process_that_imports_the_patches_may_use_amx() -> None:
     done = subprocess.run([sys.executable, "-c", AMX], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-2000:]
@@ -63,7 +65,7 @@ print({"aten::cos", "aten::sin"} <= {event.name for event in profile.events()})
 """
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="the patches are for the CPU engine")
+@pytest.mark.skipif(torch.cuda.is_available(), reason="needs the CPU engine: install with `make setup-dev DEVICE=cpu`")
 def test_the_rope_table_is_never_mkls_first_call(vllm: VllmPrograms, tmp_path: Path) -> None:
     """The race itself hits only about one start in 300."""
     assert "True" in vllm.run(WARM_UP, tmp_path).splitlines()
@@ -83,7 +85,7 @@ def test_a_system_that_refuses_amx_is_reported_with_the_remedy() -> None:
     assert "refused to enable AMX: set dtype=float32" in done.stderr
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="the kernel is that of the CPU engine")
+@pytest.mark.skipif(torch.cuda.is_available(), reason="needs the CPU engine: install with `make setup-dev DEVICE=cpu`")
 def test_settings_of_a_request_are_repeated_for_each_of_its_tokens(vllm: VllmPrograms, tmp_path: Path) -> None:
     """Tokens are sampled at the requested temperature."""
     *expanded, needed = vllm.run(CODE, tmp_path).splitlines()[-3:]
@@ -123,7 +125,7 @@ for apply in (rejection_sampler.apply_top_k_top_p, apply_top_k_top_p):
 """
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="only the CPU engine has this fault")
+@pytest.mark.skipif(torch.cuda.is_available(), reason="needs the CPU engine: install with `make setup-dev DEVICE=cpu`")
 def test_top_k_works_in_a_step_without_drafted_tokens(vllm: VllmPrograms, tmp_path: Path) -> None:
     """The last line shows that vLLM still needs the fix."""
     assert vllm.run(NO_DRAFTS, tmp_path).splitlines()[-3:] == ["[[-inf, 3.0, 2.0]]", "[]", "fails"]

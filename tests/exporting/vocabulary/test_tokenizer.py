@@ -306,7 +306,9 @@ def _demo() -> Iterator[str]:
         yield from (row[key] for key in ("instruction", "input", "output") if row.get(key))
 
 
-@pytest.mark.skipif(not SHARED.is_dir(), reason="RAYLM_SHARED names no folder of real data")
+@pytest.mark.skipif(
+    not SHARED.is_dir(), reason="set RAYLM_SHARED to a folder with tokenizers (CONTRIBUTING.md#real-data)"
+)
 @pytest.mark.parametrize("name", ["gpt2", "llama2", "phi3"])
 def test_real_tokenizers(name: str, tmp_path: Path) -> None:
     texts = list(_demo())

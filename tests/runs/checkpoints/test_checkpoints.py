@@ -286,7 +286,7 @@ def test_ranks_share_what_all_hold_evenly() -> None:
     assert max(sizes) - min(sizes) <= 50
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="run on Linux, which has /proc")
 def test_a_tensor_takes_memory_only_while_it_is_used(tmp_path: Path) -> None:
     def count_resident_bytes() -> int:
         return sum(mapping.rss for mapping in psutil.Process().memory_maps() if str(tmp_path) in mapping.path)

@@ -138,7 +138,7 @@ def test_an_earlier_runs_files_count_but_not_the_users(settings: str, expected: 
 def test_file_systems_are_counted_separately(tmp_path: Path) -> None:
     other = Path("/dev/shm")
     if not other.is_dir() or other.stat().st_dev == tmp_path.stat().st_dev:
-        pytest.skip("needs a second file system")
+        pytest.skip("needs a second file system: mount /dev/shm, and keep --basetemp outside it")
     with tempfile.TemporaryDirectory(dir=other) as folder:
         (tmp_path / "checkpoints").symlink_to(folder)
         assert_needs(make_config(tmp_path, tmp_path, "export.enabled=true"), 5000, export_bytes=5000)

@@ -69,7 +69,7 @@ def test_gpu_workers_get_gloo_only_if_they_need_it(settings: dict[str, object], 
     assert _select_backend(config, Resources(2, 1, use_gpu=True)) == backend
 
 
-NEEDS_NO_GPU = pytest.mark.skipif(torch.cuda.is_available(), reason="PyTorch can use this machine's GPU")
+NEEDS_NO_GPU = pytest.mark.skipif(torch.cuda.is_available(), reason="hide the GPU: set CUDA_VISIBLE_DEVICES=''")
 
 
 @NEEDS_NO_GPU

@@ -72,7 +72,7 @@ def test_memory_is_planned_for_an_example_above_the_micro_batch_size(make_plan: 
     assert plan.chosen == make_plan("training.micro_batch_tokens=200").chosen
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="a real GPU's peak is measured")
+@pytest.mark.skipif(torch.cuda.is_available(), reason="a real GPU's peak is measured: set CUDA_VISIBLE_DEVICES=''")
 def test_the_time_includes_idling(make_plan: MakePlan, caplog: pytest.LogCaptureFixture) -> None:
     busy = make_plan("cluster.num_workers=2", "training.global_batch_size=2")
     assert "will be idle" not in caplog.text

@@ -451,7 +451,7 @@ def test_the_state_of_an_optimizer_by_shape() -> None:
 
 def test_quantised_weights_and_averages_are_counted(model: Path, make_plan: Any) -> None:
     """The bytes that bitsandbytes keeps for the weights: packed elements, scales of blocks, scales of those."""
-    pytest.importorskip("bitsandbytes")
+    pytest.importorskip("bitsandbytes", reason="run `make setup-dev` to install bitsandbytes")
     config = load_config(TrainConfig, {"model.path": str(model), "data.train": "x"}, ["training.method=qlora"])
     held = 0
     for parameter in load_module(config, CPU, "fp32").parameters():

@@ -53,7 +53,7 @@ def test_ranks_with_different_numbers_of_conversations(family: str, method: str,
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_images_on_only_one_rank(architecture: str, pool: Ranks, tmp_path: Path) -> None:
     if architecture in NEED_TORCHVISION and not importlib.util.find_spec("torchvision"):
-        pytest.skip("its image processor needs torchvision")
+        pytest.skip("its image processor needs torchvision: install it as in docs/vision.md")
     model = build_vision_model(architecture, tmp_path / "model")
     rows = PictureRows(model, tmp_path)
     settings = ("training.global_batch_size=2", "training.vision_tower=true")
