@@ -12,7 +12,7 @@ import raylm
 from raylm.cli.arguments import Commands, StoreOnce, add_command
 from raylm.errors import ConfigError, NotExportedError, suggest_name
 from raylm.storage.filesystem import get_scheme
-from raylm.storage.remote_path import copy_file, parse_path
+from raylm.storage.remote_path import parse_path
 from raylm.storage.urls import to_local_path
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import format_percent
@@ -179,12 +179,7 @@ def _list_runs(options: Namespace) -> None:
 
 
 def _write_report(options: Namespace) -> None:
-    from raylm.reports.run_report import write_run_report
-    from raylm.runs.storage import open_existing_run
+    from raylm.reports.run_report import update_run_report
 
-    with open_existing_run(options.run_dir) as run:
-        file = write_run_report(run.path, uri=run.uri)
-        if run.uri:
-            copy_file(file, run.store / file.name)
-        page = str(run.store / file.name)
+    page = update_run_report(options.run_dir)
     print(json.dumps({"html": page}) if options.json else page)

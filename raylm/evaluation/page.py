@@ -1,5 +1,6 @@
 """Writes the evaluation report as report.html, and as report.json for the web UI."""
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -7,24 +8,19 @@ from pathlib import Path
 from pydantic import TypeAdapter, ValidationError
 
 from raylm.data.duplicates.search import DuplicateExample
-from raylm.errors import DataError
+from raylm.errors import DataError, RaylmError
 from raylm.evaluation.duplicates import DuplicateReport
 from raylm.evaluation.report import TaskResult, build_results_table, collect_answers, find_unused, format_notes
 from raylm.evaluation.results import Results, name_folder
 from raylm.reports.pages.render import render, write_report
+from raylm.reports.run_report import RunAnswers, ShownAnswers, update_run_report
 from raylm.storage.files import write_atomically
+
+logger = logging.getLogger(__name__)
 
 REPORT_DATA_FILE = "report.json"
 TEMPLATE = "evaluation/report.html.jinja"
-
-
-@dataclass(frozen=True, slots=True)
-class ShownAnswers:
-    """The answers to a question. `texts` is keyed by model name, with the reference answer under `expected`."""
-
-    question: str
-    texts: dict[str, str]
-    change: str
+_MAX_RUN_ANSWERS = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +71,15 @@ def read_evaluation_report(folder: Path) -> EvaluationReport:
         return _JSON.validate_json((folder / REPORT_DATA_FILE).read_bytes())
     except (OSError, ValidationError):
         raise DataError(str(folder), "has no `raylm evaluate` report.", "Run the evaluation again.") from None
+
+
+def add_answers_to_run(run: str, step: int, answers: Mapping[str, Sequence[Mapping[str, str]]]) -> None:
+    """Shows each task's first answers in the evaluated run's own report. A read-only or damaged run only warns."""
+    shown = [_split_cells(cells) for rows in answers.values() for cells in rows[:_MAX_RUN_ANSWERS]]
+    try:
+        update_run_report(run, RunAnswers(step=step, rows=shown))
+    except (RaylmError, OSError, ValueError) as error:
+        logger.warning("The answers couldn't be added to the run's own report: %s", error)
 
 
 def _split_cells(cells: Mapping[str, str]) -> ShownAnswers:

@@ -32,7 +32,7 @@ from raylm.evaluation.duplicates import (
 from raylm.evaluation.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
 from raylm.evaluation.judge import TRUNCATED_JUDGMENT, Judge
 from raylm.evaluation.measure import Measurement
-from raylm.evaluation.page import write_evaluation_report
+from raylm.evaluation.page import add_answers_to_run, write_evaluation_report
 from raylm.evaluation.report import (
     MAY_BE_WORSE,
     MAY_NOT_BE_BETTER,
@@ -167,6 +167,8 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     problems = {result.problem for result in comparison.results}
     problems |= {line.get("error_kind", "") for lines in results[-1].values() for line in lines}
     cache.finish(needs_more_tokens=bool(problems & {MAY_BE_WORSE, MAY_NOT_BE_BETTER, TRUNCATED_JUDGMENT}))
+    if comparison.completions and new_model and new_model.run and new_model.step and not config.adapter:
+        add_answers_to_run(new_model.run, new_model.step, comparison.completions)
     return comparison
 
 

@@ -2,6 +2,7 @@
 
 import json
 import math
+import shlex
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from pydantic import JsonValue
+from pydantic import BaseModel, JsonValue, ValidationError
 from pydantic_core import to_json
 
 from raylm.config.base import flatten_settings
@@ -27,10 +28,21 @@ from raylm.reports.pages.render import render, write_report
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
-from raylm.runs.metrics import JsonlTail, Phase, read_events, read_metrics
+from raylm.runs.metrics import Phase, read_events, read_metrics
 from raylm.runs.row_log import find_outlier_rows, format_row_names, read_trained_rows
-from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, MARKER, SUMMARY_FILE, RunDir, check_run_format
+from raylm.runs.run_dir import (
+    CONFIG_FILE,
+    EVAL_SUMMARY_FILE,
+    HELD_OUT_FILE,
+    MARKER,
+    SUMMARY_FILE,
+    RunDir,
+    check_run_format,
+)
+from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import read_rollout_table
+from raylm.storage.files import write_atomically
+from raylm.storage.remote_path import copy_file
 from raylm.utils.formatting import format_duration
 
 NUM_OUTLIERS = 5
@@ -39,11 +51,31 @@ _MAX_WARNINGS = 50
 
 
 @dataclass(frozen=True, slots=True)
-class _Sample:
-    """A prompt and its completions, by the heading of their column."""
+class ShownAnswers:
+    """The answers to a question. `texts` is keyed by column heading, such as a model's name or `expected`."""
 
-    prompt: str
-    completions: dict[str, str]
+    question: str
+    texts: dict[str, str]
+    change: str = ""
+
+
+class RunAnswers(BaseModel):
+    """Answers from an evaluation of the model that a run exported at `step`."""
+
+    step: int
+    rows: list[ShownAnswers]
+
+
+def update_run_report(location: str, answers: RunAnswers | None = None) -> str:
+    """Rewrites the report of the run in a folder or at a URI, and returns where it is. The run keeps any `answers`."""
+    with open_existing_run(location) as run:
+        if answers:
+            write_atomically(run.answers, answers.model_dump_json())
+        report = write_run_report(run.path, uri=run.uri)
+        if run.uri:
+            for file in [run.answers, report] if answers else [report]:
+                copy_file(file, run.store / file.name)
+        return str(run.store / report.name)
 
 
 def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
@@ -70,7 +102,7 @@ def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
 
 
 def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None = None) -> str:
-    """Returns the HTML of sample completions, outliers, settings, data, checkpoints and hosts.
+    """Returns the HTML of answers, rollouts, outliers, settings, data, checkpoints and hosts.
 
     Args:
         linked_name: The name of the run in `raylm ui`, where steps are buttons.
@@ -108,7 +140,10 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         evaluations=evaluations[-_MAX_EVALUATIONS:],
         has_more_evaluations=len(evaluations) > _MAX_EVALUATIONS,
         evaluation_columns={"step": "step", **{key: key for key in sorted(eval_keys)}},
-        samples=_read_completions(run) if run.completions.is_file() else _read_rollouts(run),
+        answers=_read_answers(run),
+        quoted_path=shlex.quote(str(run.store)),
+        has_held_out_rows=(run_dir / HELD_OUT_FILE).is_file(),
+        rollouts=_read_rollouts(run),
         outlier_rows=_tabulate_outliers(run) if config and not config.objective.is_online else [],
         data={name: json.loads(path.read_text()) for name, path in paths.items() if path.is_file()},
         phases={phase: format_duration(seconds) for phase, seconds in sum_phase_seconds(events, metrics).items()},
@@ -178,22 +213,13 @@ def _tabulate_outliers(run: RunDir) -> list[dict[str, JsonValue]]:
     ]
 
 
-def _read_completions(run: RunDir) -> list[_Sample]:
-    """Returns the first and the last completion for rows of `data.eval`, changed ones first."""
-    lines_by_prompt: dict[str, dict[int, dict[str, Any]]] = {}
-    for line in JsonlTail(run.completions, from_start=True).read():
-        lines_by_prompt.setdefault(line["prompt"], {})[line["step"]] = line
-    changed: list[_Sample] = []
-    unchanged: list[_Sample] = []
-    for prompt, lines in lines_by_prompt.items():
-        steps = (min(lines), max(lines))
-        completions = {f"after step {step}" if step else "before": lines[step]["completion"] for step in steps}
-        samples = changed if len(set(completions.values())) > 1 else unchanged
-        samples.append(_Sample(prompt, {"expected": lines[max(lines)]["expected"], **completions}))
-    return changed + unchanged
+def _read_answers(run: RunDir) -> RunAnswers | None:
+    with suppress(FileNotFoundError, ValidationError):
+        return RunAnswers.model_validate_json(run.answers.read_bytes())
+    return None
 
 
-def _read_rollouts(run: RunDir) -> list[_Sample]:
+def _read_rollouts(run: RunDir) -> list[ShownAnswers]:
     """Returns the best and the worst rollout for the first four prompts of the last and the first step."""
     files = sorted(run.rollouts.glob("batch-*.feather"))
     samples = []
@@ -208,5 +234,5 @@ def _read_rollouts(run: RunDir) -> list[_Sample]:
                 f"{rank} in step {row['step'] + 1}, reward {row['reward']:.4g}": row["text"]
                 for rank, row in (("best", by_reward[-1]), ("worst", by_reward[0]))
             }
-            samples.append(_Sample(extract_prompt_text(group[0]["prompt"]), completions))
+            samples.append(ShownAnswers(extract_prompt_text(group[0]["prompt"]), completions))
     return samples

@@ -109,8 +109,8 @@ class RunDir:
     """Folder with the counts, rejected rows and digests of the windows that were read during training."""
     rollouts = _Path("rollouts")
     """Folder with the rollouts of online training, one file per step (rollouts/records.py)."""
-    completions = _Path("sample-completions.jsonl")
-    """File with completions for rows of `data.eval`, before and after training."""
+    answers = _Path("sample-answers.json")
+    """File with a few answers from the latest `raylm evaluate`, for the report."""
     ray = _Path("ray")
     """Folder with the files of Ray Train."""
     failure = _Path(FAILURE_FILE)

@@ -75,7 +75,7 @@ def test_from_a_csv_file_to_a_chat_with_the_tuned_model(served_model_dir: Path, 
         with run_command(*ui_command) as ui:  # the run has continued without a server
             expect(page.locator("#headline .badge")).to_have_text(re.compile("done|failed"), timeout=WAIT_MS)
             expect(page.locator("#headline")).to_contain_text("validation loss")
-            page.get_by_text("Sample completions").wait_for()
+            page.get_by_text("before and after training").wait_for()
             expect(page.locator("#headline")).to_contain_text(f"raylm serve {runs / 'support'}")
             page.get_by_role("button", name="Show their text").click()
             expect(page.locator(".outliers mark").first).to_contain_text(REPLY, timeout=WAIT_MS)
@@ -88,6 +88,7 @@ def test_from_a_csv_file_to_a_chat_with_the_tuned_model(served_model_dir: Path, 
             click_and_wait(page, "Export", "export", "done")
             plant_code(runs / "support", tmp_path / "proof")
             click_and_wait(page, "Evaluate", "evaluate", "done")
+            page.get_by_text("Answers at step").wait_for()
             page.get_by_role("link", name="Evaluation results").click()
             page.get_by_text("perplexity").first.wait_for()
             page.go_back()

@@ -139,7 +139,6 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HF_HOME", str(tmp_path / "trainer"))
-    monkeypatch.setattr("raylm.training.callbacks.completions._NUM_SAMPLES", 0)
     upload(tiny_model_dir, BASE)
     write_conversations(tmp_path / "rows.json", PAIRS)
     settings = {
@@ -192,7 +191,9 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     assert ">unfinished<" in (stored / "report.html").read_text()
     assert not list((tmp_path / "head").rglob("*.safetensors"))
 
-    result = raylm.evaluate({"model": RUN, "sample_completions": 0})
+    result = raylm.evaluate({"model": RUN, "sample_completions": 1})
+    assert "<h4>base</h4>" in (stored / "report.html").read_text()
+    assert (stored / "sample-answers.json").is_file()
     assert list(result.folders) == ["base", "one"]
     assert [rows["one"].problem for rows in result.near_duplicates.rows.values()] == [""]
     assert raylm.merge_adapter(f"{RUN}/adapter", "merged").base == BASE

@@ -60,7 +60,6 @@ def train(tiny_model_dir: Path, tmp_path: Path, bucket: object, monkeypatch: pyt
         "lora.target_modules": ["v_proj"],
     }
     machines = itertools.count()
-    monkeypatch.setattr("raylm.training.callbacks.completions._NUM_SAMPLES", 0)
 
     def submit(*overrides: str, machine: str = "", rows: object = None) -> TrainResult:
         monkeypatch.setenv("HF_HOME", str(tmp_path / (machine or f"machine-{next(machines)}")))

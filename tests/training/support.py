@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pytest
 import torch
 
 from raylm.config.load import load_config
@@ -172,11 +171,9 @@ def run_in_process(
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:
         data = GivenData(table, plan, evaluation_batches=evaluation, on_read=on_read, rollouts=rollouts)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("raylm.models.greedy.MAX_TOKENS", 4)  # full samples take longer than the training
-            result = train_worker(
-                job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted, report=report
-            )
+        result = train_worker(
+            job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted, report=report
+        )
         export_trained_model(job, result)
     except Killed:
         pass

@@ -4,7 +4,7 @@ import json
 import logging
 import re
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -62,13 +62,6 @@ def configure(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) ->
     return lambda *more: make_config(model, tmp_path_factory.mktemp("run"), *settings, *more)
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _short_samples() -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raylm.models.greedy.MAX_TOKENS", 2)
-        yield
-
-
 @pytest.fixture(scope="module")
 def unshared(configure: Configure) -> Path:
     return Path(train(configure("model.attention=eager")).run_dir)
@@ -116,11 +109,6 @@ def test_a_conversation_is_in_one_step_even_if_it_needs_several_micro_batches(
     for row, num_turns in enumerate(NUM_TURNS):
         steps = records["step"][records["row"]["index"] == row]
         assert (len(steps), len(set(steps))) == (num_turns, 1)
-
-
-def test_sample_completions_are_the_last_turns_of_the_first_conversations(shared: Path) -> None:
-    samples = [json.loads(line) for line in RunDir(shared).completions.read_text().splitlines()]
-    assert [sample["expected"][:5] for sample in samples] == ["#0005", "#0001", "#0004", "#0003", "#0007"] * 2
 
 
 @pytest.mark.parametrize(

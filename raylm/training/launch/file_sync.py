@@ -100,7 +100,7 @@ def send_small_files(run: RunDir, driver: "ActorHandle") -> Iterator[Callable[[]
     import ray
 
     create_working_copy(run)
-    for name in (METRICS_FILE, EVENTS_FILE, run.completions.name, run.saved_step.name, *_REQUESTS):
+    for name in (METRICS_FILE, EVENTS_FILE, run.saved_step.name, *_REQUESTS):
         if content := ray.get(driver.read.remote(name)):
             write_atomically(run.path / name, content)
         else:

@@ -209,11 +209,6 @@ def build_callbacks(
         yield PrefixSharingLog(data.first_window, data.order)
     if measures:
         yield Evaluation(*measures)
-    can_generate = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile
-    if data.evaluation and run.strategy.rank == 0 and can_generate and not run.job.is_trial:
-        from raylm.training.callbacks.completions import SampleCompletions
-
-        yield SampleCompletions(data.evaluation)
     if config.evaluation:
         from raylm.training.callbacks.tasks import TaskScores
 

@@ -97,7 +97,7 @@ class Catalog:
     def read_series(self, name: str) -> dict[str, Series]:
         """Returns a run's metrics. Raises NotFoundError if there's no such run."""
         path = self.locate("run", name)
-        return self._series.get(path, _read_version(path / METRICS_FILE), lambda: read_series(path))
+        return self._series.get(path, read_version(path / METRICS_FILE), lambda: read_series(path))
 
     def summarize_run(self, name: str) -> RunSummary | None:
         """Summarizes a run, or returns None if it hasn't started.
@@ -110,7 +110,7 @@ class Catalog:
         if not (path / CONFIG_FILE).is_file():
             return None
         files = (path, path / METRICS_FILE, path / EVENTS_FILE, path / CONFIG_FILE)
-        version = (*map(_read_version, files), is_locked(path / RUN_MARKER))
+        version = (*map(read_version, files), is_locked(path / RUN_MARKER))
         return self._summaries.get(path, version, lambda: summarize_run(path, self.folder))
 
     def summarize_evaluation(self, name: str) -> ListedEvaluation | None:
@@ -128,7 +128,8 @@ class Catalog:
         return ListedEvaluation(name, report.models[0] if len(report.models) > 1 else "", results)
 
 
-def _read_version(path: Path) -> tuple[int, int] | None:
+def read_version(path: Path) -> tuple[int, int] | None:
+    """Returns a value that changes when a file does, or None if it's missing."""
     try:
         status = path.stat()
     except FileNotFoundError:

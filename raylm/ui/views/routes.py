@@ -22,7 +22,7 @@ from raylm.reports.overview import RunState, read_overview
 from raylm.reports.pages.render import render
 from raylm.reports.run_report import NUM_OUTLIERS, render_run_details
 from raylm.runs.metrics import Phase, describe_phase, read_events
-from raylm.runs.run_dir import MARKER
+from raylm.runs.run_dir import MARKER, RunDir
 from raylm.tuning.run import SWEEP_FILE
 from raylm.ui.commands.manager import CommandManager
 from raylm.ui.fine_tuning.checks import IMPORT_LOCK
@@ -30,7 +30,7 @@ from raylm.ui.fine_tuning.fields import add_form_labels
 from raylm.ui.fine_tuning.jobs import FineTuneJob, find_job_of_run, list_jobs
 from raylm.ui.fine_tuning.state_folder import has_no_link
 from raylm.ui.folder import locate
-from raylm.ui.views.catalog import Catalog
+from raylm.ui.views.catalog import Catalog, read_version
 from raylm.ui.views.sweeps import read_sweep
 
 MAX_COMPARED_RUNS = 10
@@ -99,6 +99,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             job=job,
             read_only=config.read_only,
             has_files=has_files,
+            answers_version=read_version(RunDir(path).answers),
             summary=catalog.summarize_run(name) if has_files else None,
         )
 

@@ -1,40 +1,14 @@
-"""Completions of the model during a training that is not online: samples for the report, and rewards."""
+"""Rewards for the model's completions in a run that isn't online."""
 
-import json
 from pathlib import Path
 
 import pytest
 import torch
 
-from raylm.config.load import dump_yaml
 from raylm.errors import ConfigError
-from raylm.reports.run_report import write_run_report
 from raylm.rollouts.engine import PolicyWeights
 from raylm.runs.checkpoints.layout import read_meta
-from tests.training.support import PairRows, Rows, make_config, run_in_process
-
-
-@pytest.mark.parametrize("objective", ["sft", "dpo"])
-def test_the_report_has_completions_before_and_after_the_training(
-    tiny_model_dir: Path, tmp_path: Path, objective: str
-) -> None:
-    kind = Rows if objective == "sft" else PairRows
-    settings = (
-        "data.eval=e.json",
-        "training.max_steps=3",
-        "optimizer.learning_rate=0.1",
-        f"objective.name={objective}",
-    )
-    config = make_config(tiny_model_dir, tmp_path / "run", *settings)
-    rows = kind(seed=1)
-    run_in_process(config, kind(), evaluation=lambda: [rows.batch(range(12)), rows.batch(range(12, 24))])
-    lines = [json.loads(text) for text in (tmp_path / "run/sample-completions.jsonl").read_text().splitlines()]
-    assert [line["step"] for line in lines] == [0] * 5 + [3] * 5
-    assert lines[0]["prompt"] == lines[5]["prompt"]
-    assert lines[0]["completion"] != lines[5]["completion"]
-    (tmp_path / "run/config.yaml").write_text(dump_yaml(config))
-    page = write_run_report(tmp_path / "run").read_text()
-    assert page.count("<h4>before</h4>") == page.count("<h4>after step 3</h4>") == 5
+from tests.training.support import Rows, make_config, run_in_process
 
 
 class Rater:
