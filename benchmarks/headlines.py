@@ -97,18 +97,6 @@ HEADLINES = (
         "or a wider model.",
     ),
     Headline(
-        title="LoRA on experts",
-        script="expert_layer",
-        quantity="CPU seconds per pass",
-        better="lower",
-        other="PEFT",
-        measured="Both run a forward and a backward pass through 16 experts as large as Qwen3-30B-A3B's, with "
-        "rank-2 adapters.",
-        depends_on_cpu="no",
-        reason="On any device, PEFT adds the adapters to a copy of all experts and computes the full gradient of this "
-        "copy. raylm multiplies by the small matrices.",
-    ),
-    Headline(
         title="Multiple-choice evaluation",
         script="evaluation",
         quantity="questions/s",

@@ -1,7 +1,7 @@
 """Runs benchmarks, and writes docs/benchmarks.md from their results.
 
     python benchmarks/measure.py                        all that have no result for their arguments in RUNS
-    python benchmarks/measure.py tokenizing resume      these; the page keeps the results of the others
+    python benchmarks/measure.py tokenizing gpu_fit     these; the page keeps the results of the others
     python benchmarks/measure.py --write                only the page
 
 Nothing else may run during a measurement. benchmarks/results has the last result of each script, with commit, date and
@@ -47,32 +47,19 @@ RUNS = {
     "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4",
     "grpo_vs_trl": "--rounds 3",
     "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
-    "expert_layer": "--rounds 3",
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
     "tokenizing": "--rounds 3 --rows 80000",
     "first_step": "--rounds 3",
-    "first_reply": "--rounds 3",
     "serve_overhead": "--rounds 3 --baseline 58ad08cf",
     "serve_startup": "--rounds 3",
     "defaults": "--data DATA",  # only collects the cases that have been run
     "default_rates": "--data DATA",
-    "grpo_losses": "",
-    "distillation_vs_trl": "--rounds 1",
-    "sequence_parallel": "",
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
     "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3",
     "zero_vs_stock": "",
-    "large_models": "",
-    "export_time": "--rounds 3",
     "gpu_fit": "",
     "gpu_estimate": "",
-    "micro_batch_planning": "",
-    "resume": "--steps 1",
-    "cluster": "",
     "data_pipeline": "",
-    "sweep_overhead": "--rounds 3",
-    "served_evaluation": "--rounds 3",
-    "chat_affinity": "--rounds 3",
     "speculation": "--quick --concurrencies 1 16",
 }
 """Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""

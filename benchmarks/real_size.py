@@ -36,6 +36,7 @@ from raylm.serving.proxy import find_free_ports
 MAX_PLAN_ERROR = 0.15
 MAX_SILENCE_S = 60
 MIN_EXACT_MATCH = 0.8
+WEIGHTS_PER_FILE = 80
 RAYLM = (sys.executable, "-m", "raylm.cli")
 DATA = Path(measure.DATA).resolve()
 RUN = RunDir(Path("run"))
@@ -118,14 +119,40 @@ CASES: dict[str, Callable[[], Outcome]] = {
 
 
 def write_random_llama(folder: Path) -> None:
-    """Writes a model with Llama 3.1 8B's shapes and SmolLM2's tokenizer."""
+    """Writes a model with Llama 3.1 8B's shapes and SmolLM2's tokenizer, one file at a time to save memory."""
     import torch
-    from transformers import AutoTokenizer
-
-    from benchmarks.export_time import write_base
+    from safetensors.torch import save_file
+    from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
     torch.manual_seed(0)
-    write_base(folder, 32, AutoTokenizer.from_pretrained(SMOLLM))
+    tokenizer = AutoTokenizer.from_pretrained(SMOLLM)
+    config = LlamaConfig(
+        dtype="bfloat16",
+        hidden_size=4096,
+        intermediate_size=14336,
+        num_key_value_heads=8,
+        num_hidden_layers=32,
+        vocab_size=128256,
+    )
+    with torch.device("meta"):
+        model = AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
+    values = (0.02 * torch.randn(max(weight.numel() for weight in model.parameters()))).bfloat16()
+    weights = {
+        name: values[: weight.numel()].view(weight.shape) if weight.ndim > 1 else torch.ones_like(weight, device="cpu")
+        for name, weight in model.named_parameters()
+    }
+    weights["lm_head.weight"] = weights["lm_head.weight"].clone()
+    weights["lm_head.weight"][len(tokenizer) :] = 0  # so that greedy decoding picks tokens that have a text
+    config.update({"architectures": [type(model).__name__], "eos_token_id": tokenizer.eos_token_id})
+    config.save_pretrained(folder)
+    files = {}
+    for start in range(0, len(weights), WEIGHTS_PER_FILE):
+        shard = {name: weights[name].clone() for name in list(weights)[start : start + WEIGHTS_PER_FILE]}
+        file = f"model-{start:05}.safetensors"
+        save_file(shard, folder / file, {"format": "pt"})
+        files |= dict.fromkeys(shard, file)
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": files}))
+    tokenizer.save_pretrained(folder)
 
 
 def run_command(*arguments: str) -> Watched:

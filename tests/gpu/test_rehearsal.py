@@ -108,12 +108,12 @@ def measure_save(rank: int, world_size: int, folder: Path, copy: bool) -> float:
     """Returns the extra MiB of host memory for saving four tensors of 64 MiB, two like LISA's master weights."""
     import torch
 
-    from benchmarks.large_models import Peak
     from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, read_meta
     from raylm.runs.checkpoints.reader import SavedState
     from raylm.runs.checkpoints.state import TensorRange
     from raylm.runs.checkpoints.writer import CheckpointWriter
     from raylm.utils.device import release_freed_memory
+    from tests.gpu.host_memory import Peak
     from tests.gpu.pretended import OnGpu
 
     values = torch.rand(2**24)

@@ -429,7 +429,7 @@ def test_the_export_of_a_sharded_run_is_its_last_checkpoint(
 def test_a_model_in_bf16_is_sharded_before_it_is_converted(
     strategy: list[str], method: str, tmp_path: Path, pool: Ranks
 ) -> None:
-    """No rank has the full model in fp32 (benchmarks/large_models.py). The steps are the same as in one process."""
+    """No rank has the full model in fp32. The steps are the same as in one process."""
     AutoModelForCausalLM.from_pretrained(build_tiny_model(tmp_path / "tiny")).bfloat16().save_pretrained(
         tmp_path / "tiny"
     )
