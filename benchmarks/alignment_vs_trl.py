@@ -271,6 +271,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     parser.add_argument("--steps", type=int, default=2, help="optimizer steps per round")
     parser.add_argument("--pairs", type=int, default=8, help="pairs per step")
+    parser.add_argument("--keep-memory", action="store_true", help="both sides reuse freed memory, as on a GPU")
     parser.add_argument("--side", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     trainers = {"raylm": run_raylm, "TRL": run_trl}
@@ -282,7 +283,11 @@ def main() -> None:
         make_models(Path(scratch))
         folder = f"{scratch}/{'scorer' if options.objective == 'reward' else 'lm'}"
         programs = {
-            name: Program([__file__, *sys.argv[1:], "--side", name, folder], has_passive_threads=name == "raylm")
+            name: Program(
+                [__file__, *sys.argv[1:], "--side", name, folder],
+                has_passive_threads=name == "raylm",
+                keeps_memory=options.keep_memory,
+            )
             for name in trainers
         }
         with start_sides(programs) as sides:

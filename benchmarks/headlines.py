@@ -9,12 +9,14 @@ class Headline:
     """A comparison of two sides, whose numbers a script prints as `{"rounds": {quantity: {side: [one per round]}}}`.
 
     Attributes:
-        measured: One sentence on what was measured.
+        workload: The model's size and the kind of data.
+        measured: What else a reader needs to know about the setup.
         depends_on_cpu: Whether the difference would be gone on a GPU. It follows from the code of both sides, as
             `reason` explains, and is not measured.
     """
 
     title: str
+    workload: str
     script: str
     quantity: str
     better: Literal["higher", "lower"]
@@ -27,14 +29,15 @@ class Headline:
 
 HEADLINES = (
     Headline(
-        title="Supervised fine-tuning on tool calls",
+        title="Supervised fine-tuning",
+        workload="12M Llama, generated tool calls with 85% shared text",
         script="sft_throughput",
         quantity="conversations/s, tool-calls",
         better="higher",
         other="TRL",
-        measured="Both train a 12M-parameter Llama on the same generated tool calls, where 85% of each conversation is "
-        "a shared system prompt and tool list. That's the most favorable of three datasets: the details also cover "
-        "long agent conversations and data with nothing shared.",
+        measured="All conversations share a system prompt and tool list. That's the most favorable of three datasets: "
+        "the details also cover long agent conversations and data with nothing shared. Here and in DPO, both sides "
+        "keep freed memory, as PyTorch does on a GPU, so TRL doesn't lose time to allocation.",
         depends_on_cpu="partly",
         reason="On any device, raylm computes a shared prefix once per forward pass, while TRL computes it for every "
         "conversation, so the computed token counts carry over to GPUs. They're for one worker: with fewer "
@@ -46,20 +49,19 @@ HEADLINES = (
     ),
     Headline(
         title="DPO",
+        workload="45M Llama, real preference pairs",
         script="alignment_vs_trl",
         quantity="pairs/s",
         better="higher",
         other="TRL",
-        measured="Both train a 45M-parameter Llama on the same preference pairs of different lengths, four per step.",
+        measured="Both train on the same pairs of different lengths, four per step.",
         depends_on_cpu="partly",
         reason="TRL pads the shorter completion and computes each prompt twice on any device. On a CPU, it also "
-        "runs the output layer on prompts and padding, and this layer is more than half of this model. "
-        "TRL also loses more time to allocation. If both keep freed memory, as PyTorch does on a GPU, the ratio is "
-        "1.9, which the README quotes. To repeat that, set "
-        "`MALLOC_ARENA_MAX=1 MALLOC_MMAP_MAX_=0 MALLOC_TRIM_THRESHOLD_=1000000000000`.",
+        "runs the output layer on prompts and padding, and this layer is more than half of this model.",
     ),
     Headline(
         title="GRPO",
+        workload="SmolLM2-135M, short prompts and completions",
         script="grpo_vs_trl",
         quantity="CPU seconds per step",
         better="lower",
@@ -73,6 +75,7 @@ HEADLINES = (
     ),
     Headline(
         title="LISA memory",
+        workload="SmolLM2-135M, GSM8K",
         script="lisa_memory",
         quantity="MiB of weights, gradients and optimizer state",
         better="lower",
@@ -85,6 +88,7 @@ HEADLINES = (
     ),
     Headline(
         title="LISA speed",
+        workload="SmolLM2-135M, GSM8K",
         script="lisa_memory",
         quantity="tokens/s",
         better="higher",
@@ -98,6 +102,7 @@ HEADLINES = (
     ),
     Headline(
         title="Multiple-choice evaluation",
+        workload="SmolLM2-135M, ARC-Easy",
         script="evaluation",
         quantity="questions/s",
         better="higher",
@@ -111,6 +116,7 @@ HEADLINES = (
     ),
     Headline(
         title="Tokenizing",
+        workload="80,000 conversations from GSM8K",
         script="tokenizing",
         quantity="tokens/s",
         better="higher",
@@ -123,21 +129,21 @@ HEADLINES = (
     ),
     Headline(
         title="Serving",
+        workload="SmolLM2-135M, short prompts and 64-token replies",
         script="serve_overhead",
-        quantity="tokens/s, tiny, 128 streams",
+        quantity="tokens/s, smollm2, 16 streams",
         better="higher",
         other="vLLM",
-        measured="`raylm serve`, with an API key and its access log, and vLLM's own server stream chat completions "
-        "from a model so small that the front end is the limit, as it can be with a fast GPU. The details add "
-        "the gateway, the longer waits for raylm's first token and merged chunks, and SmolLM2-135M, where raylm is "
-        "slower than vLLM. These results are from when raylm lowered the priority of Ray's processes. Without that, "
-        "it serves about 18% fewer tokens per second on two cores.",
+        measured="`raylm serve`, with an API key and its access log, and vLLM's own server stream chat completions. "
+        "The details add latencies, the gateway, and a model so small that the front end is the limit, as it can be "
+        "with a fast GPU.",
         depends_on_cpu="partly",
         reason="Both have the same engine. raylm adds a proxy and admission control, but sends fewer, longer chunks "
         "under load. Here they share the cores with the model and the client.",
     ),
     Headline(
         title="Server startup",
+        workload="SmolLM2-135M",
         script="serve_startup",
         quantity="seconds to start",
         better="lower",

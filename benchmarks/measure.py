@@ -43,14 +43,14 @@ RESULTS = ROOT / "benchmarks/results"
 PAGE = ROOT / "docs/benchmarks.md"
 DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
-    "sft_throughput": "--precision fp32 --rounds 3 --model 12m",
-    "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4",
+    "sft_throughput": "--precision fp32 --rounds 3 --model 12m --keep-memory",
+    "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4 --keep-memory",
     "grpo_vs_trl": "--rounds 3",
     "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
     "tokenizing": "--rounds 3 --rows 80000",
     "first_step": "--rounds 3",
-    "serve_overhead": "--rounds 3 --baseline 58ad08cf",
+    "serve_overhead": "--rounds 3",
     "serve_startup": "--rounds 3",
     "defaults": "--data DATA",  # only collects the cases that have been run
     "default_rates": "--data DATA",
@@ -175,44 +175,55 @@ def page() -> str:
         parts.append(f"Not measured yet: {', '.join(missing)}.\n")
     for name, stored in results.items():
         script = ast.get_docstring(ast.parse((ROOT / f"benchmarks/{name}.py").read_text())) or ""
-        parts.append(f"### {name}.py\n\n{script.splitlines()[0]}\n")
-        parts += ["\n".join(table) + "\n" for table in tables(stored["result"])]
+        origin = "Measured on commit {commit}, {date}, {machine}.".format(**stored)
         arguments = f" Arguments: `{stored['arguments']}`" if stored["arguments"] else ""
-        parts.append("Measured on commit {commit}, {date}, {machine}.".format(**stored) + f"{arguments}\n")
+        parts.append(f"### {name}.py\n\n{script.splitlines()[0]} {origin}{arguments}\n")
+        parts += ["\n".join(table) + "\n" for table in tables(stored["result"])]
     return "\n".join(parts)
 
 
 def describe_real_size() -> list[str]:
     """Returns the section on real_size.py, whose cases are too long for RUNS and store their own results."""
-    cases = {file.stem: json.loads(file.read_text())["summary"] for file in sorted(RESULTS.glob("real_size/*.json"))}
+    results = {file.stem: json.loads(file.read_text()) for file in sorted(RESULTS.glob("real_size/*.json"))}
+    cases = {name: {**result["summary"], "date": result["date"]} for name, result in results.items()}
     return ["\n".join([REAL_SIZE, *table, ""]) for table in tables(cases)]
 
 
 def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:
-    """Returns the table of the comparisons, and a paragraph for each."""
-    table = "| | measured | raylm | compared with | ratio (range) | winner | CPU-specific |\n" + "|---" * 7 + "|\n"
-    paragraphs = []
+    """Returns the table of the comparisons, and a note on each."""
+    table = "| | model and data | measured | raylm | compared with | ratio (range) | winner | CPU-specific | date |\n"
+    table += "|---" * 9 + "|\n"
+    notes = []
     unmeasured = list_unmeasured()
     for headline in HEADLINES:
         cells = ["", headline.other, "not measured yet", ""]
+        measured_on = ""
         if headline.script not in unmeasured:
-            cells = compare_sides(headline, results[headline.script]["result"]["rounds"][headline.quantity])
-        table += f"| {headline.title} | {headline.quantity} | {' | '.join(cells)} | {headline.depends_on_cpu} |\n"
+            stored = results[headline.script]
+            cells = compare_sides(headline, stored["result"]["rounds"][headline.quantity])
+            measured_on = stored["date"]
+        row = [headline.title, headline.workload, headline.quantity, *cells, headline.depends_on_cpu, measured_on]
+        table += f"| {' | '.join(row)} |\n"
         link = f" [Details](#{headline.script}py)" if headline.script in results else ""
-        paragraphs.append(f"**{headline.title}.** {headline.measured} {headline.reason}{link}\n")
-    return [table, *paragraphs]
+        notes.append(f"- **{headline.title}.** {headline.measured} {headline.reason}{link}\n")
+    return [table, "".join(notes)]
 
 
 def compare_sides(headline: Headline, rounds: dict[str, list[float]]) -> list[str]:
     """Returns the cells of both medians, their ratio and the winner, which is better by MARGIN in all rounds."""
     ours = rounds[headline.ours]
     other = rounds[headline.other]
-    ratios = [mine / theirs for mine, theirs in zip(ours, other, strict=True)]
+    ratios = list_ratios(headline, rounds)
     winner = "cannot tell"
     if min(ratios) > MARGIN or max(ratios) < 1 / MARGIN:
         winner = headline.ours if (ratios[0] > 1) == (headline.better == "higher") else headline.other
     medians = [shown(statistics.median(ours)), f"{headline.other}: {shown(statistics.median(other))}"]
     return [*medians, format_range(ratios), winner]
+
+
+def list_ratios(headline: Headline, rounds: dict[str, list[float]]) -> list[float]:
+    """Returns our number divided by the other side's, for each round."""
+    return [ours / other for ours, other in zip(rounds[headline.ours], rounds[headline.other], strict=True)]
 
 
 def format_range(values: Sequence[float]) -> str:
@@ -221,13 +232,13 @@ def format_range(values: Sequence[float]) -> str:
 
 
 def tables(result: dict[str, Any]) -> Iterator[list[str]]:
-    """Yields a table of the single values, and one for the rows with the same columns. `rounds` has further rows."""
+    """Yields a list of the single values, and a table for each set of columns. `rounds` has further rows."""
     result = dict(result)
     for quantity, sides in result.pop("rounds", {}).items():
         result[quantity] = {side: format_range(values) for side, values in sides.items()}
     single = {name: value for name, value in result.items() if not isinstance(value, dict | list)}
     if single:
-        yield ["| | |", "|---|---|", *(f"| {name} | {shown(value)} |" for name, value in single.items())]
+        yield [f"- {name}: {shown(value)}" for name, value in single.items()]
     groups: dict[tuple[str, ...], list[str]] = {}
     for name, row in result.items():
         if isinstance(row, dict):

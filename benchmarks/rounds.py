@@ -26,6 +26,7 @@ ROOT = Path(__file__).parents[1]
 NUM_ROUNDS = 3
 _SOCKET_VARIABLE = "BENCHMARK_SOCKET"
 _EXIT_TIMEOUT_S = 120
+_KEEP_FREED_MEMORY = {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(10**12)}
 
 
 @dataclass(frozen=True)
@@ -34,10 +35,13 @@ class Program:
 
     Attributes:
         has_passive_threads: Waiting OpenMP threads release their core, as in raylm's workers.
+        keeps_memory: glibc reuses freed memory, as PyTorch does on a GPU. By default it returns large tensors to the
+            system, and the page faults slow down the side that allocates more.
     """
 
     arguments: Sequence[str]
     has_passive_threads: bool = False
+    keeps_memory: bool = False
 
 
 def take_turns(sides: Mapping[str, Callable[[], T]], num_rounds: int) -> dict[str, list[T]]:
@@ -126,6 +130,8 @@ def _run_program(name: str, program: Program, address: Path) -> Iterator[Callabl
     environment = {**os.environ, _SOCKET_VARIABLE: str(address), "PYTHONPATH": str(ROOT)}
     if program.has_passive_threads:
         environment["OMP_WAIT_POLICY"] = "PASSIVE"
+    if program.keeps_memory:
+        environment |= _KEEP_FREED_MEMORY
     with socket.socket(socket.AF_UNIX) as listener, log.open("w") as output, ExitStack() as connections:
         listener.bind(str(address))
         listener.listen()

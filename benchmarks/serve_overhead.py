@@ -2,17 +2,15 @@
 
 The tiny model needs almost no computation, so the front end is the limit. With SmolLM2-135M, the engine is. Each server
 starts once, with the settings in serve_startup.py. They then take turns (rounds.py) while the others are suspended,
-because even an idle Ray slows down a CPU engine. `--baseline` adds the gateway from an earlier commit. The last line of
-stdout is one JSON object.
+because even an idle Ray slows down a CPU engine. The last line of stdout is one JSON object.
 
-    python benchmarks/serve_overhead.py [--models tiny smollm2] [--rounds 3] [--baseline COMMIT] [--ray-llm]
+    python benchmarks/serve_overhead.py [--models smollm2 tiny] [--rounds 3] [--ray-llm]
 """
 
 import argparse
 import asyncio
 import json
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -28,7 +26,7 @@ from signal import SIGCONT, SIGSTOP, SIGTERM, default_int_handler, signal
 import psutil
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
-from benchmarks.rounds import NUM_ROUNDS, ROOT, Step, take_turns
+from benchmarks.rounds import NUM_ROUNDS, Step, take_turns
 from benchmarks.serve_startup import KEY, NAME, SMOLLM2, Server, launch_server
 from raylm.models.files.folder import resolve_model_folder
 from tests.support.tiny_model import build_tiny_model
@@ -45,7 +43,7 @@ class Load:
     num_tokens: int
 
 
-LOADS = {"tiny": Load(128, 256), "smollm2": Load(16, 64)}
+LOADS = {"smollm2": Load(16, 64), "tiny": Load(128, 256)}
 
 
 def write_tiny_model(folder: Path) -> str:
@@ -161,19 +159,10 @@ def compare_servers(
         return take_turns({name: partial(measure_turn, server, load) for name, server in servers.items()}, num_rounds)
 
 
-def extract_commit(commit: str, folder: Path) -> Path:
-    """Writes a commit's raylm package into a new folder, and returns the folder."""
-    folder.mkdir()
-    archive = subprocess.check_output(["git", "archive", commit, "raylm"], cwd=ROOT)
-    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-    return folder
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--models", choices=LOADS, nargs="+", default=list(LOADS))
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
-    parser.add_argument("--baseline", metavar="COMMIT", help="also measure this commit's gateway")
     parser.add_argument("--ray-llm", action="store_true", help="also measure ray.serve.llm")
     options = parser.parse_args()
     signal(SIGTERM, default_int_handler)  # so that no suspended server is left behind
@@ -184,11 +173,7 @@ def main() -> None:
             folder = write_tiny_model(Path(scratch, "tiny")) if model == "tiny" else resolve_model_folder(SMOLLM2)
             launches = {kind: launch_server(kind, folder) for kind in kinds}
             if model == "tiny":
-                launch_gateway = partial(launch_server, "raylm", folder, "gateway=always")
-                launches["gateway"] = launch_gateway()
-                if options.baseline:
-                    checkout = extract_commit(options.baseline, Path(scratch, "baseline"))
-                    launches[f"gateway at {options.baseline}"] = launch_gateway(checkout=checkout)
+                launches["gateway"] = launch_server("raylm", folder, "gateway=always")
             load = LOADS[model]
             for name, turns in compare_servers(launches, load, options.rounds).items():
                 for label in turns[0]:

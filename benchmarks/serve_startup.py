@@ -62,13 +62,13 @@ class Server:
 
 
 @contextmanager
-def launch_server(kind: str, folder: str, *settings: str, checkout: Path = ROOT) -> Iterator[Server]:
-    """Starts a server without waiting for it, and stops it at the end. `checkout` has the raylm code to run."""
+def launch_server(kind: str, folder: str, *settings: str) -> Iterator[Server]:
+    """Starts a server without waiting for it, and stops it at the end."""
     config = config_of(NAME, folder)
     command, variables = build_command(kind, config)
-    environment = os.environ | variables | {"PYTHONPATH": str(checkout)}
+    environment = os.environ | variables | {"PYTHONPATH": str(ROOT)}
     with tempfile.NamedTemporaryFile() as log:
-        process = psutil.Popen([*command, *settings], stdout=log, stderr=log, env=environment, cwd=checkout)
+        process = psutil.Popen([*command, *settings], stdout=log, stderr=log, env=environment, cwd=ROOT)
         try:
             yield Server(process, config.port, Path(log.name))
         finally:

@@ -224,12 +224,17 @@ def run_trl(setup: Setup) -> None:
 SIDES = {"raylm": run_raylm, "TRL": run_trl}
 
 
-def measure_speed(model: Path, dataset: str, num_rounds: int) -> dict[str, list[float]]:
+def measure_speed(model: Path, dataset: str, options: argparse.Namespace) -> dict[str, list[float]]:
     """Returns each side's conversations per second in each round."""
     command = [__file__, *sys.argv[1:], "--dataset", dataset, "--side"]
-    programs = {name: Program([*command, name, str(model)], has_passive_threads=name == "raylm") for name in SIDES}
+    programs = {
+        name: Program(
+            [*command, name, str(model)], has_passive_threads=name == "raylm", keeps_memory=options.keep_memory
+        )
+        for name in SIDES
+    }
     with start_sides(programs) as sides:
-        results = take_turns({name: partial(side.take_steps, 1) for name, side in sides.items()}, num_rounds)
+        results = take_turns({name: partial(side.take_steps, 1) for name, side in sides.items()}, options.rounds)
     return summarize_rounds(results, partial(compute_rate, amount="conversations"))
 
 
@@ -242,7 +247,7 @@ def compare(options: argparse.Namespace, model: Path) -> dict[str, object]:
             counts[name] = count_tokens(model, DATASETS[name])
             counts[f"{name}, timed sample"] = count_tokens(model, TIMED_SAMPLES[name])
         if options.only != "tokens":
-            rounds[f"conversations/s, {name}"] = measure_speed(model, name, options.rounds)
+            rounds[f"conversations/s, {name}"] = measure_speed(model, name, options)
     return {**counts, "rounds": rounds}
 
 
@@ -253,6 +258,7 @@ def main() -> None:
     parser.add_argument("--model", choices=MODELS, default="12m")
     parser.add_argument("--precision", choices=["fp32", "bf16"], default="fp32", help="for both sides")
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
+    parser.add_argument("--keep-memory", action="store_true", help="both sides reuse freed memory, as on a GPU")
     parser.add_argument("--side", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:

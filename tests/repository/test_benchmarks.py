@@ -2,6 +2,8 @@
 
 import json
 import math
+import re
+import statistics
 import subprocess
 import sys
 import time
@@ -20,6 +22,7 @@ from raylm.optim.learning_rate import choose_learning_rate
 
 SPEED = Headline(
     title="Speed",
+    workload="1B, chats",
     script="third",
     quantity="rows/s",
     better="higher",
@@ -39,6 +42,39 @@ sys.exit(sys.argv[2] or None)
 
 def test_the_page_is_written_from_the_stored_results() -> None:
     assert measure.PAGE.read_text() == measure.page(), "run: python benchmarks/measure.py --write"
+
+
+def test_a_linked_figure_is_a_stored_ratio() -> None:
+    """Covers links to a script's results whose text starts with a factor or a percentage."""
+    text = "".join(file.read_text() for file in [measure.ROOT / "README.md", *measure.ROOT.glob("docs/*.md")])
+    quotes = re.findall(r"\[([\d.]+[\u00d7%])[^\]]*\]\((?:docs/)?benchmarks\.md#(\w+)py\)", text)
+    assert quotes
+    for figure, script in quotes:
+        stored = set()
+        for sides in measure.stored_results()[script]["result"]["rounds"].values():
+            for headline in HEADLINES:
+                if headline.script == script and {headline.ours, headline.other} <= set(sides):
+                    ratio = statistics.median(measure.list_ratios(headline, sides))
+                    stored |= {f"{ratio:.1f}\u00d7", f"{ratio:.2f}\u00d7", f"{ratio:.0%}"}
+        assert figure in stored, script
+
+
+def test_the_readme_quotes_the_stored_scores() -> None:
+    readme = " ".join((measure.ROOT / "README.md").read_text().split())
+    scores = {}
+    for name, row in measure.stored_results()["defaults"]["result"].items():
+        scores[name] = row["score (95% interval)"].split()[1].replace(".0%", "%")
+    for method in ("lora", "lisa"):
+        summary = json.loads((measure.RESULTS / f"real_size/1.7b-{method}.json").read_text())["summary"]
+        scores[f"large-{method}"] = f"{100 * summary['exact match']:g}%"
+    for quote in (
+        "LoRA {banking77-lora}, QLoRA {banking77-qlora}, LISA {banking77-lisa}, full {banking77-full}",
+        "LoRA {snips}",
+        "DPO {dpo}, KTO {kto}",
+        "DPO reached {dpo-triple-rate}",
+        "{large-lora} on Banking77 with LoRA, and {large-lisa} with LISA",
+    ):
+        assert quote.format_map(scores) in readme
 
 
 def test_every_script_is_measured() -> None:
@@ -100,9 +136,9 @@ def test_the_page_names_commits_and_missing_results(page: Path) -> None:
     for name, commit in (("first", "old"), ("second", "new")):
         assert measure.measure(name, commit)
     introduction, first, second = page.read_text().split("\n### ")
-    assert "| Speed | rows/s |  | peer | not measured yet |  | no |" in introduction
+    assert "| Speed | 1B, chats | rows/s |  | peer | not measured yet |  | no |  |" in introduction
     assert "Not measured yet: `third.py`, `crashing.py`, `silent.py`." in introduction
-    assert "| ratio | 2.5 |" in first
+    assert "- ratio: 2.5" in first
     assert "commit old" in first
     assert "| tiny | 1,234 |" in second
     assert "commit new" in second
@@ -120,7 +156,8 @@ def test_other_arguments_make_a_result_stale_and_another_commit_does_not(page: P
 
 def test_the_ratio_is_the_median_of_the_ratios_of_the_rounds(page: Path) -> None:
     assert measure.measure("third", "abc")
-    assert "| Speed | rows/s | 10 | peer: 4 | 3 (2 to 5) | raylm | no |" in page.read_text()
+    date = measure.stored_results()["third"]["date"]
+    assert f"| Speed | 1B, chats | rows/s | 10 | peer: 4 | 3 (2 to 5) | raylm | no | {date} |" in page.read_text()
     assert "| rows/s | 10 (8 to 30) | 4 (2 to 10) |" in page.read_text()
 
 
