@@ -153,4 +153,18 @@ HEADLINES = (
         reason="raylm starts Ray and Ray Serve before the engine on any device. The ratio is smaller if the model "
         "takes longer to load.",
     ),
+    Headline(
+        title="Speculative decoding",
+        workload="SmolLM2-1.7B with a 135M draft, Alpaca chats",
+        script="speculation",
+        quantity="tokens/s, 1 at once",
+        better="higher",
+        ours="speculation",
+        other="plain serving",
+        measured="raylm serves [the example config](../serve/speculative.yaml) with its untuned draft model and then "
+        "without it, so these sides don't alternate. Replies are greedy, and end after 40 tokens at most. The details "
+        "add eight requests at once.",
+        depends_on_cpu="partly",
+        reason="The acceptance rate carries over to GPUs, but the cost of drafting and verifying doesn't.",
+    ),
 )

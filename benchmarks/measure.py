@@ -52,6 +52,7 @@ RUNS = {
     "first_step": "--rounds 3",
     "serve_overhead": "--rounds 3",
     "serve_startup": "--rounds 3",
+    "speculation": "--prompts DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --max-tokens 40",
     "defaults": "--data DATA",  # only collects the cases that have been run
     "default_rates": "--data DATA",
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
@@ -60,7 +61,6 @@ RUNS = {
     "gpu_fit": "",
     "gpu_estimate": "",
     "data_pipeline": "",
-    "speculation": "--quick --concurrencies 1 16",
 }
 """Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""
 OPTIONAL_DATA = ("alignment_vs_trl", "lisa_memory", "tokenizing")
