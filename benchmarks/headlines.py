@@ -116,7 +116,7 @@ HEADLINES = (
     ),
     Headline(
         title="Tokenizing",
-        workload="80,000 conversations from GSM8K",
+        workload="GPT-2's tokenizer, Alpaca and GSM8K",
         script="tokenizing",
         quantity="tokens/s",
         better="higher",
