@@ -10,6 +10,8 @@ from importlib import import_module
 
 from raylm.cluster.connection import connect_when_needed, require_ray
 from raylm.cluster.gpus import read_visible_gpus
+from raylm.config.base import Mark
+from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.utils.cores import count_cores
 
@@ -46,6 +48,18 @@ def import_model_code(config: TrainConfig, *, owns_process: bool) -> None:
     try:
         import_module(name)
         gc.freeze()
-        atexit.register(gc.unfreeze)  # or Triton would report them as leaks
+        atexit.register(_unfreeze_if_needed, config)
     finally:
         gc.enable()
+
+
+def _unfreeze_if_needed(config: TrainConfig) -> None:
+    """Lets Python free the frozen objects at exit, which takes seconds, but only if skipping that would show.
+
+    Files that the user's code leaves open are only flushed when they're freed. And after 3.7, Triton reports its
+    remaining objects as leaks (triton-lang/triton#10283).
+    """
+    triton = sys.modules.get("triton")
+    reports_leaks = triton is not None and not triton.__version__.startswith("3.7.")
+    if reports_leaks or read_marked(config, Mark.CODE):
+        gc.unfreeze()
