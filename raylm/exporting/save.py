@@ -119,7 +119,7 @@ def copy_base_files(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrain
         return
     with suppress(ModelError):  # merging uses the adapter's tokenizer, so the base's doesn't have to load
         original = tokenizer if tokenizer.name_or_path == base else load_tokenizer(base, revision=commit)
-        if tokenizer.get_vocab() == original.get_vocab():
+        if tokenizer is original or tokenizer.get_vocab() == original.get_vocab():
             for file in files:
                 shutil.copyfile(file, folder / file.name)
 

@@ -107,7 +107,7 @@ def check_adapted(peft_model: "PeftModel", targets: LoraTargets) -> None:
 
 def matches_target(name: str, targets: Sequence[str]) -> bool:
     """Returns whether the name of a module is one of the targets, or ends with one after a dot."""
-    return any(name == target or name.endswith(f".{target}") for target in targets)
+    return name in targets or any(name.endswith(f".{target}") for target in targets)
 
 
 def _resolve_expert_rank(model: "PreTrainedModel", config: LoraConfig) -> int:
