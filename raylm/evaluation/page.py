@@ -1,20 +1,25 @@
 """Writes the evaluation report as report.html, and as report.json for the web UI."""
 
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
+from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample
 from raylm.errors import DataError, RaylmError
 from raylm.evaluation.duplicates import DuplicateReport
 from raylm.evaluation.report import TaskResult, build_results_table, collect_answers, find_unused, format_notes
 from raylm.evaluation.results import Results, name_folder
+from raylm.models.resolved import ResolvedModel
 from raylm.reports.pages.render import render, write_report
 from raylm.reports.run_report import RunAnswers, ShownAnswers, update_run_report
+from raylm.runs.metrics import read_start_time
 from raylm.storage.files import write_atomically
+from raylm.storage.remote_path import parse_path
 
 logger = logging.getLogger(__name__)
 
@@ -73,13 +78,30 @@ def read_evaluation_report(folder: Path) -> EvaluationReport:
         raise DataError(str(folder), "has no `raylm evaluate` report.", "Run the evaluation again.") from None
 
 
-def add_answers_to_run(run: str, step: int, answers: Mapping[str, Sequence[Mapping[str, str]]]) -> None:
-    """Shows each task's first answers in the evaluated run's own report. A read-only or damaged run only warns."""
+def add_answers_to_run(
+    explicit: EvaluateConfig, model: ResolvedModel, answers: Mapping[str, Sequence[Mapping[str, str]]]
+) -> None:
+    """Shows each dataset's first answers in a run's own report, if they compare the run with its base model.
+
+    Rows that the user named may be private, so they never go to a bucket or to another user's folder. A read-only or
+    damaged run only warns.
+    """
+    if not (model.run and model.step and _is_before_and_after(explicit, model)):
+        return
+    run = parse_path(model.run)
     shown = [_split_cells(cells) for rows in answers.values() for cells in rows[:_MAX_RUN_ANSWERS]]
     try:
-        update_run_report(run, RunAnswers(step=step, rows=shown))
+        is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
+        is_overwritten = read_start_time(run) != model.ancestors[0].started
+        if (is_own_folder or not explicit.data) and not is_overwritten:
+            update_run_report(model.run, RunAnswers(step=model.step, rows=shown))
     except (RaylmError, OSError, ValueError) as error:
         logger.warning("The answers couldn't be added to the run's own report: %s", error)
+
+
+def _is_before_and_after(explicit: EvaluateConfig, model: ResolvedModel) -> bool:
+    is_copy = model.weights is not None and parse_path(model.weights).name != "export"  # such as a quantized one
+    return explicit.against == "auto" and not (is_copy or explicit.adapter or explicit.tasks or explicit.suite)
 
 
 def _split_cells(cells: Mapping[str, str]) -> ShownAnswers:

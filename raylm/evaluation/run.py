@@ -167,8 +167,8 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     problems = {result.problem for result in comparison.results}
     problems |= {line.get("error_kind", "") for lines in results[-1].values() for line in lines}
     cache.finish(needs_more_tokens=bool(problems & {MAY_BE_WORSE, MAY_NOT_BE_BETTER, TRUNCATED_JUDGMENT}))
-    if comparison.completions and new_model and new_model.run and new_model.step and not config.adapter:
-        add_answers_to_run(new_model.run, new_model.step, comparison.completions)
+    if new_model:
+        add_answers_to_run(explicit, new_model, comparison.completions)
     return comparison
 
 

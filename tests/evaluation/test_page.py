@@ -1,14 +1,19 @@
 """An evaluation's answers in the run's report and in the web UI."""
 
 import shlex
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from fastapi.testclient import TestClient
 
 from raylm.cli.entry import main
+from raylm.config.evaluation import EvaluateConfig
 from raylm.config.ui import UiConfig
 from raylm.evaluation.page import add_answers_to_run
+from raylm.models.resolved import Ancestor, ResolvedModel
+from raylm.runs.metrics import read_start_time
+from raylm.runs.run_dir import RunDir
 from raylm.ui.app import create_app
 from tests.reports.pages.parsing import Page
 from tests.support.in_process import train
@@ -46,8 +51,39 @@ def test_the_command_in_a_report_adds_answers_to_it(
     assert f"{command} data=FILE" in Page(report.read_text()).text
 
 
+ANSWERS = {"task": [{"question": "Why?", "run": "Because."}]}
+
+
+def describe_export(run: Path) -> ResolvedModel:
+    ancestor = Ancestor(str(run), read_start_time(run))
+    return ResolvedModel("run", str(run / "export"), run=str(run), step=1, ancestors=(ancestor,))
+
+
+def is_added(model: ResolvedModel, **settings: object) -> bool:
+    add_answers_to_run(EvaluateConfig.model_validate({"model": "run", **settings}), model, ANSWERS)
+    return RunDir(Path(str(model.run))).answers.exists()
+
+
+def test_a_run_gets_only_its_own_before_and_after(tmp_path: Path) -> None:
+    run = write_run(tmp_path / "run", [1])
+    model = describe_export(run)
+    assert not is_added(model, against="other")
+    assert not is_added(model, against=None)
+    assert not is_added(model, tasks="gsm8k")
+    assert not is_added(replace(model, weights=str(run / "int4")))
+    assert not is_added(replace(model, ancestors=(Ancestor(str(run), started=-1),)))
+    assert is_added(model, data="test.jsonl")
+
+
+def test_private_rows_stay_out_of_another_users_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = write_run(tmp_path / "run", [1])
+    monkeypatch.setattr("os.geteuid", lambda: run.stat().st_uid + 1)
+    assert not is_added(describe_export(run), data="private.jsonl")
+    assert is_added(describe_export(run))
+
+
 def test_an_unwritable_report_only_warns(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     run = write_run(tmp_path / "run", [1])
     (run / "report.html").mkdir()
-    add_answers_to_run(str(run), 1, {"task": [{"question": "Why?", "run": "Because."}]})
+    add_answers_to_run(EvaluateConfig(model="run"), describe_export(run), ANSWERS)
     assert "report.html" in caplog.text
