@@ -29,6 +29,19 @@ class Headline:
 
 HEADLINES = (
     Headline(
+        title="LoRA, from command to model",
+        workload="SmolLM2-135M, short Alpaca rows with a third shared",
+        script="whole_command",
+        quantity="CPU seconds, short rows",
+        better="lower",
+        other="LMFlow",
+        measured="Both start, take 13 packed steps and save a merged model. Short rows favor raylm: the details add "
+        "rows of all lengths, LISA, LLaMA-Factory, and the slower start through Ray Train.",
+        depends_on_cpu="partly",
+        reason="raylm computes the shared system prompt once per pass on any device. But a GPU run always starts "
+        "Ray Train, which would outweigh that gain in a run this short.",
+    ),
+    Headline(
         title="Supervised fine-tuning",
         workload="12M Llama, generated tool calls with 85% shared text",
         script="sft_throughput",

@@ -43,13 +43,13 @@ RESULTS = ROOT / "benchmarks/results"
 PAGE = ROOT / "docs/benchmarks.md"
 DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
+    "whole_command": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --other-rounds 1",
     "sft_throughput": "--precision fp32 --rounds 3 --model 12m --keep-memory",
     "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4 --keep-memory",
     "grpo_vs_trl": "--rounds 3",
     "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
     "tokenizing": "--rounds 3 --rows 80000",
-    "first_step": "--rounds 3",
     "serve_overhead": "--rounds 3",
     "serve_startup": "--rounds 3",
     "speculation": "--prompts DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --max-tokens 40",
@@ -198,7 +198,7 @@ def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:
     for headline in HEADLINES:
         cells = ["", headline.other, "not measured yet", ""]
         measured_on = ""
-        if headline.script not in unmeasured:
+        if headline.script not in unmeasured and "rounds" in results[headline.script]["result"]:  # or a peer is missing
             stored = results[headline.script]
             cells = compare_sides(headline, stored["result"]["rounds"][headline.quantity])
             measured_on = stored["date"]

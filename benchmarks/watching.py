@@ -1,5 +1,6 @@
-"""Runs a command while recording its memory and the times at which it prints."""
+"""Runs a command while recording its memory, its CPU time and the times at which it prints."""
 
+import math
 import subprocess
 import threading
 import time
@@ -9,6 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
+import numpy as np
 import psutil
 
 SAMPLE_S = 0.25
@@ -26,14 +28,29 @@ class Usage:
 class _Sample(NamedTuple):
     time: float
     usage: Usage
+    cpu_s: float
+
+
+class _ProcessReading(NamedTuple):
+    pid: int
+    cpu_s: float
+    anonymous_bytes: int
+    shared_bytes: int
 
 
 class Watched:
-    """A command that `watch` has started."""
+    """A command that `watch` has started.
+
+    Attributes:
+        peak_resident_bytes: The peak of all processes' anonymous memory, plus the most mapped files and shared memory
+            that any of them has. For a single process, that's its RSS.
+    """
 
     def __init__(self, command: Sequence[str]) -> None:
+        self._earlier_cpu_s = _read_ended_cpu_s()
         self.process = psutil.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         self.stdout = ""
+        self.peak_resident_bytes = 0
         self._started = time.time()
         self._printed = self._started
         self._samples: list[_Sample] = []
@@ -67,6 +84,11 @@ class Watched:
         """Returns the usage of the whole command."""
         return _combine([sample.usage for sample in self._samples])
 
+    def measure_cpu_s(self, until: float = math.inf) -> float:
+        """Returns the process tree's CPU seconds up to a Unix time. No other subprocess may end while it runs."""
+        times = [self._started, *(sample.time for sample in self._samples)]
+        return float(np.interp(until, times, [0, *(sample.cpu_s for sample in self._samples)]))
+
     def split(self, first: str, starts: Iterable[tuple[float, str]]) -> dict[str, Usage]:
         """Returns each phase's usage, given the Unix times at which the phases after the first one started."""
         ordered = [(self._started, first), *(start for start in starts if start[0] > self._started)]
@@ -89,20 +111,35 @@ class Watched:
 
     def _sample(self) -> None:
         previous = self._started
-        while self.process.poll() is None:
+        cpu_s: dict[int, float] = {}
+        is_running = True
+        while is_running:
             time.sleep(SAMPLE_S)
+            is_running = self.process.poll() is None
             now = time.time()
-            self._samples.append(_Sample(now, Usage(now - previous, self._measure_gib(), now - self._printed)))
+            readings = self._read_processes()
+            cpu_s |= {reading.pid: reading.cpu_s for reading in readings}
+            anonymous = sum(reading.anonymous_bytes for reading in readings)
+            shared = max((reading.shared_bytes for reading in readings), default=0)
+            self.peak_resident_bytes = max(self.peak_resident_bytes, anonymous + shared)
+            # Samples miss each process's last moments, and the kernel's total misses orphans, such as Ray's workers.
+            total_cpu_s = max(sum(cpu_s.values()), _read_ended_cpu_s() - self._earlier_cpu_s)
+            usage = Usage(now - previous, anonymous / 2**30, now - self._printed)
+            self._samples.append(_Sample(now, usage, total_cpu_s))
             previous = now
 
     def _measure_gib(self) -> float:
-        total = 0
+        return sum(reading.anonymous_bytes for reading in self._read_processes()) / 2**30
+
+    def _read_processes(self) -> list[_ProcessReading]:
+        readings = []
         with suppress(psutil.NoSuchProcess):
             for process in (self.process, *self.process.children(recursive=True)):
                 with suppress(psutil.NoSuchProcess):
                     memory = process.memory_info()
-                    total += memory.rss - memory.shared
-        return total / 2**30
+                    cpu_s = sum(process.cpu_times()[:2])
+                    readings.append(_ProcessReading(process.pid, cpu_s, memory.rss - memory.shared, memory.shared))
+        return readings
 
 
 @contextmanager
@@ -113,6 +150,12 @@ def watch(command: Sequence[str]) -> Iterator[Watched]:
         yield watched
     finally:
         watched.stop()
+
+
+def _read_ended_cpu_s() -> float:
+    """Returns the CPU seconds of this process's descendants that have ended and been waited for."""
+    times = psutil.Process().cpu_times()
+    return times.children_user + times.children_system
 
 
 def _combine(usages: Sequence[Usage]) -> Usage:

@@ -203,6 +203,14 @@ def test_a_phase_counts_the_anonymous_memory_of_child_processes(tmp_path: Path) 
     phases = command.split("holding", [(0, "an earlier attempt"), (freed, "idle")])
     peaks = {name: usage.peak_gib for name, usage in phases.items()}
     assert peaks == pytest.approx({"holding": 0.25, "idle": 0}, abs=0.05)
+    assert command.peak_resident_bytes / 2**30 == pytest.approx(0.25, abs=0.05)
+
+
+def test_the_cpu_time_includes_processes_that_end_between_samples() -> None:
+    child = f"{sys.executable} -c 'import time; sum(range(5 * 10**6)); print(time.process_time())'"
+    with watch(["sh", "-c", f"{child}; {child}"]) as command:
+        command.wait()
+    assert command.measure_cpu_s() == pytest.approx(sum(map(float, command.stdout.split())), rel=0.5)
 
 
 @pytest.mark.parametrize(
