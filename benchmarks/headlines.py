@@ -100,20 +100,6 @@ HEADLINES = (
         reason="Frozen blocks have no gradients and no optimizer state on any device. Activations are not counted.",
     ),
     Headline(
-        title="LISA speed",
-        workload="SmolLM2-135M, GSM8K",
-        script="lisa_memory",
-        quantity="tokens/s",
-        better="higher",
-        ours="LISA",
-        other="LoRA",
-        measured="raylm trains SmolLM2-135M on about 200 tokens per step, with LISA on 2 of 30 blocks, or with LoRA of "
-        "rank 128.",
-        depends_on_cpu="no",
-        reason="LISA skips the adapters' matmuls on any device. They take less of a step with a lower rank "
-        "or a wider model.",
-    ),
-    Headline(
         title="Multiple-choice evaluation",
         workload="SmolLM2-135M, ARC-Easy",
         script="evaluation",

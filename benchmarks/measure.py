@@ -77,7 +77,7 @@ allocator setting that raylm has since dropped, and that saved about a tenth of 
 ## Comparisons
 
 Each comparison runs three rounds in fp32, alternating which side goes first, and reports medians. The ratio is raylm's
-number divided by the other side's, and a winner has to be at least 5% better in every round. The last column says
+number divided by the other side's, and a winner has to be at least 5% better in every round. "CPU-specific" says
 whether the difference would disappear on a GPU. It comes from reading both sides' code, not from a measurement.
 """
 REAL_SIZE = """## At real size
