@@ -81,7 +81,7 @@ def read_evaluation_report(folder: Path) -> EvaluationReport:
 def add_answers_to_run(
     explicit: EvaluateConfig, model: ResolvedModel, answers: Mapping[str, Sequence[Mapping[str, str]]]
 ) -> None:
-    """Shows each dataset's first answers in a run's own report, if they compare the run with its base model.
+    """Shows each task's first answers in a run's own report, if they compare the run with its base model.
 
     Rows that the user named may be private, so they never go to a bucket or to another user's folder. A read-only or
     damaged run only warns.
@@ -89,11 +89,12 @@ def add_answers_to_run(
     if not (model.run and model.step and _is_before_and_after(explicit, model)):
         return
     run = parse_path(model.run)
+    has_users_rows = bool(explicit.data or explicit.tasks or explicit.suite)
     shown = [_split_cells(cells) for rows in answers.values() for cells in rows[:_MAX_RUN_ANSWERS]]
     try:
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
         is_overwritten = read_start_time(run) != model.ancestors[0].started
-        if (is_own_folder or not explicit.data) and not is_overwritten:
+        if (is_own_folder or not has_users_rows) and not is_overwritten:
             update_run_report(model.run, RunAnswers(step=model.step, rows=shown))
     except (RaylmError, OSError, ValueError) as error:
         logger.warning("The answers couldn't be added to the run's own report: %s", error)
@@ -101,7 +102,7 @@ def add_answers_to_run(
 
 def _is_before_and_after(explicit: EvaluateConfig, model: ResolvedModel) -> bool:
     is_copy = model.weights is not None and parse_path(model.weights).name != "export"  # such as a quantized one
-    return explicit.against == "auto" and not (is_copy or explicit.adapter or explicit.tasks or explicit.suite)
+    return explicit.against == "auto" and not (is_copy or explicit.adapter)
 
 
 def _split_cells(cells: Mapping[str, str]) -> ShownAnswers:

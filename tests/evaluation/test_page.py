@@ -69,7 +69,6 @@ def test_a_run_gets_only_its_own_before_and_after(tmp_path: Path) -> None:
     model = describe_export(run)
     assert not is_added(model, against="other")
     assert not is_added(model, against=None)
-    assert not is_added(model, tasks="gsm8k")
     assert not is_added(replace(model, weights=str(run / "int4")))
     assert not is_added(replace(model, ancestors=(Ancestor(str(run), started=-1),)))
     assert is_added(model, data="test.jsonl")
@@ -79,6 +78,7 @@ def test_private_rows_stay_out_of_another_users_run(tmp_path: Path, monkeypatch:
     run = write_run(tmp_path / "run", [1])
     monkeypatch.setattr("os.geteuid", lambda: run.stat().st_uid + 1)
     assert not is_added(describe_export(run), data="private.jsonl")
+    assert not is_added(describe_export(run), tasks="private.yaml")
     assert is_added(describe_export(run))
 
 
