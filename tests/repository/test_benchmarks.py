@@ -50,6 +50,7 @@ def test_a_linked_figure_is_a_stored_ratio() -> None:
     quotes = re.findall(r"\[([\d.]+[\u00d7%])[^\]]*\]\((?:docs/)?benchmarks\.md#(\w+)py\)", text)
     assert quotes
     for figure, script in quotes:
+        assert script not in measure.list_unmeasured()
         stored = set()
         for sides in measure.stored_results()[script]["result"]["rounds"].values():
             for headline in HEADLINES:
@@ -75,6 +76,21 @@ def test_the_readme_quotes_the_stored_scores() -> None:
         "{large-lora} on Banking77 with LoRA, and {large-lisa} with LISA",
     ):
         assert quote.format_map(scores) in readme
+
+
+def test_the_readme_quotes_every_whole_command() -> None:
+    lines = (measure.ROOT / "README.md").read_text().splitlines()
+    rows = {cells[0]: cells for line in lines if (cells := [cell.strip() for cell in line.split("|")[1:]])}
+    tools = rows["CPU seconds (peak memory)"]
+    result = measure.stored_results()["whole_command"]["result"]
+    commands = [name for name in result if name.startswith(("LoRA", "LISA"))]
+    assert commands
+    for name in commands:
+        case, tool = name.split(": ")
+        costs = result[name]
+        mark = "†" if costs["runs"] == 1 else ""
+        expected = f"{costs['CPU seconds']:.0f} ({costs['peak memory, MiB'] / 1024:.1f} GiB){mark}"
+        assert rows[case][tools.index(tool)] == expected
 
 
 def test_every_script_is_measured() -> None:
