@@ -11,4 +11,4 @@ run:
 training:
   method: full
   num_epochs: 2
-  global_batch_size: 20  # keeps this demo short
+  global_batch_size: 12  # keeps this demo short

@@ -11,7 +11,7 @@ run:
 training:
   method: lisa
   num_epochs: 2
-  global_batch_size: 20  # keeps this demo short
+  global_batch_size: 12  # keeps this demo short
 lisa:
   num_active_layers: 2
   interval_steps: 5  # switch several times per epoch, so that more blocks get a turn

@@ -11,7 +11,7 @@ run:
 training:
   method: qlora
   num_epochs: 2
-  global_batch_size: 20  # keeps this demo short
+  global_batch_size: 12  # keeps this demo short
 lora:
   rank: 16
   alpha: 32  # the update is scaled by alpha / rank

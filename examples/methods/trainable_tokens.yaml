@@ -12,4 +12,4 @@ run:
 training:
   method: trainable_tokens
   num_epochs: 2
-  global_batch_size: 20  # keeps this demo short
+  global_batch_size: 12  # keeps this demo short

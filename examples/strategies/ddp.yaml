@@ -12,6 +12,6 @@ training:
   method: full
   strategy: ddp
   num_epochs: 2
-  global_batch_size: 20  # across all workers; keeps this demo short
+  global_batch_size: 12  # across all workers; keeps this demo short
 cluster:
   num_workers: 2

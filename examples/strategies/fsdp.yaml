@@ -12,7 +12,7 @@ training:
   method: full
   strategy: fsdp
   num_epochs: 2
-  global_batch_size: 20  # keeps this demo short
+  global_batch_size: 12  # keeps this demo short
   gradient_checkpointing: true  # saves most activation memory, but steps take 25% to 40% longer
 fsdp:
   reshard_after_forward: true  # false keeps gathered weights for the backward pass: less traffic, more memory

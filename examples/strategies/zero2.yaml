@@ -11,7 +11,7 @@ training:
   method: full
   strategy: deepspeed
   num_epochs: 2
-  global_batch_size: 20  # keeps this demo short
+  global_batch_size: 12  # keeps this demo short
 deepspeed:
   stage: 2
 cluster:

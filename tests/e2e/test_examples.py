@@ -39,7 +39,9 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("path", [path for path in EXAMPLES if path != TOOLS], ids=lambda path: path.stem)
 @pytest.mark.integration
-def test_an_example_would_start(path: Path, tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_example_would_start(
+    path: Path, tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.chdir(ROOT)  # its data are named from there
     overrides = {"model.path": str(tiny), "run.output": str(tmp_path / "run"), "data.cache": False}
     example = load_config(TrainConfig, path)
@@ -53,6 +55,7 @@ def test_an_example_would_start(path: Path, tiny: Path, tmp_path: Path, monkeypa
         return
     plan = raylm.plan(path, overrides, tokens_per_second=1000.0, memory_gib=24)
     assert plan.steps >= 4
+    assert "warn_about_run_length" not in {record.funcName for record in caplog.records}
     assert plan.fits
     assert plan.trainable_parameters > 0
 
