@@ -67,9 +67,13 @@ class RunAnswers(BaseModel):
 
 
 def update_run_report(location: str, answers: RunAnswers | None = None) -> str:
-    """Rewrites the report of the run in a folder or at a URI, and returns where it is. The run keeps any `answers`."""
+    """Rewrites the report of the run in a folder or at a URI, and returns where it is.
+
+    The run keeps any `answers`, unless they're empty and the same step already has some.
+    """
     with open_existing_run(location) as run:
-        if answers:
+        stored = _read_answers(run)
+        if answers and (answers.rows or stored is None or stored.step != answers.step):
             write_atomically(run.answers, answers.model_dump_json())
         report = write_run_report(run.path, uri=run.uri)
         if run.uri:

@@ -74,6 +74,22 @@ def test_a_run_gets_only_its_own_before_and_after(tmp_path: Path) -> None:
     assert is_added(model, data="test.jsonl")
 
 
+def test_an_evaluation_without_answers_replaces_only_another_steps_answers(tmp_path: Path) -> None:
+    run = write_run(tmp_path / "run", [1])
+    report = run / "report.html"
+    config = EvaluateConfig(model="run")
+    model = describe_export(run)
+
+    add_answers_to_run(config, model, ANSWERS)
+    add_answers_to_run(config, model, {})
+    assert "Because." in report.read_text()
+    assert "metrics=exact_match" not in report.read_text()
+
+    add_answers_to_run(config, replace(model, step=2), {})
+    assert "Because." not in report.read_text()
+    assert "metrics=exact_match" in report.read_text()
+
+
 def test_private_rows_stay_out_of_another_users_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = write_run(tmp_path / "run", [1])
     monkeypatch.setattr("os.geteuid", lambda: run.stat().st_uid + 1)
