@@ -38,7 +38,8 @@ HEADLINES = (
         measured="Both start, take 13 packed steps and save a merged model. Short rows favor raylm: the details add "
         "rows of all lengths, LISA, LLaMA-Factory, and the slower start through Ray Train.",
         depends_on_cpu="partly",
-        reason="raylm computes the shared system prompt once per pass on any device. But a GPU run always starts "
+        reason="raylm computes the shared system prompt once per pass on any device. Its steps were also a tenth "
+        "faster on equally many tokens, for a reason that we haven't isolated. But a GPU run always starts "
         "Ray Train, which would outweigh that gain in a run this short.",
     ),
     Headline(
