@@ -11,7 +11,7 @@ import torch
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from raylm.config.train import TrainConfig
-from raylm.errors import ModelError
+from raylm.errors import KernelError
 from raylm.models.experts import quantized
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import find_checkpoint
@@ -22,6 +22,7 @@ from raylm.training.host_memory import RankMemory, choose_experts_folder
 from raylm.training.job import WorkerJob
 from raylm.training.planning.estimator import MemoryEstimator
 from raylm.training.planning.memory import Memory
+from tests.support.gradient_check import advise
 from tests.support.gradient_faults import AGREE, record_messages, scale_gradient
 from tests.support.published_models import build_published, read_tensors
 from tests.support.ranks import Ranks, train_rank
@@ -96,8 +97,11 @@ def test_the_gradient_check_finds_a_wrong_product(model: Path, tmp_path: Path, m
     assert [message.startswith(AGREE) for message in messages] == [True]
     forward = quantized.Nf4Matrices.forward
     monkeypatch.setattr(quantized.Nf4Matrices, "forward", lambda *call: scale_gradient(forward(*call), 3))
-    with pytest.raises(ModelError, match=r"the gradient of .* training.method=lora"):
+    with pytest.raises(KernelError) as caught:
         run_in_process(config, Rows(), stop_after=0)
+    assert caught.value.where == str(model)
+    first_advice = advise(model, tmp_path, *QLORA)
+    assert "training.method=lora" in advise(model, tmp_path, *QLORA, *first_advice)
 
 
 @pytest.mark.parametrize("expert_rank", [pytest.param(0, marks=SLOW), 2])
