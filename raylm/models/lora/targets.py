@@ -174,7 +174,8 @@ def _exclude_from_default(model: "PreTrainedModel", linear: Sequence[str], *, ha
         parts = name.split(".")
         if "router" in parts or modules[name] in bypassed:
             return False
-        if mixtures and (name.startswith(mixtures) or _is_taken_for_experts(model, name)):
+        # PEFT 0.22 can tell a dense layer by its full name, but the adapter must also load with older versions.
+        if mixtures and (name.startswith(mixtures) or _is_taken_for_experts(model, parts[-1])):
             return has_expert_adapters and not any(part.endswith("gate") for part in parts)
         return True
 
