@@ -174,8 +174,7 @@ def _exclude_from_default(model: "PreTrainedModel", linear: Sequence[str], *, ha
         parts = name.split(".")
         if "router" in parts or modules[name] in bypassed:
             return False
-        # PEFT 0.22 can tell a dense layer by its full name, but the adapter must also load with older versions.
-        if mixtures and (name.startswith(mixtures) or _is_taken_for_experts(model, parts[-1])):
+        if mixtures and (name.startswith(mixtures) or _is_taken_for_experts(model, name)):
             return has_expert_adapters and not any(part.endswith("gate") for part in parts)
         return True
 
@@ -192,7 +191,8 @@ def _is_taken_for_experts(model: "PreTrainedModel", entry: str) -> bool:
     from peft import LoraConfig as PeftLoraConfig
     from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
 
-    probe = PeftLoraConfig(target_modules=[entry])
+    # PEFT 0.22 can tell a dense layer by its full name, but the adapter must also load with older versions.
+    probe = PeftLoraConfig(target_modules=[entry.rpartition(".")[2]])
     try:
         convert_peft_config_for_transformers(probe, model, None)
     except ValueError:  # it wants gate_proj and up_proj together

@@ -159,6 +159,14 @@ def test_by_default_the_experts_of_a_token_share_the_rank_and_have_the_scale_of_
     assert list_matrices(model)[name].elements == 8 * 2 * 32
 
 
+@pytest.mark.parametrize("settings", [{"expert_rank": 2}, {"target_modules": ["q_proj", "shared_experts.down_proj"]}])
+def test_modules_that_an_older_peft_takes_for_experts_are_listed_as_parameters(
+    settings: dict[str, Any], published: Published
+) -> None:
+    config = add_to_meta_model(published("glm4_moe"), **settings).peft_config["default"]
+    assert "model.layers.1.mlp.shared_experts.down_proj.weight" in config.target_parameters
+
+
 def test_named_modules_are_never_replaced_by_the_experts(published: Published, monkeypatch: pytest.MonkeyPatch) -> None:
     model = add_to_meta_model(published("glm4_moe"), target_modules=FEED_FORWARD)
     shared = {f"mlp.shared_experts.{name}" for name in FEED_FORWARD[1:]}
