@@ -15,6 +15,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from raylm.training.checks.run import check_run
+from raylm.training.data.steps import warn_about_run_length
 from tests.support.tiny_model import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
@@ -55,7 +56,7 @@ def test_an_example_would_start(
         return
     plan = raylm.plan(path, overrides, tokens_per_second=1000.0, memory_gib=24)
     assert plan.steps >= 4
-    assert "warn_about_run_length" not in {record.funcName for record in caplog.records}
+    assert warn_about_run_length.__name__ not in {record.funcName for record in caplog.records}
     assert plan.fits
     assert plan.trainable_parameters > 0
 
