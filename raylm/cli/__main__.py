@@ -1,8 +1,6 @@
 """`python -m raylm.cli`."""
 
-import sys
-
-from raylm.cli import main
+from raylm.cli import run_and_exit
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_and_exit()

@@ -2,11 +2,12 @@
 
 Exit codes: 0 success; 1 a bug (with a traceback); 2 a one-line error the user can fix; 3 finished, but some rows have
 no completion or score, a planned run won't fit in memory, or a sweep's export failed; 4 `--fail-if` was inconclusive;
-130 and 143 interrupted. With --json, stdout is a single JSON object, with the key `error` after a failure, and
-everything else goes to stderr.
+130 and 143 interrupted, which is how a shell reports the signal that ends the process. With --json, stdout is a single
+JSON object, with the key `error` after a failure, and everything else goes to stderr.
 """
 
 import argparse
+import ctypes
 import json
 import os
 import select
@@ -56,6 +57,20 @@ _COMMANDS = (
 )
 
 
+def run_and_exit() -> NoReturn:
+    """Runs this process's command line. A command that a signal has stopped cleans up, and then dies of that signal.
+
+    If it only exited with 130, a shell would assume that it had dealt with Ctrl-C, and go on with its script or loop.
+    """
+    try:
+        sys.exit(main())
+    except SystemExit as end:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            if end.code == 128 + number:
+                _raise_at_exit(number)
+        raise
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code."""
     words = sys.argv[1:] if arguments is None else arguments
@@ -86,6 +101,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
             raise
         return _report_signal(signal.SIGTERM, "terminated", as_json=as_json)
     return code
+
+
+def _raise_at_exit(number: signal.Signals) -> None:
+    """Has the C library raise a signal once Python has shut down. PID 1 is immune to it, and keeps its exit code.
+
+    Python's `atexit` would be too early, because files that the user's code left open are flushed after it.
+    """
+    signal.signal(number, signal.SIG_DFL)
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc["raise"], ctypes.c_void_p(number), None)  # like atexit(3), but with an argument
 
 
 def _report_signal(number: int, problem: str, *, as_json: bool) -> int:

@@ -48,7 +48,7 @@ If the command fails, the object's `error` has `kind`, `where`, `problem` and `r
 | 3 | finished, but some rows have no completion or score, a planned run won't fit in memory, \
 a sweep's export failed, or the `--fail-if` condition is met |
 | 4 | `--fail-if` was inconclusive |
-| 130, 143 | interrupted by Ctrl-C, or terminated by SIGTERM |
+| 130, 143 | Ctrl-C or SIGTERM. The command cleans up and then dies of that signal, so Ctrl-C stops a shell loop too |
 """
 
 

@@ -168,7 +168,7 @@ def test_one_node_loses_no_step_to_a_requeue_or_the_time_limit(slurm: Hosts) -> 
     job, run_dir = start_training(slurm, "single_node")
     check_requeue(slurm, job, run_dir)
     job.approach_time_limit()
-    assert job.wait_for_end() == ("FAILED", "143:0")
+    assert job.wait_for_end() == ("FAILED", "0:15")
     assert find_newest_step(run_dir / "checkpoints") == read_last_step(run_dir)
 
 

@@ -54,5 +54,5 @@ def test_a_run_below_timeout_stops_with_a_checkpoint(training: subprocess.Popen[
     training.send_signal(signal.SIGTERM)  # it passes the signal on as if the time were over
     said, _ = training.communicate(timeout=120)
     assert f"it was asked to stop\nto continue     raylm train {tmp_path}/run/config.yaml resume=auto\n" in said
-    assert training.returncode == 143, said
+    assert training.returncode == -signal.SIGTERM, said
     assert find_newest_checkpoint(tmp_path / "run" / "checkpoints")

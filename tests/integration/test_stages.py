@@ -1,6 +1,7 @@
 """From SFT through a preempted DPO run to its use, every command means the same model."""
 
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -41,7 +42,7 @@ def test_all_commands_name_the_same_step(
     Path("preempt.py").write_text(PREEMPTION)
     resume = ["dpo/config.yaml", "resume=auto", "max_steps=6", "callbacks=[preempt.py:Preempt]"]
     preempted = subprocess.run([sys.executable, "-m", "raylm.cli", "train", *resume], capture_output=True, text=True)
-    assert preempted.returncode == 143, preempted.stderr
+    assert preempted.returncode == -signal.SIGTERM, preempted.stderr
 
     before = raylm.evaluate("dpo", data="chats.jsonl", against=None)
     assert read_named_steps() == {"2"}

@@ -46,7 +46,7 @@ def _resume_then_kill_a_trial_and_interrupt(folder: Path) -> dict[str, Any]:
         output, _ = driver.communicate(timeout=300)
     finally:
         driver.kill()
-    assert driver.returncode == 130
+    assert driver.returncode == -signal.SIGINT
     return dict(json.loads(output.splitlines()[-1]))
 
 

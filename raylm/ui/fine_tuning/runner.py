@@ -34,7 +34,7 @@ def main() -> None:
         return
     with lock_file(job.lock, wait_s=math.inf) as lock:
         exit_code = _run_attempt(job, options.attempt, lock.fileno())
-    sys.exit(exit_code)  # for the status in Ray's dashboard
+    sys.exit(128 - exit_code if exit_code < 0 else exit_code)  # for Ray's dashboard, with signals as in a shell
 
 
 def _wait_for_turn(job: JobFolder) -> None:

@@ -187,7 +187,7 @@ def test_a_log_gets_only_the_name_of_a_private_file(tmp_path: Path) -> None:
             assert client.get(f"/openapi.json?token={token}").status_code == 200
             assert client.get("/", headers={"host": "evil.example"}).status_code == 403
         process.terminate()
-        assert process.wait() == 128 + signal.SIGTERM
+        assert process.wait() == -signal.SIGTERM
     finally:
         process.kill()
     assert token not in log.read_text()
