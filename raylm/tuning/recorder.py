@@ -16,7 +16,7 @@ from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.progress import ProgressLines, RunProgress
 from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
-from raylm.training.launch.failures import describe_loss, find_first_step_crash
+from raylm.training.launch.failures import describe_lost_workers, find_first_step_crash
 from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.results import prune_trials
 from raylm.tuning.search import count_trials
@@ -157,7 +157,7 @@ class TrialRecorder(JsonLoggerCallback):
             trial.max_failures = 0
             self._reasons[trial] = f"{crash} For settings that may help, try this trial with `raylm train`."
         else:
-            self._reasons[trial] = run.stuck.read_text() if run.stuck.is_file() else describe_loss(cause)
+            self._reasons[trial] = describe_lost_workers([cause], run)
 
     def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Logs that Tune restarts a trial."""

@@ -141,7 +141,7 @@ def test_killed_trials_resume_up_to_the_limit_and_leave_the_next_ones_exact(
     folder = Path(sweep["output"])
     result = raylm.sweep(sweep, settings)
     assert [trial.state for trial in read_trials(folder).values()] == ["failed", "failed", "finished", "finished"]
-    assert "died" in read_trials(folder)[1].reason
+    assert "host memory" in read_trials(folder)[1].reason
     assert list_first_steps(folder) == [[0], [0, 2], [0, 2], [0]]
     table = result.result_grid[2].metrics_dataframe
     assert table is not None

@@ -110,7 +110,7 @@ def _export_on_cluster(config: TrainConfig, run: RunDir, checkpoint: AnyPath, no
         except (exceptions.WorkerCrashedError, exceptions.NodeDiedError, exceptions.TaskUnschedulableError) as error:
             lost.append(node)
             if len(lost) > config.cluster.max_failures:
-                problem = f"was lost more often than cluster.max_failures allows: {describe_loss(error)}"
+                problem = f"was lost more often than cluster.max_failures allows: {describe_loss(error)}."
                 remedy = f"The checkpoint is complete: run `raylm export` on {run.store}."
                 raise ClusterError("the export", problem, remedy) from None
             EventsWriter(run.path).write_message(

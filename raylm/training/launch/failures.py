@@ -9,7 +9,7 @@ import errno
 import re
 import socket
 import traceback
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from raylm.errors import (
@@ -27,6 +27,10 @@ from raylm.training.job import WorkerJob
 from raylm.training.launch.out_of_memory import explain_memory
 
 _FULL_DISK = ("No space left on device", "Disk quota exceeded")
+_VANISHED = (
+    "a process died without an error, which often means that Linux killed it for lack of host memory "
+    "(check `dmesg` on its node, and the estimate from `raylm plan`)"
+)
 _NON_RETRYABLE = {errno.ENOENT, errno.EACCES, errno.EPERM, errno.EROFS}
 """Codes of OSErrors that would occur again after a restart."""
 _PEER_OR_DEVICE = re.compile(
@@ -93,8 +97,8 @@ def find_first_step_crash(errors: Mapping[int, Exception], run: RunDir) -> Excep
         return None
     for rank, error in errors.items():
         if is_worker_lost(error):  # the other ranks only report a closed connection
-            reason = run.stuck.read_text() if run.stuck.is_file() else describe_loss(error)
-            return FirstStepError(f"rank {rank}", f"its process ended before the first step: {reason.rstrip('.')}.")
+            reason = describe_lost_workers([error], run)
+            return FirstStepError(f"rank {rank}", f"was lost before the first step: {reason}.")
     return next(iter(errors.values()))
 
 
@@ -119,15 +123,24 @@ def describe_failure(error: Exception) -> str:
     return str(error) if isinstance(error, RaylmError) else f"{type(error).__name__}: {error}"
 
 
+def describe_lost_workers(errors: Sequence[Exception], run: RunDir) -> str:
+    """Explains why a run lost its workers, given their errors. The survivors only report a closed connection."""
+    if run.stuck.is_file():
+        return run.stuck.read_text().rstrip(".")
+    return describe_loss(next(filter(is_worker_lost, errors), errors[0]))
+
+
 def describe_loss(error: Exception) -> str:
-    """Turns Ray Train's error into a one-line explanation of why a worker was lost."""
+    """Turns Ray's error into a one-line explanation of why a process was lost, without a final period."""
     text = str(error)
     if re.search(r"low on memory|out.of.memory", text, re.I):
         return "its node was low on memory"
+    if _has_vanished(error):
+        return _VANISHED
     if peer := re.search(r"gloo.* \[([^]]+)\]:\d+", text):
         return f"the connection to {peer[1]} was lost"
     reason = re.search(r"^.*\b(died|dead|unavailable)\b.*$", text, re.M)  # between details of the worker
-    return reason[0].strip() if reason else first_line(error)
+    return (reason[0] if reason else first_line(error)).strip().rstrip(".")
 
 
 def find_non_retryable_error(errors: Iterable[Exception]) -> Exception | None:
@@ -145,6 +158,13 @@ def _is_temporary(error: Exception) -> bool:
     if isinstance(error, RuntimeError) and _PEER_OR_DEVICE.search(str(error)):
         return True
     return type(error).__module__.partition(".")[0] == "ray"
+
+
+def _has_vanished(error: Exception) -> bool:
+    """Returns whether an actor's or task's process ended without an exception, on a node that's still alive."""
+    failure = getattr(error, "health_check_failure", error)
+    has_died = type(failure).__name__ in ("ActorDiedError", "WorkerCrashedError")
+    return has_died and not getattr(failure, "actor_init_failed", False) and not _is_node_lost(error)
 
 
 def _is_node_lost(error: Exception) -> bool:

@@ -22,7 +22,7 @@ from raylm.cluster.ray_internals import (
     skip_placement_group_cleaner,
 )
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, TrainingError, first_line
+from raylm.errors import ClusterError, TrainingError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.control import STOP_FILE
 from raylm.runs.metrics import METRICS_FILE, EventsWriter, Phase, read_latest_metrics
@@ -32,7 +32,7 @@ from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
 from raylm.training.job import Launcher, Resources, WorkerJob, WorkerResult
 from raylm.training.launch.failures import (
-    describe_loss,
+    describe_lost_workers,
     explain_error,
     explain_worker_errors,
     find_first_step_crash,
@@ -205,7 +205,7 @@ def _stop_on_non_retryable_errors(job: WorkerJob) -> "UserCallback":
             error = find_non_retryable_error(errors) or find_first_step_crash(worker_exceptions, job.run)
             if error is not None:
                 raise error
-            warning = f"The workers were lost and are restarting: {describe_loss(errors[0])}"
+            warning = f"The workers were lost and are restarting: {describe_lost_workers(errors, job.run)}"
             EventsWriter(job.run.path).write(Phase.RESTARTING_WORKERS, warning=warning)
 
     return StopOnNonRetryableErrors()
@@ -348,11 +348,10 @@ def _find_cause(error: Exception, job: WorkerJob) -> Exception:
     lost = list(filter(is_worker_lost, failures.values()))
     if not lost:
         return next(iter(failures.values()))
-    reason = job.run.stuck.read_text() if job.run.stuck.is_file() else first_line(lost[0])
     return TrainingError(
         "training",
-        f"workers were lost more often than cluster.max_failures allows: {reason}",
-        "Continue with training.resume=auto.",
+        f"workers were lost more often than cluster.max_failures allows: {describe_lost_workers(lost, job.run)}.",
+        "Fix the cause, then continue with training.resume=auto.",
     )
 
 

@@ -6,14 +6,20 @@ from pathlib import Path
 import pytest
 import torch
 from ray.core.generated.common_pb2 import ActorDiedErrorContext
-from ray.exceptions import ActorDiedError, ActorUnavailableError, RaySystemError
+from ray.exceptions import ActorDiedError, ActorUnavailableError, RaySystemError, WorkerCrashedError
 from ray.train.v2._internal.exceptions import WorkerHealthCheckFailedError
 
 from raylm.errors import CheckpointError, ClusterError, FirstStepError, RunDirError, TrainingError
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
-from raylm.training.launch.failures import describe_loss, explain_error, find_first_step_crash, find_non_retryable_error
+from raylm.training.launch.failures import (
+    describe_loss,
+    describe_lost_workers,
+    explain_error,
+    find_first_step_crash,
+    find_non_retryable_error,
+)
 from tests.training.support import make_config
 
 
@@ -74,13 +80,29 @@ def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
 def test_the_reason_of_a_loss_is_one_line() -> None:
     first = "A worker health check failed.\nWorker info: Worker(\n  rank=0)\n"
     died = f"{first}The actor died unexpectedly before finishing this task.\n\tpid: 7"
-    assert describe_loss(RuntimeError(died)) == "The actor died unexpectedly before finishing this task."
+    assert describe_loss(RuntimeError(died)) == "The actor died unexpectedly before finishing this task"
     assert (
         describe_loss(RuntimeError(f"{died}\nkilled due to the node running low on memory"))
         == "its node was low on memory"
     )
     gloo = "[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error [10.0.0.3]:9448: Connection reset by"
     assert describe_loss(RuntimeError(f"{gloo} peer. Check the logs")) == "the connection to 10.0.0.3 was lost"
+
+
+def test_only_a_process_that_vanishes_gets_a_hint_about_host_memory(job: WorkerJob) -> None:
+    peer = RuntimeError("Connection closed by peer")
+    worker = WorkerHealthCheckFailedError("failed", ActorDiedError())
+    trial = ActorDiedError()
+    export = WorkerCrashedError()
+    for errors in ([peer, worker], [trial], [export]):
+        assert "host memory" in describe_lost_workers(errors, job.run)
+    assert "host memory" in str(find_first_step_crash({0: peer, 1: worker}, job.run))
+
+    node = ActorDiedErrorContext(actor_id=bytes(16), error_message="The actor died because its node has died.")
+    for failure in (ActorDiedError(node), ActorUnavailableError("no route", None)):
+        assert "memory" not in describe_lost_workers([WorkerHealthCheckFailedError("failed", failure)], job.run)
+    job.run.stuck.write_text("rank 1 is stuck")
+    assert describe_lost_workers([worker], job.run) == "rank 1 is stuck"
 
 
 def test_a_crash_is_retried_only_after_a_step_or_with_a_lost_node(job: WorkerJob) -> None:
