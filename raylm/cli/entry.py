@@ -108,7 +108,7 @@ def _raise_at_exit(number: signal.Signals) -> None:
 
     Python's `atexit` would be too early, because files that the user's code left open are flushed after it.
     """
-    signal.signal(number, signal.SIG_DFL)
+    signal.signal(number, signal.default_int_handler)  # Python replaces its own handlers with SIG_DFL as it shuts down
     libc = ctypes.CDLL(None)
     libc["__cxa_atexit"](libc["raise"], ctypes.c_void_p(number), None)  # like atexit(3), but with an argument
 

@@ -55,6 +55,12 @@ def test_a_command_dies_of_its_signal_after_cleanup_and_flushing(ending: str, st
     assert "Traceback" not in done.stderr
 
 
+def test_a_second_ctrl_c_only_interrupts_one_part_of_the_cleanup(tmp_path: Path) -> None:
+    done = run(make_command("atexit.register(signal.raise_signal, 2); signal.raise_signal(2)"), tmp_path)
+    assert done.returncode == -signal.SIGINT
+    assert (tmp_path / "unclosed").read_text() == "flushed"
+
+
 def test_ctrl_c_stops_a_shell_loop(tmp_path: Path) -> None:
     command = shlex.join(make_command("os.killpg(0, signal.SIGINT)"))
     done = run(["bash", "-c", f"for seed in 1 2; do {command}; done"], tmp_path)
