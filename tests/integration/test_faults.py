@@ -65,7 +65,8 @@ def test_a_frozen_rank_is_named_and_the_run_goes_on(settings: dict[str, Any], tm
     whole = in_process.train(settings, {"run.output": str(tmp_path / "whole"), "cluster.num_workers": 1})
     frozen = _freeze_rank_1(tmp_path / "run")
     raylm.train(settings, {"run.output": str(tmp_path / "run")})
-    assert f"rank 1 (process {frozen[0]} on " in (tmp_path / "run" / "stuck.txt").read_text()
+    restarts = [event for event in read_events(tmp_path / "run") if event["phase"] == "restarting the workers"]
+    assert f"rank 1 (process {frozen[0]} on " in restarts[0]["warning"]
     np.testing.assert_allclose(_losses(tmp_path / "run"), _losses(Path(whole.run_dir)), rtol=1e-4)
     assert not psutil.pid_exists(frozen[0]), "nothing stays behind"
 

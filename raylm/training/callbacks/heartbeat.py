@@ -58,6 +58,7 @@ class Heartbeat(Callback):
         run.job.run.ranks.mkdir(parents=True, exist_ok=True)
         group = run.strategy.broadcast(read_newest_group(run.job.run.ranks) + 1)
         write_atomically(run.job.run.ranks / GROUP_FILE, str(group))  # by all ranks, because nodes may share no folder
+        run.job.run.stuck.unlink(missing_ok=True)  # the previous group's hang mustn't explain this group's end
         self._group = group
         self._write_status(run)
         run.heartbeat = self._record_heartbeat

@@ -136,3 +136,12 @@ def test_a_frozen_process_is_found_by_the_one_that_waits_for_it(tmp_path: Path) 
         for process in ranks:
             process.kill()
             process.wait()
+
+
+def test_restarted_workers_forget_the_last_hang(tmp_path: Path) -> None:
+    run = run_of(tmp_path, 0, 1, 600)
+    run.job.run.stuck.write_text("rank 1 is stuck")
+    heartbeat = Heartbeat()
+    heartbeat.start(run)
+    heartbeat.close(run)
+    assert not run.job.run.stuck.exists()
