@@ -51,3 +51,36 @@ jobs:
       - name: Make room for the GPU packages
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: make test-newest
+
+  image:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - run: docker build --file cluster/image/Dockerfile --tag raylm .
+      - name: Train, compare and serve in the image
+        run: >-
+          docker run --rm --shm-size=5g --volume "$PWD/examples:/examples:ro" raylm
+          python /examples/quickstart.py
+
+  # Without the lock files, so pip takes the newest version of everything, as it does for users.
+  pip-install:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Make room for PyTorch's CUDA libraries
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - run: pip install --no-cache-dir .
+      - name: Train, compare and chat outside the clone
+        working-directory: ${{ runner.temp }}
+        run: |
+          python "$GITHUB_WORKSPACE/examples/quickstart.py"
+          raylm chat runs/quickstart "What is your name?"

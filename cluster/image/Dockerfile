@@ -9,15 +9,17 @@ ENV HOME=/home/raylm PATH=/home/raylm/app/.venv/bin:$PATH PIP_NO_CACHE_DIR=1 UV_
 
 # PyTorch, Triton and vLLM compile kernels at run time. That needs g++ and Python's headers, which the base image has:
 # Debian's python3-dev is for another Python. Without the ibverbs libraries, NCCL silently uses TCP instead of InfiniBand
-# or RoCE. KubeRay's probes need wget, `ray up` needs rsync.
+# or RoCE. vLLM needs libnuma on CPUs, and KubeRay's probes need wget. With `ray up`, the head's container starts the
+# workers with ssh and rsync.
 # hadolint ignore=DL3008
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends g++ ibverbs-providers libibverbs1 make rsync wget \
+    && apt-get install --yes --no-install-recommends \
+        g++ ibverbs-providers libibverbs1 libnuma1 make openssh-client rsync wget \
     && rm -rf /var/lib/apt/lists/* \
     && test -f "/usr/local/include/python${PYTHON_VERSION%.*}/Python.h"
 
-# `ray up` uses login shells, which reset PATH.
-RUN useradd --create-home --uid 1000 raylm && install --directory --owner raylm /home/raylm/app \
+# `ray up` uses login shells, which reset PATH. It also mounts tokens in ~/.ray, which would otherwise belong to root.
+RUN useradd --create-home --uid 1000 raylm && install --directory --owner raylm /home/raylm/app /home/raylm/.ray \
     && echo "PATH=$PATH" > /etc/profile.d/raylm.sh
 USER 1000
 WORKDIR /home/raylm/app
@@ -38,4 +40,5 @@ RUN --mount=from=cuda,source=/usr/local/cuda-13.0,target=/usr/local/cuda \
 
 # hadolint ignore=DL3006
 FROM flash-attn-${FLASH_ATTN}
+# Only what .dockerignore lists.
 COPY --chown=1000 . .

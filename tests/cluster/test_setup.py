@@ -4,6 +4,7 @@ make and the script are real. Tests can't download packages, so Python, pip and 
 arguments, and fail when those match the pattern in $FAIL.
 """
 
+import os
 import re
 import shutil
 import subprocess
@@ -13,7 +14,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-TOOLS = ("awk", "cat", "cp", "env", "find", "grep", "make", "mkdir", "rm", "sh", "tail", "touch")
+TOOLS = ("awk", "cat", "cp", "find", "grep", "make", "mkdir", "rm", "sh", "tail", "touch")
 STAND_IN = """
 call="${0##*/} $*"
 echo "$call" >>calls
@@ -24,9 +25,18 @@ case "$call" in
     *"--target"*) mkdir -p "$5/bin"; cp "$0" "$5/bin/uv" ;;
     "uv python install"*) cp "$0" bin/downloaded ;;
     "uv python find"*) echo bin/downloaded ;;
+    *"python%d.%d"*) echo "${0##*/}" ;;
     *) echo "a long list of packages" ;;
 esac
 """
+ENV = f"""
+case $1 in
+    LD_PRELOAD=*) shift; exec {shutil.which("env")} PATH={os.defpath} LD_PRELOAD="${{LIBNUMA:-libc.so.6}}" "$@" ;;
+    *) exec {shutil.which("env")} "$@" ;;
+esac
+"""
+"""Has the real loader look for $LIBNUMA instead of this machine's own libnuma. By default, it's found."""
+NO_LIBNUMA = "/missing/libnuma.so.1"
 CUDA_12 = "https://mirror/whl/cu129"
 PYPI_TORCH = r"--constraint requirements/gpu.lock torch==[\d.]+\n"
 
@@ -55,6 +65,9 @@ def machine(tmp_path: Path) -> Path:
         (tmp_path / "bin" / name).symlink_to(shutil.which(name))
     for name in ("python3.11", "python3.12", "python3.13", "python3"):
         add_program(tmp_path, name, STAND_IN)
+    add_program(tmp_path, "g++", "")
+    add_program(tmp_path, "env", ENV)
+    add_program(tmp_path, "id", "echo 1000")
     add_program(tmp_path, "uname", "echo Linux x86_64")
     add_program(tmp_path, "timeout", 'shift; exec "$@"')  # macOS has none
     return tmp_path
@@ -143,13 +156,82 @@ def test_without_vllm_the_rest_installs(machine: Path, system: str, variable: st
 
 @pytest.mark.parametrize(
     ("device", "step", "message", "way_out"),
-    [("cpu", "--require-hashes", "VLLM=none", "VLLM=none"), ("gpu", "Python.h", "python3-dev", "DEVICE=cpu")],
+    [("cpu", "--require-hashes", "VLLM=none", "VLLM=none"), ("gpu", "Python.h", "python3.11-dev", "DEVICE=cpu")],
 )
 def test_what_the_user_can_fix_is_an_error(machine: Path, device: str, step: str, message: str, way_out: str) -> None:
     failed = make(machine, "setup", f"DEVICE={device}", FAIL=step)
     assert not failed.succeeded
     assert message in failed.output
     assert make(machine, "setup", way_out, FAIL=step).succeeded
+
+
+def list_packages(text: str) -> set[str]:
+    """Returns the packages in a text's first install command."""
+    command = re.search(r"(?:apt-get|dnf) install ([^&#`\n]*)", text.replace("\\\n", ""))
+    assert command, text
+    return {word for word in command[1].split() if not word.startswith("-")}
+
+
+def strip_machine(machine: Path) -> None:
+    for program in [machine / "bin/g++", *machine.glob("bin/python*")]:
+        program.unlink()
+
+
+@pytest.mark.parametrize(
+    ("installer", "device", "packages"),
+    [
+        ("apt-get", "cpu", {"g++", "python3-venv", "python3-dev", "libnuma1"}),
+        ("apt-get", "gpu", {"g++", "python3-venv", "python3-dev"}),
+        ("dnf", "cpu", {"gcc-c++", "python3-pip", "python3-devel", "numactl-libs"}),
+    ],
+)
+def test_all_missing_packages_are_named_before_anything_is_installed(
+    machine: Path, installer: str, device: str, packages: set[str]
+) -> None:
+    strip_machine(machine)
+    add_program(machine, installer, "")
+    setup = make(machine, "quickstart", f"DEVICE={device}", LIBNUMA=NO_LIBNUMA)
+    assert not setup.succeeded
+    assert f"sudo {installer} install" in setup.output
+    assert list_packages(setup.output) == packages
+    assert not (machine / ".venv").exists()
+
+
+def test_the_docs_and_the_image_have_the_packages_that_setup_needs(machine: Path) -> None:
+    strip_machine(machine)
+    needed = {"make"}
+    for device in ("cpu", "gpu"):
+        needed |= list_packages(make(machine, "setup", f"DEVICE={device}", LIBNUMA=NO_LIBNUMA).output)
+    for page in ("README.md", "docs/installation.md"):
+        assert list_packages((ROOT / page).read_text()) == needed
+    in_base_image = {"python3-venv", "python3-dev"}
+    for_ray_up_and_kuberay = {"openssh-client", "rsync", "wget"}
+    installed = list_packages((ROOT / "cluster/image/Dockerfile").read_text())
+    assert installed | in_base_image >= needed | for_ray_up_and_kuberay
+
+
+@pytest.mark.parametrize("arguments", [("setup", "VLLM=none"), ("setup", "DEVICE=gpu"), ("setup-newest",)])
+def test_only_vllm_on_cpus_needs_libnuma(machine: Path, arguments: tuple[str, ...]) -> None:
+    refused = make(machine, "setup", LIBNUMA=NO_LIBNUMA)
+    assert not refused.succeeded
+    assert "install" not in refused.calls
+    assert "VLLM=none" in refused.output
+    assert make(machine, *arguments, LIBNUMA=NO_LIBNUMA).succeeded
+
+
+@pytest.mark.parametrize(("device", "installs"), [("cpu", True), ("gpu", False)])
+def test_only_a_gpu_cannot_train_without_a_compiler(machine: Path, device: str, installs: bool) -> None:
+    (machine / "bin/g++").unlink()
+    setup = make(machine, "setup", f"DEVICE={device}", FAIL="Python.h")
+    assert list_packages(setup.output) == {"g++", "python3.11-dev"}
+    assert setup.succeeded == installs
+
+
+def test_an_old_python_with_only_venv_gets_a_newer_one(machine: Path) -> None:
+    """As on Ubuntu 22.04 with the README's packages."""
+    setup = make(machine, "setup", FAIL="^python3.* (-c|-m pip)")
+    assert setup.succeeded
+    assert "downloaded -m venv" in setup.calls
 
 
 @pytest.mark.parametrize("choice", ["DEVICE=gpu", "VLLM=none", f"TORCH_INDEX={CUDA_12}"])

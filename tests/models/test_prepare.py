@@ -144,7 +144,11 @@ def test_compiling_does_not_change_a_sharded_run(pool: Ranks, tiny_model_dir: Pa
 
 
 def test_compilation_is_refused_where_it_cannot_be(tiny_model_dir: Path, tmp_path: Path) -> None:
-    check_compiler()
+    with mock.patch("sysconfig.get_path", return_value=str(tmp_path)):
+        with pytest.raises(ConfigError, match=r"training\.compile: .*python3-dev"):
+            check_compiler()
+        (tmp_path / "Python.h").touch()
+        check_compiler()
     message = r"training.compile: no C\+\+ compiler.*Install g\+\+"
     with torch._inductor.config.patch({"cpp.cxx": ("no-such-compiler",)}), pytest.raises(ConfigError, match=message):
         check_compiler()

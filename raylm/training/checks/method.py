@@ -5,6 +5,8 @@ run.py calls the other functions.
 """
 
 import logging
+import sysconfig
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
@@ -67,7 +69,7 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
 
 
 def check_compiler() -> None:
-    """Raises ConfigError if there is no C++ compiler, which torch.compile needs on CPUs."""
+    """Raises ConfigError without a C++ compiler or Python's headers, which torch.compile needs on CPUs."""
     # Private in PyTorch 2.13. Needed until `torch.compiler` can report a missing compiler.
     from torch._inductor.cpp_builder import get_cpp_compiler
     from torch._inductor.exc import InvalidCxxCompiler
@@ -80,6 +82,9 @@ def check_compiler() -> None:
             "no C++ compiler was found on this machine.",
             "Install g++, or set training.compile=false.",
         ) from None
+    if not Path(sysconfig.get_path("include"), "Python.h").is_file():
+        remedy = "Install python3-dev, or set training.compile=false."
+        raise ConfigError("training.compile", "Python's headers weren't found on this machine.", remedy)
 
 
 def _check_expert_adapters(config: TrainConfig, model: "PeftModel") -> None:
