@@ -1,8 +1,12 @@
 # Runs an OpenAI-compatible server:
 #   kubectl create secret generic raylm-api-key --from-literal=key=$(openssl rand -hex 32)
 #   kubectl apply -f cluster/kuberay/storage.yaml -f cluster/kuberay/serve.yaml
+#   kubectl wait --for=condition=Ready --timeout=30m rayservice/raylm
+#   kubectl port-forward service/raylm-serve-svc 8000 # requests name the model SmolLM2-135M-Instruct
 # Edit serveConfigV2 to upgrade the model in place. For any other change, KubeRay starts a second cluster, switches
 # traffic over once it's ready, and deletes the old cluster.
+# docs/cluster.md shows how to create the secrets for a private registry and HF_TOKEN. We've run this file's containers
+# on CPUs with the operator's commands, but not on Kubernetes.
 apiVersion: ray.io/v1
 kind: RayService
 metadata:
@@ -35,6 +39,7 @@ spec:
               image: raylm:0.9.0 # built with cluster/image/Dockerfile; prefix it with your registry
               env: &env
                 - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
+                - {name: HF_TOKEN, valueFrom: {secretKeyRef: {name: raylm-hf-token, key: token, optional: true}}}
                 - {name: VLLM_API_KEY, valueFrom: {secretKeyRef: {name: raylm-api-key, key: key}}}
                 # What `raylm serve` sets for itself. Without these, requests go through Ray's much slower Python proxy.
                 - {name: RAY_SERVE_ENABLE_HA_PROXY, value: "1"}
@@ -59,7 +64,8 @@ spec:
                 - {name: shared, mountPath: /shared}
               resources:
                 limits: {cpu: 2, memory: 8Gi}
-          securityContext: &security {fsGroup: 1000} # lets the image's user write to the volume
+          imagePullSecrets: &registry [{name: raylm-registry}] # only has to exist for a private registry
+          securityContext: &security {fsGroup: 1000} # the image's user; see storage.yaml
           volumes: &volumes
             - {name: shared, persistentVolumeClaim: {claimName: raylm-shared}}
     workerGroupSpecs:
@@ -75,5 +81,6 @@ spec:
                 volumeMounts: *mounts
                 resources:
                   limits: {cpu: 4, memory: 16Gi} # with GPUs, add nvidia.com/gpu: 1, and set num_gpus above
+            imagePullSecrets: *registry
             securityContext: *security
             volumes: *volumes

@@ -1,4 +1,6 @@
 # A volume that all pods mount at /shared, for runs, models and downloads: kubectl apply -f cluster/kuberay/storage.yaml
+# User 1000 must be able to write to it. Many ReadWriteMany drivers ignore the pods' fsGroup, so set the owner in the
+# storage class or on the file server.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,5 +1,6 @@
-# A Google Cloud cluster that autoscales from one to four GPU nodes. See aws.yaml for the commands.
-cluster_name: raylm
+# A Google Cloud cluster that autoscales from one to four GPU nodes. We haven't run it on Google Cloud.
+# See docs/cluster.md for the commands.
+cluster_name: raylm # also part of /tmp/ray_tmp_mount/raylm below, where Ray puts the file_mounts on each host
 max_workers: 4
 idle_timeout_minutes: 10
 provider:
@@ -8,20 +9,29 @@ provider:
   availability_zone: us-central1-a
   project_id: your-project
   cache_stopped_nodes: false # delete nodes, because a stopped node's disk still costs money
-auth: {ssh_user: ubuntu}
-initialization_commands: # mounts a Filestore share
+auth: {ssh_user: ubuntu} # must have UID 1000, like the image's user
+initialization_commands:
+  - test "$(id -u)" = 1000 || { echo 'The ssh_user must have UID 1000 to share its files with the container.'; exit 1; }
+  # Mounts a Filestore share.
   - sudo mkdir -p /shared
   - mountpoint -q /shared || sudo mount -t nfs YOUR-FILESTORE-ADDRESS:/YOUR-SHARE /shared
   - sudo chown 1000 /shared
+  # For a private registry, uncomment this command and its entry in file_mounts.
+  # - docker login REGISTRY --username USER --password-stdin < /tmp/ray_tmp_mount/raylm/~/.ray/registry_password
 docker:
   image: raylm:0.9.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
   container_name: raylm
   run_options:
+    - --env=NVIDIA_VISIBLE_DEVICES=all # Ray selects NVIDIA's runtime, which exposes no GPU without this
     - --env=RAY_AUTH_MODE=token
     - --env=RAY_JOB_STOP_WAIT_TIME_S=600 # time to save a checkpoint after `ray job stop`; Ray's default is 3
     - --env=HF_HOME=/shared/huggingface
+    - --env-file=/tmp/ray_tmp_mount/raylm/~/.ray/raylm.env
     - --volume=/shared:/shared
-file_mounts: {~/.ray/auth_token: ~/.ray/auth_token}
+file_mounts:
+  ~/.ray/auth_token: ~/.ray/auth_token
+  ~/.ray/raylm.env: ~/.ray/raylm.env # HF_TOKEN=... and other variables for the nodes; can be empty
+  # ~/.ray/registry_password: ~/.ray/registry_password
 setup_commands: [] # the image contains everything but Google's client, which starts the nodes
 head_setup_commands: [pip install google-api-python-client]
 head_node_type: head

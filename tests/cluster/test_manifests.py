@@ -92,6 +92,16 @@ def test_versions_equal_those_of_the_project(name: str) -> None:
     assert {container["image"] for pod in _pods(VARIANTS[name]) for container in pod["containers"]} == {IMAGE}
 
 
+def test_every_pod_can_pull_a_private_image_and_every_node_a_gated_model() -> None:
+    nodes = [*_pods(VARIANTS["train"]), *_pods(VARIANTS["serve"])]
+    for pod in [*nodes, VARIANTS["train"]["spec"]["submitterPodTemplate"]["spec"]]:
+        assert pod["containers"][0]["image"] == IMAGE
+        assert pod["imagePullSecrets"] == [{"name": "raylm-registry"}]
+    for pod in nodes:
+        [token] = [item for item in pod["containers"][0]["env"] if item["name"] == "HF_TOKEN"]
+        assert token["valueFrom"]["secretKeyRef"]["optional"]
+
+
 def test_the_training_uses_valid_settings_and_the_shared_volume() -> None:
     manifest = VARIANTS["train"]
     command, program, *words = shlex.split(manifest["spec"]["entrypoint"].replace(APP, shlex.quote(str(ROOT))))
@@ -151,6 +161,19 @@ def test_ray_accepts_the_files_of_ray_up(name: str) -> None:
     validate_config(prepare_config(config))
     assert config["docker"]["image"] == IMAGE
     assert f"--env={STOP_WAIT_VARIABLE}=600" in config["docker"]["run_options"]
+    assert "--env=NVIDIA_VISIBLE_DEVICES=all" in config["docker"]["run_options"]
+
+
+@pytest.mark.parametrize("name", ["aws", "gcp", "onprem"])
+def test_secrets_are_read_where_ray_up_puts_them(name: str) -> None:
+    from ray.autoscaler.sdk import get_docker_host_mount_location
+
+    text = (ROOT / f"cluster/ray_up/{name}.yaml").read_text(encoding="utf-8")
+    config = yaml.safe_load(re.sub(r"# (?=.*registry_password$)", "", text, flags=re.MULTILINE))
+    folder = get_docker_host_mount_location(config["cluster_name"])
+    _, variables, password = config["file_mounts"]
+    assert f"--env-file={folder}/{variables}" in config["docker"]["run_options"]
+    assert config["initialization_commands"][-1].endswith(f"--password-stdin < {folder}/{password}")
 
 
 def _compute_worker_gib(memory_gib: float, object_store_gib: float) -> float:
