@@ -21,7 +21,7 @@ from raylm.objectives.load import load_weights
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_policy_use
 from raylm.runs.attempts import Attempt
-from raylm.runs.checkpoints.layout import read_meta
+from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.run_dir import MARKER, RunDir, dump_stored_settings
@@ -189,6 +189,11 @@ class Killed(BaseException):
 def read_checkpoint(path: Path) -> dict[str, torch.Tensor]:
     """Returns all tensors of a checkpoint."""
     return dict(SavedState(path, read_meta(path)))
+
+
+def list_saved_steps(run_dir: Path) -> list[int]:
+    """Returns the steps that have a checkpoint."""
+    return [read_meta(path).step for path in list_checkpoints(run_dir / "checkpoints")]
 
 
 def num_elements(optimizer: Any) -> int:

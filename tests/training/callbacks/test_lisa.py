@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from transformers import AutoModelForCausalLM
 
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LisaConfig, OptimizerConfig
@@ -21,6 +22,7 @@ from raylm.training.step import train_step
 from raylm.training.strategies.build import build_strategy
 from tests.support.ranks import Ranks
 from tests.support.tiny_model import build_tiny_model
+from tests.training.plain_loop import BLOCKS, LISA, SETTINGS, assert_equals_plain_loop
 from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, read_checkpoint, run_in_process, whole_state
 
 ROWS = Rows(60)
@@ -165,3 +167,9 @@ def test_resuming_within_an_interval_equals_the_uninterrupted_run(
     got = _state(tmp_path / "cut")
     assert expected.keys() == got.keys()
     assert all(torch.equal(expected[name], got[name]) for name in expected)
+
+
+def test_a_run_equals_a_plain_loop_that_switches_blocks(small_model: Path, tmp_path: Path) -> None:
+    assert BLOCKS[0] == BLOCKS[4] != BLOCKS[2], "a block returns, without its old optimizer state"
+    config = make_config(small_model, tmp_path, *SETTINGS, *LISA)
+    assert_equals_plain_loop(config, AutoModelForCausalLM.from_pretrained(small_model), BLOCKS)
