@@ -25,14 +25,12 @@ from raylm.runs.storage import keep_history_stored
 from raylm.training.attempt import begin_attempt, open_run
 from raylm.training.checks.run import check_run
 from raylm.training.data.datasets import prepare_data
-from raylm.training.job import Resources, WorkerJob
+from raylm.training.job import Layout, Resources, WorkerJob
 from raylm.training.resolve import ResolvedRun
 from tests.support.auto import choose_cpu_layout
 from tests.support.fake_hub import FakeHub
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
-
-pytestmark = pytest.mark.usefixtures("ray_cluster")
 
 Start = Callable[..., WorkerJob]
 RESUME = {"training.resume": "auto"}
@@ -126,6 +124,7 @@ def test_the_choice_of_auto_is_stored_and_survives_a_resume(start: Start, tmp_pa
     assert job.num_steps == resumed.num_steps == round(80 * stored.training.num_epochs)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_checkpoint", [True, False])
 def test_a_resumed_run_does_not_count_its_windows_again(
     start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_checkpoint: bool
@@ -201,6 +200,7 @@ def test_results_are_not_replaced_because_the_checkpoints_are_deleted(start: Sta
     assert not (run.path / result).exists()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("changes", [{}, RESUME])
 def test_results_in_object_storage_are_not_replaced_either(
     start: Start, bucket: Any, changes: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -222,6 +222,7 @@ def test_a_run_from_the_checkpoint_of_another_returns_there_until_it_has_its_own
         start({"training.resume": str(shutil.copytree(origin, origin.with_name("step-00000003")))})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("data", [{}, {"data.window_bytes": 256, "training.max_steps": 2}])
 def test_the_digest_of_a_pattern_depends_on_the_content_of_its_files(
     start: Start, tmp_path: Path, data: dict[str, Any]
@@ -242,6 +243,7 @@ def test_the_digest_of_a_pattern_depends_on_the_content_of_its_files(
 WINDOWS = {"data.piece_bytes": 1000, "data.window_bytes": 1000, "training.max_steps": 9}
 
 
+@pytest.mark.usefixtures("ray_cluster")
 @pytest.mark.parametrize("settings", [WINDOWS, {"data.piece_bytes": 4000}], ids=["windows", "one window"])
 def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
     start: Start, tmp_path: Path, settings: dict[str, Any]
@@ -267,6 +269,7 @@ def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
     assert start(settings, RESUME, {"data.train": "moved/rows.jsonl", "data.cache": False}).start_from
 
 
+@pytest.mark.usefixtures("ray_cluster")
 def test_records_of_windows_are_kept_only_for_the_same_data(start: Start, tmp_path: Path) -> None:
     write_rows(tmp_path / "rows.jsonl", "hello", count=80)
     write_rows(tmp_path / "other.jsonl", "world", count=80)
@@ -280,6 +283,7 @@ def test_records_of_windows_are_kept_only_for_the_same_data(start: Start, tmp_pa
     assert record.exists()
 
 
+@pytest.mark.usefixtures("ray_cluster")
 def test_unused_content_of_a_later_window_does_not_stop_the_count_of_steps(
     start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -291,6 +295,7 @@ def test_unused_content_of_a_later_window_does_not_stop_the_count_of_steps(
     assert caplog.text.count("not used for training: the column context") == 1
 
 
+@pytest.mark.integration
 def test_a_changed_piece_is_named_on_another_machine(
     start: Start, bucket: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -323,6 +328,7 @@ def test_a_resumed_run_keeps_its_hub_dataset_s_commit(start: Start, hub: FakeHub
     assert start(settings, {"run.output": "new"}).config.data.train[0].revision == second
 
 
+@pytest.mark.integration
 def test_a_hub_dataset_works_offline_after_one_run(
     start: Start, hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -335,3 +341,19 @@ def test_a_hub_dataset_works_offline_after_one_run(
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     for change in ({"training.resume": "auto"}, {"run.output": "new"}):
         assert start(settings, change).config.data.train[0].revision == commit
+
+
+@pytest.mark.parametrize("num_workers", [3, (2, 4)])
+def test_workers_get_the_layout_but_the_runs_file_keeps_auto(
+    start: Start, tiny_model_dir: Path, num_workers: int | tuple[int, int]
+) -> None:
+    settings = [f"model={tiny_model_dir}", "data=rows.jsonl", "output=run", "method=full", "max_time_s=60"]
+    resolved = check_run(load_config(TrainConfig, None, [*settings, "global_batch_size=3", "num_epochs=2"]))
+    with open_run(resolved, start_time=1000.0) as run:
+        data = prepare_data(resolved, run.dir.start, run.scratch, run=run.dir)
+        job = begin_attempt(run, data, Layout(num_workers, "fsdp", 96, 0.5), Resources((2, 4), cpus_per_worker=5))
+    assert job.resources == Resources(num_workers, cpus_per_worker=5, engine_gpu_share=0.5)
+    assert (job.config.strategy, job.config.training.micro_batch_tokens) == ("fsdp", 96)
+    assert (job.num_steps, job.steps_per_epoch, job.deadline) == (6, (3, 3), 1060.0)
+    stored = load_config(TrainConfig, job.run.path / "config.yaml")
+    assert (stored.training.strategy, stored.cluster.num_workers, stored.optimizer.learning_rate) == ("auto",) * 3

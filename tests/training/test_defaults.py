@@ -60,24 +60,6 @@ def test_an_explicit_warmup_wins_even_over_stored_settings(setting: str, expecte
     assert count_warmup_steps(config.schedule, 100) == expected
 
 
-@pytest.mark.parametrize(
-    ("settings", "expected"),
-    [
-        ("", [0, 2, 4, 6, 8, 10]),
-        ("training.max_steps=4 training.eval_interval_steps=3", [0, 3, 4]),
-        ("training.max_steps=4 training.evals_per_epoch=null training.eval_on_start=false", [4]),
-        ("training.max_steps=21", [0, 3, 6, 9, 12, 15, 18, 21]),
-    ],
-)
-def test_a_validation_set_is_evaluated_first_and_after_each_epoch(
-    settings: str, expected: list[int], tiny_model_dir: Path, tmp_path: Path
-) -> None:
-    config = load(tiny_model_dir, tmp_path, "data.eval_ratio=0.1", "export.enabled=false", *settings.split())
-    rows = Rows(2)
-    lines = run_in_process(resolve(config).config, rows, evaluation=lambda: [rows.batch(range(2))])
-    assert [line["step"] for line in lines if "eval/loss" in line] == expected
-
-
 def test_a_resumed_run_keeps_its_rate(tiny_model_dir: Path, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     first = ("training.method=lora", "training.max_steps=1", "optimizer.learning_rate=2e-5")

@@ -12,6 +12,7 @@ import torch
 
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.data.tokenization.table import SourceWeights
 from raylm.errors import ConfigError, DataError
@@ -21,10 +22,9 @@ from raylm.training.callbacks.base import Run, StepResult
 from raylm.training.callbacks.interval import Interval
 from raylm.training.data.datasets import check_validation_sets
 from tests.data.support import make_length_table
+from tests.support.tiny_model import build_tiny_model
 from tests.support.worker_data import GivenData
 from tests.training.support import Rows, make_config, make_plan, run_in_process
-
-pytestmark = pytest.mark.lengthy
 
 ROWS = Rows()
 
@@ -141,6 +141,7 @@ def test_intervals_that_cannot_be_used(settings: list[str], message: str) -> Non
 STARTS = ("data.eval=unused.json", "training.eval_on_start=true", "training.max_steps=3")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "settings",
     [[], ["training.ema_decay=0.5"], ["optimizer.name=schedulefree_adamw", "schedule.name=constant"]],
@@ -160,3 +161,32 @@ def test_an_evaluation_before_the_first_step_changes_no_step(
     assert losses == [[line.get("train/loss"), line.get("eval/loss")] for line in without]
     again = run("with")  # as after a worker was lost before the first checkpoint
     assert [line["step"] for line in again] == [line["step"] for line in lines]
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ("", [0, 2, 4, 6, 8, 10]),
+        ("training.max_steps=4 training.eval_interval_steps=3", [0, 3, 4]),
+        ("training.max_steps=4 training.evals_per_epoch=null training.eval_on_start=false", [4]),
+        ("training.max_steps=21", [0, 3, 6, 9, 12, 15, 18, 21]),
+    ],
+)
+def test_a_validation_set_is_evaluated_first_and_after_each_epoch(
+    settings: str, expected: list[int], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    base = [f"model={tiny_model_dir}", "data.train=d", "data.eval_ratio=0.1", f"output={tmp_path}", "method=full"]
+    base += ["max_seq_len=64", "learning_rate=0.01", "export.enabled=false"]
+    config = load_config(TrainConfig, None, [*base, *settings.split()])
+    rows = Rows(2)
+    lines = run_in_process(config, rows, evaluation=lambda: [rows.batch(range(2))])
+    assert [line["step"] for line in lines if "eval/loss" in line] == expected
+
+
+def test_evaluation_has_no_dropout_and_training_gets_it_back(tmp_path: Path) -> None:
+    model = build_tiny_model(tmp_path / "model", attention_dropout=0.5)
+    config = make_config(model, tmp_path / "run", "data.eval=e.json", "eval_interval_steps=1", "learning_rate=1e-30")
+    rows = Rows(1)
+    _, first, step, second = run_in_process(config, rows, evaluation=lambda: [rows.batch([0])])
+    assert first["eval/loss"] == pytest.approx(second["eval/loss"])
+    assert step["train/loss"] != pytest.approx(first["eval/loss"], rel=1e-4)

@@ -30,8 +30,6 @@ from tests.support.tiny_model import build_tiny_model
 from tests.support.worker_data import GivenData, GivenRollouts
 from tests.training.support import make_config, read_checkpoint
 
-pytestmark = pytest.mark.lengthy
-
 STEPS = 4
 PROMPTS = 4
 SAMPLES = 3
@@ -134,6 +132,7 @@ def alone(tiny_model_dir: Path, recorded: GivenRollouts, options: Any, tmp_path_
     return get
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("estimate", [1, 3, 9])
 def test_an_estimated_epoch_of_prompts_ends_with_its_data(
     tiny_model_dir: Path, recorded: GivenRollouts, tmp_path: Path, estimate: int
@@ -245,6 +244,7 @@ def test_only_runs_that_generate_rollouts_have_their_metrics(tiny_model_dir: Pat
     assert select("objective.name=grpo", "data.eval=e.json", *agent) == ["train/reward", "eval/completions/mean_length"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shares_prefixes", [True, False])
 def test_micro_batches_exceed_the_limit_only_if_prompts_are_computed_once(
     alone: Any, recorded: GivenRollouts, tiny_model_dir: Path, tmp_path: Path, shares_prefixes: bool

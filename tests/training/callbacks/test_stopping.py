@@ -36,16 +36,10 @@ from raylm.training.callbacks import stopping
 from raylm.training.callbacks.stopping import EarlyStopping
 from raylm.training.resolve import check_settings
 from tests.support.ranks import Ranks, train_rank
-from tests.training.support import Rows, make_config, run_in_process
-
-pytestmark = pytest.mark.lengthy
+from tests.training.support import Rows, list_saved_steps, make_config, run_in_process
 
 ROWS = Rows(60)
 HELD_OUT = Rows(8, seed=1)
-
-
-def _steps(run_dir: Path) -> list[int]:
-    return [int(path.name.removeprefix("step-")) for path in list_checkpoints(run_dir / "checkpoints")]
 
 
 def _losses(lines: Iterable[dict[str, Any]]) -> list[float]:
@@ -69,6 +63,7 @@ def test_the_clock_and_the_file_ask_for_a_stop(tmp_path: Path) -> None:
     assert find_stop_reason(tmp_path, time.time() - 1) == REQUESTED
 
 
+@pytest.mark.integration
 def test_a_paused_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path: Path) -> None:
     """A run that is paused at step 2 waits until it may continue. Its results are the same as without the pause."""
     settings = ["training.max_steps=4", "checkpoint.interval_steps=1", "checkpoint.keep_last=9"]
@@ -78,10 +73,10 @@ def test_a_paused_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path:
     seen: list[int] = []
 
     def let_on() -> None:
-        while len(_steps(tmp_path / "held")) < 2:
+        while len(list_saved_steps(tmp_path / "held")) < 2:
             time.sleep(0.02)
         time.sleep(0.5)
-        seen.append(len(_steps(tmp_path / "held")))
+        seen.append(len(list_saved_steps(tmp_path / "held")))
         pause_at_step(tmp_path / "held", 9)
 
     other = threading.Thread(target=let_on)
@@ -135,7 +130,7 @@ def test_a_run_stops_when_evaluations_no_longer_improve_and_exports(tiny_model_d
     scores = [line["eval/loss"] for line in lines if "eval/loss" in line]
     best = scores.index(min(scores))
     assert len(scores) == best + 1 + 2  # two evaluations after the best one
-    assert _steps(tmp_path)[-1] == len(scores)
+    assert list_saved_steps(tmp_path)[-1] == len(scores)
     assert (tmp_path / "stopped.txt").read_text() == NO_IMPROVEMENT
     assert (tmp_path / "export" / "model.safetensors").is_file()
 
@@ -153,7 +148,7 @@ def test_an_urgent_checkpoint_does_not_wait_for_an_evaluation(tiny_model_dir: Pa
     (tmp_path / "asked" / STOP_FILE).touch()
     lines = run_in_process(asked, ROWS, evaluation=lambda: list(_stream(asked, Rows(4))))
     assert [(line["step"], "eval/loss" in line) for line in lines] == [(1, False)]
-    assert _steps(tmp_path / "asked") == [1]
+    assert list_saved_steps(tmp_path / "asked") == [1]
     (checkpoint,) = list_checkpoints(tmp_path / "asked" / "checkpoints")
     assert read_meta(checkpoint).score is None, "it does not replace the best one, which a sweep has reported"
 
@@ -181,6 +176,7 @@ STOPS_EARLY = (
 )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "settings",
     [
@@ -236,7 +232,7 @@ def test_all_ranks_stop_after_the_same_step_and_the_run_goes_on(
     whole = pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path / "whole", *settings), ROWS)[0]
     config = make_config(tiny_model_dir, tmp_path / "cut", *settings)
     pool.run(2, _stopped_at, config, ROWS, 3)
-    assert _steps(tmp_path / "cut") == [3]
+    assert list_saved_steps(tmp_path / "cut") == [3]
     assert not (tmp_path / "cut" / "export").exists(), "a user who stops a run does not want to wait"
     checkpoint = list_checkpoints(tmp_path / "cut" / "checkpoints")[-1]
     resumed = pool.run(2, train_rank, config, ROWS, 3, checkpoint)[0]
@@ -251,6 +247,7 @@ def test_the_best_weights_of_a_sharded_run_are_exported(pool: Ranks, tiny_model_
     _check_best_is_exported(tmp_path, lines[1:], exact=False)  # train_rank evaluates on some of the rows
 
 
+@pytest.mark.integration
 def test_any_checkpoint_can_be_exported_afterwards(tiny_model_dir: Path, tmp_path: Path) -> None:
     settings = [*STOPS_EARLY, "export.enabled=false", "checkpoint.keep_last=9", "checkpoint.interval_steps=1"]
     config = make_config(tiny_model_dir, tmp_path, *settings)
@@ -283,7 +280,7 @@ def test_the_best_checkpoint_cannot_be_exported_unless_it_is_known_and_kept(
 def test_a_time_limit_ends_a_run_with_a_checkpoint(tiny_model_dir: Path, tmp_path: Path) -> None:
     lines = run_in_process(make_config(tiny_model_dir, tmp_path, "training.max_time_s=0.001"), ROWS)
     assert len(lines) == 1
-    assert _steps(tmp_path) == [1]
+    assert list_saved_steps(tmp_path) == [1]
     assert (tmp_path / "stopped.txt").read_text() == "training.max_time_s is over"
 
 
@@ -306,7 +303,7 @@ def test_an_evaluation_is_saved_if_it_is_the_best_so_far(
     base = ["data.eval=unused.json", "evals_per_epoch=auto", "max_steps=3", "keep_last=9", "learning_rate=1e-30"]
     config = make_config(tiny_model_dir, tmp_path, *base, *settings.split())
     run_in_process(config, ROWS, evaluation=lambda: [HELD_OUT.batch(range(2))], is_trial=is_trial)
-    assert _steps(tmp_path) == saved
+    assert list_saved_steps(tmp_path) == saved
 
 
 @pytest.mark.parametrize(
@@ -402,3 +399,15 @@ def test_a_time_limit_validates_unless_that_would_cost_patience(
     config = make_config(tiny_model_dir, tmp_path, *settings, f"early_stopping_patience={patience}")
     lines = run_in_process(config, ROWS, evaluation=lambda: [HELD_OUT.batch(range(2))])
     assert [line["step"] for line in lines if "eval/loss" in line] == evaluated
+
+
+@pytest.mark.parametrize("saved_step", [2, 3])
+def test_patience_survives_a_resume(saved_step: int, tiny_model_dir: Path, tmp_path: Path) -> None:
+    settings = ["data.eval=e.json", "eval_interval_steps=1", "early_stopping_patience=2", "learning_rate=1e-30"]
+    config = make_config(tiny_model_dir, tmp_path, *settings, "num_epochs=9", "checkpoint.interval_steps=1")
+    for start_from in (None, tmp_path / f"checkpoints/step-{saved_step:08d}"):
+        stop_after = None if start_from else saved_step
+        lines = run_in_process(
+            config, Rows(1), evaluation=lambda: [HELD_OUT.batch([0])], start_from=start_from, stop_after=stop_after
+        )
+    assert lines[-1]["step"] == 3
