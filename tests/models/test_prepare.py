@@ -1,4 +1,4 @@
-"""Gradient checkpointing and compilation do not change the results."""
+"""The settings reach the model. Gradient checkpointing and compilation do not change the results."""
 
 from collections import Counter
 from functools import partial
@@ -13,6 +13,7 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ConfigError
+from raylm.models.fast_layers import FastLayer
 from raylm.models.load import load_model
 from raylm.models.prepare import compile_blocks, prepare_model
 from raylm.models.structure import get_decoder_blocks
@@ -21,7 +22,7 @@ from raylm.training.checks.method import check_compiler
 from tests.support.published_models import build_published
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import Rows, make_config, run_in_process
+from tests.training.support import Rows, load_module, make_config, run_in_process
 
 CPU = torch.device("cpu")
 
@@ -75,9 +76,10 @@ def test_only_the_next_token_loss_is_trained_with_dropout(tmp_path: Path, name: 
 
 
 def test_blocks_stay_compiled_for_many_variants(deep_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch, "compile", lambda function, **_: function)  # would import Inductor
+    monkeypatch.setattr(torch, "compile", lambda function, **_: "compiled")  # would import Inductor
     with torch._dynamo.config.patch(recompile_limit=8, optimize_ddp=True):
-        compile_blocks(load_model(ModelConfig(path=str(deep_model)), CPU))
+        model = _prepare(deep_model, "training.compile=true")
+        assert [block.forward for block in get_decoder_blocks(model)] == ["compiled"] * 5
         assert torch._dynamo.config.recompile_limit >= 64
 
 
@@ -155,3 +157,44 @@ def test_compilation_is_refused_where_it_cannot_be(tiny_model_dir: Path, tmp_pat
     for setting in ("training.strategy=deepspeed", "training.method=qlora"):
         with pytest.raises(ConfigError, match=f"training.compile can't be combined with {setting}"):
             make_config(tiny_model_dir, tmp_path, "training.compile=true", setting)
+
+
+def _prepare(folder: Path, *settings: str) -> Any:
+    return load_module(make_config(folder, Path("unused"), *settings), CPU, "fp32").model
+
+
+def _list_trained(model: Any) -> dict[str, torch.Tensor]:
+    return {name: weight for name, weight in model.named_parameters() if weight.requires_grad}
+
+
+def test_the_runs_seed_initializes_the_adapter(tiny_model_dir: Path) -> None:
+    first, again, other = (_list_trained(_prepare(tiny_model_dir, "method=lora", f"run.seed={n}")) for n in (1, 1, 2))
+    torch.testing.assert_close(again, first, rtol=0, atol=0)
+    assert not all(torch.equal(first[name], other[name]) for name in first)
+
+
+def test_the_lora_section_reaches_peft(tiny_model_dir: Path) -> None:
+    section = "lora={dropout: 0.25, use_dora: true, modules_to_save: [model.norm], trainable_token_indices: [9, 5]}"
+    adapter = _prepare(tiny_model_dir, "method=lora", section).peft_config["default"]
+    assert (adapter.lora_dropout, adapter.use_dora, adapter.modules_to_save) == (0.25, True, ["model.norm"])
+    assert adapter.trainable_token_indices == {"model.embed_tokens": [5, 9]}
+
+
+def test_training_continues_from_the_weights_of_a_given_adapter(tiny_model_dir: Path, tmp_path: Path) -> None:
+    earlier = _prepare(tiny_model_dir, "method=lora", "run.seed=1")
+    earlier.save_pretrained(tmp_path)
+    continued = _prepare(tiny_model_dir, "method=lora", f"lora.adapter={tmp_path}")
+    torch.testing.assert_close(_list_trained(continued), _list_trained(earlier), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("is_trained", [True, False])
+@pytest.mark.parametrize("method", ["full", "lora"])
+def test_the_vision_tower_is_trained_on_request(method: str, is_trained: bool, vision_model_dir: Path) -> None:
+    model = _prepare(vision_model_dir, f"method={method}", f"training.vision_tower={is_trained}")
+    assert bool(_list_trained(model.get_encoder("image"))) == is_trained
+
+
+@pytest.mark.parametrize("is_on", [True, False])
+def test_fast_layers_follow_their_setting(is_on: bool, tiny_model_dir: Path) -> None:
+    model = _prepare(tiny_model_dir, f"training.fast_layers={is_on}")
+    assert any(isinstance(layer, FastLayer) for layer in model.modules()) == is_on

@@ -4,7 +4,9 @@ from typing import Any
 import pytest
 import transformers
 
-from raylm.errors import ConfigError, ModelError
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError, ModelError, RaylmError
+from raylm.training.callbacks import Callback
 from raylm.training.checks.run import check_run
 from tests.support.conversations import PAIRS
 from tests.support.tiny_model import CHATML, build_tiny_model
@@ -83,3 +85,33 @@ def test_an_unknown_variable_of_the_template_gets_a_warning(
     assert caplog.text.count("no variable 'enable-thinking', so it's ignored. Did you mean enable_thinking?") == 1
     check("data.chat_template_kwargs={enable_thinking: false}", "data.template=chatml")
     assert "no variable 'enable_thinking', so it's ignored. Remove it." in caplog.text
+
+
+class Refuses(Callback):
+    def check(self, config: TrainConfig) -> None:
+        raise ConfigError("my callback", "refuses every run.")
+
+
+@pytest.mark.parametrize(
+    ("settings", "where"),
+    [
+        ("optimizer.options.beta=0.9", "optimizer.options"),
+        ("optimizer=schedulefree_adamw ema_decay=0.9", "optimizer.name"),
+        ("method=lisa lisa.num_active_layers=3", "lisa.num_active_layers"),
+        ("method=lora lora.modules_to_save=[nothing]", "lora.modules_to_save"),
+        ("method=trainable_tokens", "{model}"),
+        ("freeze=[nothing]", "training.freeze"),
+        ("checkpoint.metric=eval/nothing", "checkpoint.metric"),
+        ("deepspeed.config.gradient_clipping=7", "deepspeed.config"),
+        ("objective.function=nothing.py:loss", "objective.function"),
+        ("data.max_seq_len=257", "data.max_seq_len"),
+        (f"callbacks=['{__name__}:Refuses']", "my callback"),
+    ],
+)
+def test_each_check_runs_before_the_start(
+    settings: str, where: str, tiny_model_dir: Path, write_dataset: Any, tmp_path: Path
+) -> None:
+    config = make_config(tiny_model_dir, tmp_path / "run", f"data.train={write_dataset(PAIRS)}", *settings.split())
+    with pytest.raises(RaylmError) as caught:
+        check_run(config)
+    assert caught.value.where == where.format(model=tiny_model_dir)

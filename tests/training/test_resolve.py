@@ -1,4 +1,4 @@
-"""What `data.max_seq_len=auto` means for a model, and for chunks of text."""
+"""What `auto` means for lengths, the learning rate and the schedule."""
 
 from pathlib import Path
 
@@ -54,3 +54,22 @@ def test_a_resumed_run_may_spell_out_the_default_length(long_model: Path) -> Non
     first = resolve_lengths(make_config(long_model, Path("run"), AUTO))
     resumed = pin_defaults(make_config(long_model, Path("run"), "data.max_seq_len=4096"), make_attempt(first))
     assert resumed.data.chunk_len == 1024
+
+
+@pytest.mark.parametrize(
+    ("settings", "rate", "schedule"),
+    [
+        ("method=full", 5e-5, "cosine"),
+        ("method=lora schedule=wsd", 1e-3, "wsd"),
+        ("optimizer=adadelta method=lora", 1.0, "cosine"),
+        ("objective=grpo rewards=exact_match", 5e-6, "constant"),
+        ("learning_rate=0.3", 0.3, "cosine"),
+    ],
+)
+def test_the_default_rate_and_schedule_suit_the_run(
+    settings: str, rate: float, schedule: str, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    file = write_rows(tmp_path / "rows.jsonl", [chat("hello", "world")])
+    requested = make_config(tiny_model_dir, tmp_path, f"data.train={file}", "learning_rate=auto", *settings.split())
+    config = resolve(requested).config
+    assert (config.optimizer.learning_rate, config.schedule.name) == (rate, schedule)

@@ -1,15 +1,23 @@
-"""Which launcher a run gets, and when it starts Ray."""
+"""A run from its settings to its result, which launcher it gets, and when it starts Ray."""
 
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from raylm.errors import CheckpointError
+from raylm.runs.attempts import read_attempts
+from raylm.runs.control import REQUESTED
 from raylm.runs.metrics import read_metrics
+from raylm.runs.row_log import read_trained_rows
+from raylm.runs.run_dir import RunDir
+from raylm.training.callbacks import Callback, Run
 from raylm.training.launch.in_process import fits_in_process
 from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.in_process import train
 from tests.training.support import make_config
 
 TINY = Path(__file__).parents[2] / "examples/tiny.yaml"
@@ -67,3 +75,41 @@ def test_the_command_starts_ray_only_for_data_that_needs_it_and_exits_cleanly(
         losses.append([line["train/loss"] for line in read_metrics(run_dir)])
     assert losses[0] == losses[1] != []
     assert (tmp_path / "unclosed.py.log").read_text() == "started"
+
+
+class Interrupts(Callback):
+    def before_step(self, run: Run) -> None:
+        if run.step == 1:
+            assert signal.getsignal(signal.SIGINT) is not signal.default_int_handler, "it would end pytest"
+            signal.raise_signal(signal.SIGINT)
+
+
+def test_an_interrupted_run_continues_to_its_export_and_is_then_finished(
+    tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path
+) -> None:
+    run_dir = tmp_path / "run"
+    data = [f"data.train={write_dataset(PAIRS[:8])}", f"data.eval={write_dataset(PAIRS[8:10], 'eval.json')}"]
+    settings = ["num_epochs=1", "global_batch_size=2", "schedule=linear", "export.enabled=true", "resume=auto"]
+    config = make_config(tiny_model_dir, run_dir, *data, *settings)
+
+    first = train(config, callbacks=[Interrupts()])
+    assert (first.steps, first.stopped, first.signal, first.export_dir) == (2, REQUESTED, signal.SIGINT, None)
+    with pytest.raises(CheckpointError, match=r"run\.seed"):
+        train(config, ["run.seed=1"])
+
+    second = train(config, ["learning_rate=0.1"])
+    assert (second.steps, second.stopped, second.exported_step) == (4, None, 4)
+    assert second.export_dir == str(run_dir / "export")
+    assert "eval/loss" in second.metrics
+    rates = [line["train/learning_rate"] for line in read_metrics(run_dir) if "train/loss" in line]
+    assert rates == pytest.approx([0.01, 0.0075, 0.05, 0.025])
+    trained = read_trained_rows(RunDir(run_dir))
+    assert trained["step"].tolist() == [1, 1, 2, 2, 3, 3, 4, 4]
+    assert sorted(trained["row"]["index"]) == list(range(8))
+    assert list(run_dir.rglob("events.out.tfevents.*"))
+    assert not (run_dir / "stopped.txt").exists()
+
+    assert train(config, ["learning_rate=0.1"]).metrics == second.metrics
+    with pytest.raises(CheckpointError, match=r"optimizer\.learning_rate"):
+        train(config, ["learning_rate=0.2"])
+    assert [attempt.first_step for attempt in read_attempts(run_dir)] == [0, 2]

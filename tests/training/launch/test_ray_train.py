@@ -9,14 +9,16 @@ import torch
 from raylm.cluster.ray_internals import make_controller_callback
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError
+from raylm.errors import ClusterError, TrainingError
 from raylm.runs.control import STOP_FILE
-from raylm.runs.metrics import read_events
+from raylm.runs.metrics import Phase, read_events
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import Resources
-from raylm.training.launch.ray_train import _select_backend, _StartTimeout, supervise
+from raylm.training.job import Resources, WorkerJob
+from raylm.training.launch.ray_train import _select_backend, _StartTimeout, configure_trainer, supervise
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.ray_head import BIN, head_node
+from tests.support.waiting import wait_until
+from tests.support.worker_data import GivenData
 
 
 @pytest.mark.parametrize("on_cluster", [True, False])
@@ -92,3 +94,62 @@ def test_a_gpu_of_a_cluster_that_pytorch_cannot_use_is_named_before_nccl_starts(
     assert "cannot use this node's GPU" in done.stderr.splitlines()[-1], done.stderr[-3000:]
     assert "Or set cluster.use_gpu=false" in done.stderr
     assert "are restarting" not in done.stderr
+
+
+CLUSTER = {
+    "accelerator_type": "A100",
+    "label_selector": {"zone": "a"},
+    "resources_per_worker": {"disk": 2},
+    "placement_strategy": "SPREAD",
+    "resize_interval_s": 7,
+    "max_failures": 9,
+    "start_timeout_s": 1e-9,
+}
+
+
+@pytest.fixture
+def arguments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """What `TorchTrainer` gets for `CLUSTER`, with two to four GPU workers."""
+    monkeypatch.setattr("ray.put", lambda value: value)  # it would start Ray
+    config = load_config(TrainConfig, {"model.path": "m", "data.train": "d", "cluster": CLUSTER})
+    job = WorkerJob(config, RunDir(tmp_path), 1, (1,), None, resources=Resources((2, 4), 3, True, 0.5))
+    return configure_trainer(job, GivenData())
+
+
+def test_the_cluster_section_reaches_ray_train(arguments: dict[str, Any], tmp_path: Path) -> None:
+    from ray.train import ScalingConfig
+
+    assert arguments["scaling_config"] == ScalingConfig(
+        num_workers=(2, 4),
+        use_gpu=True,
+        resources_per_worker={"CPU": 3, "GPU": 0.5, "disk": 2},
+        accelerator_type="A100",
+        label_selector={"zone": "a"},
+        placement_strategy="SPREAD",
+        elastic_resize_monitor_interval_s=7,
+    )
+    assert arguments["torch_config"].backend == "nccl"
+    run_config = arguments["run_config"]
+    assert run_config.failure_config.max_failures == 9
+    assert run_config.worker_runtime_env["env_vars"]
+    assert Path(run_config.storage_path).is_relative_to(tmp_path)
+
+
+def test_ray_train_restarts_lost_workers_but_not_after_an_error_that_would_recur(
+    arguments: dict[str, Any], tmp_path: Path
+) -> None:
+    from ray.exceptions import NodeDiedError
+
+    on_error, _ = arguments["run_config"].callbacks
+    with pytest.raises(TrainingError):
+        on_error.after_exception(None, {0: TrainingError("step 1", "the loss is nan.")})
+    on_error.after_exception(None, {0: NodeDiedError("preempted")})
+    assert [event["phase"] for event in read_events(tmp_path)] == [Phase.RESTARTING_WORKERS]
+
+
+def test_ray_train_waits_no_longer_than_the_start_timeout(arguments: dict[str, Any]) -> None:
+    from ray.train.v2._internal.execution.controller.state import InitializingState
+
+    _, on_state = arguments["run_config"].callbacks
+    with pytest.raises(ClusterError):
+        wait_until(lambda: on_state.after_controller_state_update(None, InitializingState()), "it gives up")

@@ -67,3 +67,8 @@ def test_the_progress_line_shows_a_wait_for_data_until_it_ends(
     train_worker(make_job(config), data, CPU, rank=0, world_size=1)
     phases = [(event["phase"], event["step"]) for event in read_events(tmp_path) if "step" in event]
     assert phases == [("training", 0), (Phase.WAITING_FOR_DATA, 1), ("training", 1), ("saving", 3)]
+
+
+def test_bad_data_stop_a_single_worker_with_a_checkpoint(tiny_model_dir: Path, tmp_path: Path) -> None:
+    train_until_bad_data(0, 1, make_config(tiny_model_dir, tmp_path), 1)
+    assert [read_meta(path).step for path in list_checkpoints(tmp_path / "checkpoints")] == [1]

@@ -13,6 +13,8 @@ from raylm.errors import TrainingError
 from raylm.models.load import load_model
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints
 from raylm.runs.metrics import METRIC_NAMES
+from raylm.training.callbacks import Callback, Run, StepResult
+from tests.support.gradient_faults import AGREE, record_messages
 from tests.training.support import Rows, find_sequences, make_config, make_plan, read_checkpoint, run_in_process
 
 ROWS = Rows()
@@ -148,3 +150,39 @@ def test_a_non_finite_loss_stops_before_the_update(tiny_model_dir: Path, tmp_pat
         run_in_process(config, ROWS)
     for name, tensor in _weights(tmp_path).items():
         assert torch.isfinite(tensor).all() or "optimizer" not in name
+
+
+class Observes(Callback):
+    def start(self, run: Run) -> None:
+        self.dtypes: list[torch.dtype] = []
+        run.model.model.layers[0].mlp.register_forward_hook(lambda _, inputs, output: self.dtypes.append(output.dtype))
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        (dtype,) = set(self.dtypes)
+        block_rows = max(group.get("block_rows", 0) for group in run.strategy.optimizer.param_groups)
+        run.log({"my/bytes": dtype.itemsize, "my/micro_batches": len(run.micro_batches), "my/block_rows": block_rows})
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ("precision=bf16 micro_batch_tokens=512", {"my/bytes": 2, "my/micro_batches": 1}),
+        ("optimizer=adam_mini micro_batch_tokens=2", {"my/bytes": 4, "my/micro_batches": 5, "my/block_rows": 8}),
+    ],
+)
+def test_settings_that_barely_change_the_loss_take_effect(
+    settings: str, expected: dict[str, int], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    common = ["max_steps=1", "data.eval=unused.json", f"callbacks=['{__name__}:Observes']"]
+    config = make_config(tiny_model_dir, tmp_path, *common, *settings.split())
+    line = run_in_process(config, Rows(5), evaluation=lambda: [ROWS.batch([0])])[-1]
+    assert {name: line[name] for name in expected} == expected
+
+
+@pytest.mark.parametrize(("setting", "num_checks"), [("true", 1), ("auto", 0)])
+def test_gradients_on_cpus_are_checked_on_request(
+    setting: str, num_checks: int, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    with record_messages() as messages:
+        run_in_process(make_config(tiny_model_dir, tmp_path, f"training.check_gradients={setting}"), Rows(1))
+    assert sum(message.startswith(AGREE) for message in messages) == num_checks

@@ -1,0 +1,51 @@
+"""Which checkpoints a run keeps, and what they carry over a resume besides weights."""
+
+from pathlib import Path
+
+import pytest
+
+from raylm.runs.checkpoints.layout import read_meta
+from raylm.training.callbacks import Callback, Run, StepResult
+from tests.training.support import Rows, list_saved_steps, make_config, run_in_process
+
+
+class Scores(Callback):
+    def after_step(self, run: Run, result: StepResult) -> None:
+        run.log({"eval/loss": [1, 9, 5, 5, 5][run.step - 1], "eval/accuracy": [0.5, 0.1, 0.9, 0.5, 0.5][run.step - 1]})
+
+
+@pytest.mark.parametrize(
+    ("setting", "kept"),
+    [
+        ("keep_last=3", [1, 3, 4, 5]),
+        ("keep_best=false", [5]),
+        ("mode=max", [2, 5]),
+        ("metric=eval/accuracy", [3, 5]),
+    ],
+)
+def test_the_settings_choose_the_checkpoints_to_keep(
+    setting: str, kept: list[int], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    common = ["num_epochs=5", "checkpoint={saves_per_epoch: 1, keep_last: 1}", f"callbacks=['{__name__}:Scores']"]
+    run_in_process(make_config(tiny_model_dir, tmp_path, *common, f"checkpoint.{setting}"), Rows(1))
+    assert list_saved_steps(tmp_path) == kept
+    meta = read_meta(tmp_path / "checkpoints/step-00000005")
+    assert (meta.eval_loss, meta.epoch) == (5, 5)
+
+
+class OverflowingScale(Callback):
+    def before_step(self, run: Run) -> None:
+        if run.step == 0:
+            run.scaler.scale = 2.0**40
+
+
+def test_the_loss_scale_of_fp16_survives_a_resume(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.training.callbacks.metrics.measure_peak_flops", lambda *_: 1e12)  # seconds on a CPU
+    settings = ["precision=fp16", "checkpoint.interval_steps=1", f"callbacks=['{__name__}:OverflowingScale']"]
+    config = make_config(tiny_model_dir, tmp_path, *settings)
+    run_in_process(config, Rows(1), stop_after=1)
+    lines = run_in_process(config, Rows(1), start_from=tmp_path / "checkpoints/step-00000001", start=1)
+    assert [(line["train/loss_scale"], line["train/overflow_steps"]) for line in lines] == [(2**39, 1), (2**38, 2)]
+    assert not any("train/grad_norm" in line for line in lines)
