@@ -12,7 +12,7 @@ from raylm.errors import ConfigError
 from raylm.models.structure import OutputLayer
 from raylm.objectives.distillation import compute_kl_divergence
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from tests.support.tiny_model import build_tokenizer
+from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 
@@ -84,3 +84,19 @@ def test_online_distillation_needs_no_rollout_settings(tmp_path: Path) -> None:
     config = make_config(tmp_path, tmp_path, *settings)
     assert config.rollout is not None
     assert ObjectiveConfig(name="distill", teacher="x").settings.divergence == "forward"
+
+
+@pytest.mark.parametrize("divergence", ["forward", "reverse"])
+def test_a_run_minimizes_the_chosen_divergence(divergence: str, tiny_model_dir: Path, tmp_path: Path) -> None:
+    teacher_dir = build_tiny_model(tmp_path / "teacher", initializer_range=0.5)
+    settings = ["objective=distill", f"teacher={teacher_dir}", f"objective.divergence={divergence}", "max_steps=1"]
+    rows = Rows(1)
+    (line,) = run_in_process(make_config(tiny_model_dir, tmp_path / "run", *settings), rows)
+
+    def compute_log_probs(folder: Path) -> torch.Tensor:
+        logits = AutoModelForCausalLM.from_pretrained(folder)(torch.tensor(rows.ids[0]).long()[None]).logits
+        return logits[0, :-1][rows.masks[0][1:]].log_softmax(-1)
+
+    folders = (tiny_model_dir, teacher_dir) if divergence == "forward" else (teacher_dir, tiny_model_dir)
+    expected = kl_div(*map(compute_log_probs, folders), reduction="batchmean", log_target=True)
+    assert line["train/loss"] == pytest.approx(expected.item(), rel=1e-4)

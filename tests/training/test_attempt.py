@@ -90,6 +90,7 @@ def read_files(folder: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in files}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("change", "key"),
     [
@@ -183,7 +184,9 @@ def test_the_date_stays_also_before_the_first_checkpoint(start: Start) -> None:
     assert start(RESUME).config.data.date == date(2026, 1, 2)
 
 
-@pytest.mark.parametrize("resume", ["auto", "other/checkpoints/step-00000002"])
+@pytest.mark.parametrize(
+    "resume", ["auto", pytest.param("other/checkpoints/step-00000002", marks=pytest.mark.integration)]
+)
 @pytest.mark.parametrize("result", ["export/config.json", "adapter/adapter_config.json", "saved_step.txt"])
 def test_results_are_not_replaced_because_the_checkpoints_are_deleted(start: Start, result: str, resume: str) -> None:
     save(start({"run.output": "other"}), 2)
@@ -357,3 +360,10 @@ def test_workers_get_the_layout_but_the_runs_file_keeps_auto(
     assert (job.num_steps, job.steps_per_epoch, job.deadline) == (6, (3, 3), 1060.0)
     stored = load_config(TrainConfig, job.run.path / "config.yaml")
     assert (stored.training.strategy, stored.cluster.num_workers, stored.optimizer.learning_rate) == ("auto",) * 3
+
+
+def test_a_preference_run_stores_its_reference_in_its_folder(start: Start) -> None:
+    Path("rows.jsonl").write_text(json.dumps({"prompt": "Pick a color", "chosen": "red", "rejected": "no"}))
+    job = start({"objective.name": "dpo"})
+    job.reference_caches[0].write("rows", b"values")
+    assert list(job.run.reference.iterdir())

@@ -1,12 +1,18 @@
 """Which checkpoints a run keeps, and what they carry over a resume besides weights."""
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from raylm.runs.checkpoints.layout import read_meta
+from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback, Run, StepResult
-from tests.training.support import Rows, list_saved_steps, make_config, run_in_process
+from raylm.training.job import Resources, WorkerJob
+from raylm.training.launch.in_process import train_in_process
+from raylm.training.worker.data import WorkerData
+from tests.training.support import Rows, list_saved_steps, make_config, make_plan, run_in_process
 
 
 class Scores(Callback):
@@ -49,3 +55,24 @@ def test_the_loss_scale_of_fp16_survives_a_resume(
     lines = run_in_process(config, Rows(1), start_from=tmp_path / "checkpoints/step-00000001", start=1)
     assert [(line["train/loss_scale"], line["train/overflow_steps"]) for line in lines] == [(2**39, 1), (2**38, 2)]
     assert not any("train/grad_norm" in line for line in lines)
+
+
+def test_a_synchronous_checkpoint_needs_no_copy(tiny_model_dir: Path, tmp_path: Path) -> None:
+    config = make_config(tiny_model_dir, tmp_path, "checkpoint={interval_steps: 1, asynchronous: false}")
+    with mock.patch.object(CheckpointWriter, "save", autospec=True, side_effect=CheckpointWriter.save) as save:
+        run_in_process(config, Rows(1))
+    assert [call.kwargs["copy"] for call in save.call_args_list] == [False, False]
+
+
+def test_the_history_is_uploaded_before_each_checkpoint_counts(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen = []
+    monkeypatch.setattr(
+        "raylm.training.launch.in_process.upload_history", lambda run: seen.append(list_saved_steps(run.path))
+    )
+    config = make_config(tiny_model_dir, tmp_path, "checkpoint.interval_steps=1")
+    rows = Rows(1)
+    job = WorkerJob(config, RunDir(tmp_path), 2, (1, 1), None, resources=Resources(threads=1))
+    train_in_process(job, WorkerData(rows.to_table(), make_plan(config, rows)))
+    assert seen == [[], [1]]

@@ -273,6 +273,7 @@ def test_the_kl_term_can_have_a_teacher(
     assert_same(tmp_path, alone("kl"))
 
 
+@pytest.mark.integration
 def test_a_model_does_not_differ_from_itself(recorded: GivenRollouts, tiny_model_dir: Path, tmp_path: Path) -> None:
     """The common prompt of several rollouts is computed once by both models."""
     settings = ["objective.name=online_distill", f"objective.teacher={tiny_model_dir}", "optimizer.learning_rate=1e-9"]
