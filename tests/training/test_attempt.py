@@ -322,6 +322,7 @@ def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_mod
     assert [Path(path).name for path in read_attempts(job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
 
 
+@pytest.mark.integration
 def test_a_resumed_run_keeps_its_hub_dataset_s_commit(start: Start, hub: FakeHub, tmp_path: Path) -> None:
     first = hub.commit({"train.jsonl": (tmp_path / "rows.jsonl").read_bytes()})
     settings = {"data.train": "hf://org/rows"}

@@ -224,6 +224,7 @@ def test_the_kl_term_has_a_value_after_the_first_step(alone: Any) -> None:
     assert min(values[1:]) > 1e-6
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("objective", ["kl", "dpo", "distill"])
 def test_each_metric_can_select_a_checkpoint(
     alone: Any, options: Any, tiny_model_dir: Path, tmp_path: Path, objective: str

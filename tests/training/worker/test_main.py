@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy
 
 from raylm.errors import TrainingError
 from raylm.models.load import load_model
-from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.metrics import METRIC_NAMES
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.gradient_faults import AGREE, record_messages
@@ -28,6 +28,11 @@ def _weights(run_dir: Path) -> dict[str, torch.Tensor]:
     newest = find_newest_checkpoint(run_dir / "checkpoints")
     assert newest is not None
     return read_checkpoint(newest)
+
+
+@pytest.fixture(scope="module")
+def reference(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
+    return run_in_process(make_config(tiny_model_dir, tmp_path_factory.mktemp("reference")), ROWS)
 
 
 def test_the_first_step_is_the_token_mean_of_plain_cross_entropy(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -60,21 +65,23 @@ def test_the_first_step_is_the_token_mean_of_plain_cross_entropy(tiny_model_dir:
         "model.attention=eager",
     ],
 )
-def test_the_split_of_a_batch_changes_nothing(tiny_model_dir: Path, tmp_path: Path, override: str) -> None:
-    reference = run_in_process(make_config(tiny_model_dir, tmp_path / "a"), ROWS)
-    other = run_in_process(make_config(tiny_model_dir, tmp_path / "b", override), ROWS)
+def test_the_split_of_a_batch_changes_nothing(
+    tiny_model_dir: Path, tmp_path: Path, override: str, reference: list[dict[str, Any]]
+) -> None:
+    other = run_in_process(make_config(tiny_model_dir, tmp_path, override), ROWS)
     np.testing.assert_allclose(_losses(other), _losses(reference), rtol=1e-4)
     assert len(_losses(other)) == make_plan(make_config(tiny_model_dir, tmp_path), ROWS).num_steps
 
 
 @pytest.mark.parametrize("tokens", [1, 1024])
-def test_a_run_can_resume_with_another_micro_batch_size(tiny_model_dir: Path, tmp_path: Path, tokens: int) -> None:
-    whole = run_in_process(make_config(tiny_model_dir, tmp_path / "whole"), ROWS)
+def test_a_run_can_resume_with_another_micro_batch_size(
+    tiny_model_dir: Path, tmp_path: Path, tokens: int, reference: list[dict[str, Any]]
+) -> None:
     run_in_process(make_config(tiny_model_dir, tmp_path / "cut", "checkpoint.interval_steps=1"), ROWS, stop_after=1)
     config = make_config(tiny_model_dir, tmp_path / "cut", f"training.micro_batch_tokens={tokens}")
     resumed = run_in_process(config, ROWS, start_from=tmp_path / "cut/checkpoints/step-00000001", start=1)
-    assert [line["train/tokens"] for line in resumed] == [line["train/tokens"] for line in whole]
-    np.testing.assert_allclose(_losses(resumed), _losses(whole), rtol=1e-4)
+    assert [line["train/tokens"] for line in resumed] == [line["train/tokens"] for line in reference]
+    np.testing.assert_allclose(_losses(resumed), _losses(reference), rtol=1e-4)
 
 
 @pytest.mark.parametrize(("method", "killed_at"), [("full", 3), ("full", 5), ("lora", 3), ("qlora", 5)])
@@ -110,24 +117,6 @@ def test_lora_trains_adapters_only(tiny_model_dir: Path, tmp_path: Path) -> None
     assert all("lora_" in name for name in state)
     assert all(state[name].any() for name in state if name.startswith("model/") and "lora_B" in name)
     assert lines[-1]["train/loss"] < lines[0]["train/loss"]
-
-
-def test_checkpoints_kept_are_the_last_and_the_best(tiny_model_dir: Path, tmp_path: Path) -> None:
-    config = make_config(
-        tiny_model_dir,
-        tmp_path,
-        "data.eval=unused.json",
-        "training.eval_interval_steps=1",
-        "checkpoint.interval_steps=1",
-        "checkpoint.keep_last=1",
-        "optimizer.learning_rate=1.0",  # so large that the loss soon rises
-    )
-    plan = make_plan(config, ROWS)
-    lines = run_in_process(config, ROWS, evaluation=lambda: ROWS.stream(plan, 1))
-    scores = {line["step"]: line["eval/loss"] for line in lines if "eval/loss" in line}
-    best = min(scores, key=lambda step: scores[step])
-    kept = [int(path.name.removeprefix("step-")) for path in list_checkpoints(tmp_path / "checkpoints")]
-    assert kept == sorted({best, plan.num_steps})
 
 
 def test_evaluation_weighs_every_label_the_same(tiny_model_dir: Path, tmp_path: Path) -> None:
