@@ -27,3 +27,8 @@ def sweep(tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path) -> 
         "search": "grid",
         "max_concurrent_trials": 1,
     }
+
+
+@pytest.fixture(params=["min", "max"])
+def mode(request: pytest.FixtureRequest) -> str:
+    return str(request.param)

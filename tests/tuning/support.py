@@ -4,9 +4,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
+from ray.tune.experiment import Trial as TuneTrial
+
 from raylm.config.load import load_config
-from raylm.config.shared import ClusterConfig
 from raylm.config.sweep import SweepConfig
+from raylm.runs.checkpoints.layout import CheckpointMeta
+from raylm.runs.checkpoints.state import TensorRange
+from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.ray_tune import ResumingSearcher
 from raylm.tuning.recorder import TrialRecorder
@@ -15,6 +20,8 @@ from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, write_trial
 
 RATE = "optimizer.learning_rate"
+SIGNS = {"min": 1, "max": -1}
+"""What a loss is multiplied by, so that the same trial and step win in either mode."""
 SWEEP = {
     "base": {
         "training.method": "full",
@@ -41,12 +48,12 @@ def load_sweep(sweep: dict[str, Any], overrides: dict[str, object] | None = None
 def make_recorder(
     configs: TrialConfigs, fingerprint: dict[str, str] | None = None, *, retry_failed: bool = False
 ) -> TrialRecorder:
-    return TrialRecorder(configs, ClusterConfig(), fingerprint or {}, retry_failed=retry_failed)
+    return TrialRecorder(configs, configs.merge({}).cluster, fingerprint or {}, retry_failed=retry_failed)
 
 
-def make_reports(values: Sequence[float]) -> list[TrialReport]:
+def make_reports(losses: Sequence[float], mode: str = "min") -> list[TrialReport]:
     """Returns a report for each step of a four-step trial with 8 tokens per step."""
-    return [TrialReport(step, value, 25 * step, 8 * step) for step, value in enumerate(values, start=1)]
+    return [TrialReport(step, SIGNS[mode] * loss, 25 * step, 8 * step) for step, loss in enumerate(losses, start=1)]
 
 
 def run_search(
@@ -59,7 +66,7 @@ def run_search(
         trial = recorder.trials[number]
         loss = objective(settings)
         trial.state = "failed" if loss is None else "finished"
-        trial.reports = make_reports([0.0] if loss is None else [loss, loss + number])
+        trial.reports = make_reports([0.0] if loss is None else [loss, loss + number], recorder.configs.config.mode)
         write_trial(folder, trial)
         searcher.on_trial_complete(str(number), trial.last.to_result("train/loss"), error=loss is None)
     return list(recorder.trials.values())
@@ -69,3 +76,18 @@ def read_losses(run_dir: Path) -> list[tuple[int, str, float]]:
     """Returns every training and validation loss of a run."""
     names = ("train/loss", "eval/loss")
     return [(line["step"], name, line[name]) for line in read_metrics(run_dir) for name in names if name in line]
+
+
+def make_tune_trial(number: int) -> TuneTrial:
+    return TuneTrial("trial", stub=True, trial_name_creator=lambda _: str(number))
+
+
+def write_checkpoints(configs: TrialConfigs, trial: Trial) -> None:
+    """Gives each report a checkpoint, without a model."""
+    writer = CheckpointWriter(configs.trial_dir(trial.number) / "checkpoints", asynchronous=False)
+    for report in trial.reports:
+        writer.save({"w": TensorRange(torch.ones(2), 0, (2,))}, CheckpointMeta(report.step))
+
+
+def list_trials_with_checkpoints(folder: Path) -> set[int]:
+    return {int(path.parent.parent.name) for path in folder.glob("trials/*/checkpoints/step-*")}

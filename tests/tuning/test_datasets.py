@@ -14,12 +14,11 @@ from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.stages import configure_sft
 from tests.tuning.support import load_sweep
 
-pytestmark = pytest.mark.lengthy
-
 HELD_OUT = {"data.eval": [], "data.eval_ratio": 0.3}
 NO_EVALUATION = {"data.eval": [], "training.eval_interval_steps": None}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("key", "values", "overrides", "is_comparable"),
     [
@@ -121,6 +120,7 @@ def test_a_shuffled_trial_does_not_reuse_the_windows_of_an_unshuffled_one(
         assert dataset.settings.config.shuffle == settings["data.shuffle"]
 
 
+@pytest.mark.integration
 def test_a_trial_fails_if_the_run_that_it_starts_from_was_exported_again(
     sweep: dict[str, Any], tiny_model_dir: Path, tmp_path: Path
 ) -> None:

@@ -11,6 +11,8 @@ import torch
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
+from raylm.models.files.export_record import read_record
+from raylm.runs.attempts import append_attempt
 from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, parse_checkpoint_step
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
@@ -22,23 +24,37 @@ from raylm.tuning.trainable import RunningTrial
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, write_trial
 from tests.support.conversations import WriteDataset
-from tests.tuning.support import RATE, load_sweep, make_reports, make_trial_configs, read_losses
+from tests.training.support import make_attempt
+from tests.tuning.support import (
+    RATE,
+    SIGNS,
+    list_trials_with_checkpoints,
+    load_sweep,
+    make_reports,
+    make_trial_configs,
+    read_losses,
+    write_checkpoints,
+)
 
 
-def test_the_table_has_exact_values_and_the_best_trial_first(tmp_path: Path) -> None:
+def test_the_table_has_exact_values_and_the_best_trial_first(mode: str, tmp_path: Path) -> None:
     trials = [
         Trial(0, {}, "failed", "None", make_reports([0.5])),
-        Trial(1, {RATE: 0.00011000000000000002}, "finished", reports=make_reports([1.0, 3.0])),
+        Trial(1, {RATE: 0.00011000000000000002}, "finished", reports=make_reports([1.0, 3.0], mode)),
+        Trial(2, {}, "stopped", reports=make_reports([2.5, 2.0], mode)),
     ]
-    table = finish_sweep(make_trial_configs(tmp_path), trials, interrupted=False).trials_dataframe
+    table = finish_sweep(make_trial_configs(tmp_path, mode=mode), trials, interrupted=False).trials_dataframe
+    sign = SIGNS[mode]
     assert table.astype(object).fillna("").to_numpy().tolist() == [
-        [1, "finished", 1.0, 1, 3.0, 2, 16, 0.00011000000000000002, ""],
+        [1, "finished", sign * 1.0, 1, sign * 3.0, 2, 16, 0.00011000000000000002, ""],
+        [2, "stopped", sign * 2.0, 2, sign * 2.0, 2, 16, "", ""],
         [0, "failed", "", "", 0.5, 1, 8, "", "None"],
     ]
 
 
+@pytest.mark.parametrize(("mode", "step"), [("min", 1), ("max", 4)])
 def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
-    sweep: dict[str, Any], write_dataset: WriteDataset, tmp_path: Path
+    mode: str, step: int, sweep: dict[str, Any], write_dataset: WriteDataset, tmp_path: Path
 ) -> None:
     sweep["base"] |= {
         "data.train": str(write_dataset([("why", "yes")] * 4)),
@@ -46,6 +62,7 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
         "training.eval_interval_steps": None,
         "training.evals_per_epoch": "auto",
     }
+    sweep["mode"] = mode
     configs = load_sweep(sweep, {"export_best": False})
     trial = Trial(0, {RATE: 3e-2})
     write_trial(configs.sweep_dir, trial)
@@ -57,16 +74,21 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
 
     losses = [(loss, step) for step, name, loss in read_losses(configs.trial_dir(0)) if name == "eval/loss"]
     assert [report.step for report in trial.reports] == [1, 2, 3, 4]
-    assert (result.value, result.step) == min(losses)
+    assert (result.value, result.step) == {"min": min, "max": max}[mode](losses)
+    assert (result.export_dir, result.export_failed) == (None, False)
     kept = list_checkpoints(configs.sweep_dir / "best/checkpoints")
-    assert [parse_checkpoint_step(path) for path in kept] == [1, 4]
+    assert [parse_checkpoint_step(path) for path in kept] == sorted({step, 4})
     assert result.checkpoint == str(kept[0])
-    assert load_config(TrainConfig, result.best_config).exports_best
+    best = load_config(TrainConfig, result.best_config)
+    assert (best.exports_best, best.checkpoint.mode) == (True, mode)
+    assert finish_sweep(load_sweep(sweep), [trial], interrupted=True).export_dir is None
 
     with mock.patch.object(Path, "symlink_to", side_effect=OSError(errno.EOPNOTSUPP, "Operation not supported")):
         unlinked = finish_sweep(load_sweep(sweep, {"export_best": True}), [trial], interrupted=False)
     assert unlinked.export_dir == str(configs.trial_dir(0) / "export")
     assert Path(unlinked.export_dir, "model.safetensors").is_file()
+    assert read_record(Path(unlinked.export_dir)).step == step
+    assert not unlinked.export_failed
 
 
 def test_an_unreported_step_never_stands_in_for_the_ranked_one(tmp_path: Path) -> None:
@@ -85,11 +107,9 @@ def test_the_runner_up_keeps_its_checkpoints_while_the_leader_may_still_fail(tmp
         Trial(2, {}, "unfinished", reports=make_reports([0.1])),
     ]
     for trial in trials:
-        writer = CheckpointWriter(configs.trial_dir(trial.number) / "checkpoints", asynchronous=False)
-        for report in trial.reports:
-            writer.save({"w": TensorRange(torch.ones(2), 0, (2,))}, CheckpointMeta(report.step, score=report.value))
+        write_checkpoints(configs, trial)
     assert finish_sweep(configs, trials, interrupted=True).best == 2
-    assert {path.parent.parent.name for path in tmp_path.glob("trials/*/*/step-*")} == {"0000", "0002"}
+    assert list_trials_with_checkpoints(tmp_path) == {0, 2}
     trials[2].state = "failed"
     result = finish_sweep(configs, trials, interrupted=False)
     assert Path(result.checkpoint or "").resolve() == tmp_path / "trials/0000/checkpoints/step-00000001"
@@ -115,3 +135,36 @@ def test_in_a_job_the_best_configuration_has_absolute_inputs_and_the_run_dir_of_
     expected = load_config(TrainConfig, base)
     assert (best.run, best.checkpoint) == (expected.run, expected.checkpoint)
     assert (best.data.train[0].path, best.optimizer.learning_rate) == (str(tmp_path / "rows.json"), 0.5)
+
+
+@pytest.mark.parametrize(("keep", "kept"), [("best", {1}), ("all", {0, 1, 2})])
+def test_the_trial_with_the_best_report_wins_and_keeps_its_checkpoints(
+    keep: str, kept: set[int], mode: str, tmp_path: Path
+) -> None:
+    configs = make_trial_configs(tmp_path, mode=mode, keep=keep)
+    trials = [
+        Trial(0, {RATE: 0.1}, "stopped", reports=make_reports([4], mode)),
+        Trial(1, {RATE: 0.2}, "finished", reports=make_reports([8, 1, 7], mode)),
+        Trial(2, {RATE: 0.3}, "finished", reports=make_reports([9, 3, 2], mode)),
+    ]
+    for trial in trials:
+        write_checkpoints(configs, trial)
+    result = finish_sweep(configs, trials, interrupted=False)
+    assert (result.best, result.step, result.value, result.settings) == (1, 2, SIGNS[mode], {RATE: 0.2})
+    assert (result.mode, result.states) == (mode, {"stopped": 1, "finished": 2})
+    assert Path(result.checkpoint or "").resolve() == tmp_path / "trials/0001/checkpoints/step-00000002"
+    assert list_trials_with_checkpoints(tmp_path) == kept
+    assert (result.export_dir, result.export_failed) == (None, True), "the checkpoints have no model"
+
+
+@pytest.mark.parametrize(("key", "epochs"), [("run.seed", "auto"), ("training.global_batch_size", 2.5)])
+def test_the_best_configuration_has_the_steps_that_the_sweep_chose(
+    key: str, epochs: object, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    configs = make_trial_configs(tmp_path, model=str(tiny_model_dir), space={key: {"choice": [6]}})
+    trial = Trial(0, {key: 6}, "finished", reports=make_reports([1]))
+    write_trial(tmp_path, trial)
+    chosen = configs.build(0, {"training.global_batch_size": 6, "training.num_epochs": 2.5})
+    append_attempt(configs.trial_dir(0), make_attempt(chosen))
+    training = load_config(TrainConfig, finish_sweep(configs, [trial], interrupted=False).best_config).training
+    assert (training.global_batch_size, training.num_epochs) == (6, epochs)

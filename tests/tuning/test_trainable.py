@@ -1,26 +1,37 @@
 """A trial's training run and its reports, in this process."""
 
+import os
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from raylm.errors import HostMemoryError, RunDirError, TrainingError
 from raylm.runs.attempts import read_attempts
-from raylm.runs.control import NO_IMPROVEMENT, TIME_LIMIT
+from raylm.runs.control import NO_IMPROVEMENT, STOP_FILE, TIME_LIMIT
+from raylm.runs.run_dir import RunDir
 from raylm.training.job import Resources
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
-from raylm.tuning.trainable import RunningTrial
-from raylm.tuning.trials import Trial, write_trial
-from tests.tuning.support import RATE, load_sweep, read_losses
-
-pytestmark = pytest.mark.lengthy
+from raylm.tuning.trainable import RunningTrial, SweepTrial, TrialFailedError
+from raylm.tuning.trials import Trial, TrialState, write_trial
+from tests.tuning.support import RATE, load_sweep, make_reports, read_losses
 
 Start = Callable[[Trial, dict[str, object]], RunningTrial]
+COUNTER = """
+import raylm
+
+steps = []
+
+class Counter(raylm.Callback):
+    def after_step(self, run, result):
+        steps.append(run.step)
+        run.log({"my/count": len(steps)})
+"""
 
 
 @pytest.fixture
@@ -44,22 +55,23 @@ def start(sweep: dict[str, Any], tmp_path: Path) -> Iterator[Start]:
 
 def test_a_trial_stops_at_its_report_and_resumes_even_if_the_report_was_lost(start: Start, tmp_path: Path) -> None:
     run_dir = tmp_path / "sweep/trials/0000"
-    first = start(Trial(0, {}), {})
+    first = start(Trial(0, {}), {"mode": "max"})
     first.advance()
     first.stop()
     assert read_losses(run_dir)[-1][:2] == (2, "eval/loss")
 
     trial = Trial(0, {})
-    second = start(trial, {})
+    second = start(trial, {"mode": "max"})
     second.advance()
     second.advance()
     evaluations = [(step, loss) for step, name, loss in read_losses(run_dir) if name == "eval/loss"]
     assert [(report.step, report.value) for report in trial.reports] == evaluations
     assert [report.progress for report in trial.reports] == [50, 100]
     assert [attempt.first_step for attempt in read_attempts(run_dir)] == [0, 2]
-    assert trial.state == "finished"
+    assert (trial.state, trial.reason) == ("finished", "")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("overrides", "steps", "reason"),
     [
@@ -82,6 +94,7 @@ def test_every_checkpoint_with_the_metric_is_a_report(
     assert trial.last.value == trial.last.metrics[str(overrides.get("metric", "eval/loss"))]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("rate", "overrides", "message"),
     [
@@ -108,6 +121,7 @@ def test_a_trial_is_refused_if_its_checkpoints_do_not_fit_on_the_disk(
     assert not read_attempts(tmp_path / "sweep/trials/0000")
 
 
+@pytest.mark.integration
 def test_a_trial_that_runs_out_of_memory_gets_the_planners_advice(start: Start, tmp_path: Path) -> None:
     file = tmp_path / "hungry.py"
     file.write_text("import raylm\nclass Hungry(raylm.Callback):\n    def start(self, run): bytearray(2**60)\n")
@@ -116,3 +130,72 @@ def test_a_trial_that_runs_out_of_memory_gets_the_planners_advice(start: Start, 
     with pytest.raises(HostMemoryError) as caught:
         running.advance()
     assert "training.micro_batch_tokens=1024" in caught.value.remedy
+
+
+@pytest.fixture
+def actor(sweep: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SweepTrial]:
+    """What Tune runs in an actor, set to trial 0. Its callback counts steps in a global variable."""
+    (tmp_path / "counter.py").write_text(COUNTER)
+    with chdir(tmp_path):
+        configs = load_sweep(sweep, {"training.callbacks": ["counter.py:Counter"]})
+        data = SweepData(configs.check(), tmp_path)
+
+    class Actor(SweepTrial):
+        trial_name = "0000"
+
+        def setup(self, config: dict[str, Any]) -> None:
+            super().setup(config, configs, data, Resources(threads=1), Machines(host_bytes=0, use_gpu=False))
+
+    monkeypatch.setattr("ray.tune.trainable.trainable.DEFAULT_STORAGE_PATH", str(tmp_path / "ray"))
+    for name in ("quiet_ray", "set_up_worker_logging"):  # they would change the logging of later tests
+        monkeypatch.setattr(f"raylm.tuning.trainable.{name}", lambda: None)
+    with mock.patch.dict(os.environ), chdir("."):
+        trainable = Actor()
+        yield trainable
+        trainable.stop()
+
+
+def test_a_reused_actor_stops_its_trial_and_forgets_the_users_global_variables(
+    actor: SweepTrial, tmp_path: Path
+) -> None:
+    for number, rate in enumerate([1e-2, 1e-3]):
+        write_trial(tmp_path / "sweep", Trial(number, {RATE: rate}))
+        actor.trial_name = str(number)
+        assert actor.reset({})
+        result = actor.train()
+        assert (result["step"], result["my/count"], result["done"]) == (2, 2, False)
+        assert (result["trial"].number, result["train/learning_rate"]) == (number, rate)
+    assert not RunDir(tmp_path / "sweep/trials/0000").is_open
+    last = actor.train()
+    assert (last["step"], last["my/count"], last["done"]) == (4, 4, True)
+    assert last["eval/loss"] == read_losses(Path(last["run_dir"]))[-1][2]
+    assert 4 * 4 * 16 < last["tokens"] <= 4 * 4 * 64  # four steps of four rows
+
+
+def test_a_paused_trial_frees_its_run(actor: SweepTrial, tmp_path: Path) -> None:
+    write_trial(tmp_path / "sweep", Trial(0, {}))
+    run = RunDir(Path(actor.train()["run_dir"]))
+    assert run.is_open
+    actor.save_checkpoint("unused")
+    assert (run.is_open, run.read_saved_step()) == (False, 2)
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"), [("stopped", [(3, False), (2, True)]), ("unfinished", [(3, False), (2, False), (2, True)])]
+)
+def test_a_trial_without_a_budget_only_repeats_its_reports(
+    state: TrialState, expected: list[tuple[int, bool]], actor: SweepTrial, tmp_path: Path
+) -> None:
+    write_trial(tmp_path / "sweep", Trial(0, {}, state, reports=make_reports([3, 2])))
+    (tmp_path / "sweep/trials/0000" / STOP_FILE).touch()
+    results = [actor.train() for _ in expected]
+    assert [(result["eval/loss"], result["done"]) for result in results] == expected
+    assert "trial" not in results[1]
+    assert not read_attempts(tmp_path / "sweep/trials/0000")
+
+
+@pytest.mark.parametrize("trial", [Trial(0, {}, "failed"), Trial(0, {RATE: -1})])
+def test_a_failure_that_a_restart_would_repeat_is_final(trial: Trial, actor: SweepTrial, tmp_path: Path) -> None:
+    write_trial(tmp_path / "sweep", trial)
+    with pytest.raises(TrialFailedError):
+        actor.train()

@@ -1,6 +1,7 @@
 """Checks of a sweep's trials before Ray starts."""
 
 from datetime import date
+from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -268,3 +269,38 @@ def test_a_condition_that_is_never_met_causes_a_warning(
     space = {"space.optimizer.weight_decay": {"choice": [0.1], "when": {"training.method": "lora"}}}
     make_trial_configs(settings, space).check()
     assert "space.optimizer.weight_decay is not used, because its `when` conditions are not met" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key", "expected"),
+    [
+        ({"mode": "max"}, "checkpoint.mode", "max"),
+        ({"mode": "max", "data.eval_ratio": 0.2, "training.eval_interval_steps": 2}, "checkpoint.mode", "max"),
+        ({"metric": "train/grad_norm"}, "checkpoint.metric", "train/grad_norm"),
+        ({"base.checkpoint.keep_best": False}, "checkpoint.keep_best", True),
+        ({"base.checkpoint.keep_last": 5}, "checkpoint.keep_last", 1),
+        ({"base.checkpoint.asynchronous": True}, "checkpoint.asynchronous", False),
+        ({"base.run.overwrite": True}, "run.overwrite", False),
+        ({"base.run.storage_path": "s3://bucket/runs"}, "run.storage_path", None),
+        ({"metrics.log_interval_steps": 5}, "metrics.log_interval_steps", 1),
+        ({"metrics.group": "mine"}, "metrics.group", "mine"),
+        ({"cluster.num_workers": 2}, "cluster.num_workers", 2),
+        ({"cluster.cpus_per_worker": 2}, "cluster.cpus_per_worker", 2),
+        ({"cluster.cpus_per_worker": 2, "resources.cpus_per_worker": 3}, "cluster.cpus_per_worker", 3),
+        ({"cluster.accelerator_type": "T4"}, "cluster.accelerator_type", "T4"),
+        ({"cluster.accelerator_type": "T4", "resources.accelerator_type": "L4"}, "cluster.accelerator_type", "L4"),
+        ({"resources.gpus_per_worker": 0}, "cluster.use_gpu", False),
+        ({"resources.gpus_per_worker": 0.5}, "cluster.use_gpu", True),
+    ],
+)
+def test_a_trial_gets_the_sweeps_ranking_and_resources(
+    settings: dict[str, Any], overrides: dict[str, Any], key: str, expected: object
+) -> None:
+    assert attrgetter(key)(make_trial_configs(settings, overrides).build(0, {})) == expected
+
+
+def test_trials_that_share_their_checks_keep_their_own_settings(settings: dict[str, Any]) -> None:
+    space = {"optimizer.learning_rate": {"choice": [0.1, 0.2]}, "data.max_seq_len": {"choice": [64, 128]}}
+    samples = make_trial_configs(settings | {"space": space, "search": "grid"}).check()
+    found = [(run.config.optimizer.learning_rate, run.config.data.max_seq_len) for _, run in samples]
+    assert found == [(0.1, 64), (0.1, 128), (0.2, 64)]

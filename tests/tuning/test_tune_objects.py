@@ -21,7 +21,8 @@ from raylm.data.sources.objects import load_with_objects
 from raylm.errors import ConfigError
 from raylm.tuning.run import MARKER, SWEEP_FILE
 from raylm.tuning.space import sample_point
-from tests.tuning.support import RATE, SWEEP
+from raylm.tuning.tune_objects import build_scheduler
+from tests.tuning.support import RATE, SWEEP, make_reports, make_trial_configs, make_tune_trial
 
 
 def load(**overrides: Any) -> SweepConfig:
@@ -164,3 +165,26 @@ def test_resuming_needs_the_same_objects_and_training_settings(sweep: dict[str, 
         raylm.sweep(resume=tmp_path, overrides={"scheduler": ASHAScheduler(grace_period=3)})
     with pytest.raises(ConfigError, match=r"training\.max_steps was \w+ and is now 16"):
         raylm.sweep(resume=tmp_path, overrides={"training.max_steps": 16})
+
+
+@pytest.mark.parametrize(
+    ("section", "last_steps"),
+    [
+        ({"name": "none"}, [4, 4, 4, 4]),
+        ({"name": "asha", "grace_percent": 50, "reduction_factor": 4}, [4, 2, 2, 4]),
+        ({"name": "asha", "grace_percent": 75, "reduction_factor": 1.5}, [4, 3, 4, 4]),
+    ],
+)
+def test_asha_stops_lagging_trials_after_the_grace_period(
+    section: dict[str, object], last_steps: list[int], mode: str, tmp_path: Path
+) -> None:
+    scheduler = build_scheduler(make_trial_configs(tmp_path, scheduler=section, mode=mode))
+    for number, loss in enumerate([1, 3, 2, 0]):
+        trial = make_tune_trial(number)
+        scheduler.on_trial_add(None, trial)
+        for report in make_reports([loss] * 4, mode):
+            decision = scheduler.on_trial_result(None, trial, report.to_result("train/loss"))
+            if decision == scheduler.STOP:
+                break
+        assert report.step == last_steps[number]
+    assert decision == scheduler.CONTINUE

@@ -16,7 +16,7 @@ from raylm.errors import ConfigError
 from raylm.tuning.ray_tune import ResumingSearcher
 from raylm.tuning.search import preview_trials
 from raylm.tuning.trials import read_trials
-from tests.tuning.support import RATE, make_recorder, make_trial_configs, run_search
+from tests.tuning.support import RATE, SIGNS, make_recorder, make_trial_configs, run_search
 
 
 def compute_loss(settings: dict[str, Any]) -> float:
@@ -29,7 +29,7 @@ def run_attempt(folder: Path, count: int, **overrides: Any) -> list[dict[str, An
     return [trial.settings for trial in trials][-count:]
 
 
-def test_a_resumed_searcher_with_a_seed_suggests_what_it_would_without_raylm(tmp_path: Path) -> None:
+def test_a_resumed_searcher_with_a_seed_suggests_what_it_would_without_raylm(mode: str, tmp_path: Path) -> None:
     """Both attempts get the same object. It learns from the best report of a trial, not from the last one."""
     space = {
         RATE: tune.loguniform(1e-5, 1e-1),
@@ -40,7 +40,7 @@ def test_a_resumed_searcher_with_a_seed_suggests_what_it_would_without_raylm(tmp
         "optimizer.name": tune.choice(["adamw", "lion"]),
     }
     searcher = OptunaSearch(sampler=TPESampler(seed=1, n_startup_trials=3))
-    settings = {"search": searcher, "space": space, "set": {"training.method": "lora"}}
+    settings = {"search": searcher, "space": space, "mode": mode, "set": {"training.method": "lora"}}
     suggestions = run_attempt(tmp_path, 4, **settings) + run_attempt(tmp_path, 2, **settings)
     assert searcher.set_search_properties("loss", "min", space)  # False if the sweep had changed the object
     for number, suggestion in enumerate(suggestions):
@@ -48,7 +48,7 @@ def test_a_resumed_searcher_with_a_seed_suggests_what_it_would_without_raylm(tmp
         searcher.on_trial_complete(str(number), {"loss": compute_loss(suggestion)})
 
 
-def test_a_searcher_without_a_seed_learns_the_real_settings_of_earlier_trials(tmp_path: Path) -> None:
+def test_a_searcher_without_a_seed_learns_the_real_settings_of_earlier_trials(mode: str, tmp_path: Path) -> None:
     learned = []
 
     class InspectedSearch(OptunaSearch):
@@ -57,10 +57,10 @@ def test_a_searcher_without_a_seed_learns_the_real_settings_of_earlier_trials(tm
             return super().suggest(trial_id)
 
     searcher = InspectedSearch(points_to_evaluate=[{RATE: 0.01}])
-    earlier = run_attempt(tmp_path, 3, search=searcher)
-    run_attempt(tmp_path, 1, search=searcher)
+    earlier = run_attempt(tmp_path, 3, search=searcher, mode=mode)
+    run_attempt(tmp_path, 1, search=searcher, mode=mode)
     assert earlier[0] == {RATE: 0.01}
-    assert learned == [(settings, compute_loss(settings)) for settings in earlier]
+    assert learned == [(settings, SIGNS[mode] * compute_loss(settings)) for settings in earlier]
 
 
 class ListSearcher(Searcher):
