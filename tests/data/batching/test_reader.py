@@ -15,8 +15,6 @@ from raylm.errors import DataError
 from tests.data.batching.support import WindowedRun
 from tests.data.support import make_length_table
 
-pytestmark = pytest.mark.lengthy
-
 RUNS = st.builds(
     WindowedRun,
     sizes=st.lists(st.integers(0, 6), min_size=1, max_size=5).filter(any),
@@ -31,6 +29,7 @@ def _describe(steps: Iterable[StepRows]) -> list[tuple[int, list[int]]]:
     return [(step.epoch, [int(ids[0]) for ids in gather_sequences(step.table, step.rows).input_ids]) for step in steps]
 
 
+@pytest.mark.integration
 @given(RUNS, st.data())
 def test_a_run_has_the_steps_of_all_windows_from_any_start(run: WindowedRun, data: st.DataObject) -> None:
     """A checkpoint stores the start, while the reader may be any number of steps ahead."""
@@ -102,6 +101,7 @@ def test_the_error_of_a_window_is_raised_at_the_first_step_that_needs_it(
     assert _describe(reader.iter_steps(start_step=num_steps)) == expected[num_steps:]
 
 
+@pytest.mark.integration
 @given(RUNS, st.integers(1, 40), st.data())
 def test_whole_epochs_have_the_same_steps_with_any_estimate(
     run: WindowedRun, estimate: int, data: st.DataObject

@@ -36,9 +36,9 @@ def test_settings_of_rows_change_the_key(tokenizer: Any, name: str) -> None:
 def test_settings_of_the_dataset_and_the_vocabulary_change_the_key(tokenizer: Any) -> None:
     larger = copy.deepcopy(tokenizer)
     larger.add_tokens(["new"])
-    settings: list[dict[str, Any]] = [{"format": "text"}, {"columns": {"text": "body"}}]
+    settings: list[dict[str, Any]] = [{"format": "text"}, {"columns": {"text": "body"}}, {"aliases": {"text": "body"}}]
     keys = {_compute_key(tokenizer, SourceFile("a.jsonl", **setting)) for setting in settings}
-    assert len({*keys, _compute_key(larger), _compute_key(tokenizer)}) == 4
+    assert len({*keys, _compute_key(larger), _compute_key(tokenizer)}) == 5
 
 
 def test_settings_of_the_order_keep_the_key(tokenizer: Any) -> None:
@@ -52,3 +52,9 @@ def test_only_templates_with_a_date_are_tokenized_again_the_next_day(tokenizer: 
     dated.chat_template = "{{ strftime_now('%d %b %Y') }}" + tokenizer.chat_template
     assert _compute_key(tokenizer, date="2026-12-23") == _compute_key(tokenizer, date="2026-12-24")
     assert _compute_key(dated, date="2026-12-23") != _compute_key(dated, date="2026-12-24")
+
+
+def test_a_templates_variables_change_the_key(tokenizer: Any) -> None:
+    greeting = copy.deepcopy(tokenizer)
+    greeting.chat_template = "{{ greeting }}" + tokenizer.chat_template
+    assert len({_compute_key(greeting, chat_template_kwargs={"greeting": text}) for text in "ab"}) == 2

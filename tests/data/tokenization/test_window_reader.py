@@ -35,8 +35,6 @@ from tests.data.support import (
     write_rows,
 )
 
-pytestmark = pytest.mark.lengthy
-
 ROWS = [*make_texts(range(4)), "", "{", {"text": "long " * 40}, {"text": ""}, chat("a", "b")] * 4
 """With a blank line, a malformed row, a row that can be split into several sequences, and a blank row."""
 
@@ -205,6 +203,7 @@ def test_prompts_name_their_own_file(tiny_model_dir: Path, tmp_path: Path) -> No
         assert prompts.lengths[0] < conversations.lengths[0]
 
 
+@pytest.mark.integration
 def test_data_and_cache_in_object_storage(bucket: Any, tiny_model_dir: Path, tmp_path: Path) -> None:
     """The cache is empty, filled, and damaged."""
     for name in ("a.jsonl", "a.jsonl.gz", "a.parquet"):
@@ -279,6 +278,7 @@ def test_a_task_reads_its_own_piece_unless_only_this_node_has_a_copy(
         assert ("FlatMap(read_pieces)->MapBatches(tokenize_piece)" in executions[-1].stats()) == is_fused
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
 @pytest.mark.parametrize("is_labeled", [False, True])
 def test_the_first_window_tokenizes_only_its_rows_and_gets_the_tokens_of_whole_pieces(
@@ -301,3 +301,14 @@ def test_the_first_window_tokenizes_only_its_rows_and_gets_the_tokens_of_whole_p
     assert reader.num_tokenized == 1
     assert reader.read(1)[1].used == piece.num_rows - cold.num_rows
     assert reader.read(0)[0].stored["input_ids"] == cold["input_ids"]
+
+
+@pytest.mark.parametrize("shuffle", [True, False])
+def test_the_split_seed_picks_the_pieces_of_shuffled_windows(
+    tiny_model_dir: Path, tmp_path: Path, shuffle: bool
+) -> None:
+    file = write_rows(tmp_path / "a.jsonl", make_texts(range(100)))
+    open_file = partial(
+        open_windows, tiny_model_dir, tmp_path, file, piece_bytes=256, window_bytes=1300, shuffle=shuffle
+    )
+    assert (open_file(split_seed=1).windows != open_file(split_seed=2).windows) == shuffle

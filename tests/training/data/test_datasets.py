@@ -1,6 +1,8 @@
 """The data that a run prepares before its first step: held-out rows, evaluation sets, and rows for the reference."""
 
 import json
+import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,18 +13,25 @@ from raylm.cli.entry import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
+from raylm.data.cache import Cache
 from raylm.data.tokenization.piece_tokenizer import PieceTokenizer
 from raylm.data.tokenization.table import gather_sequences
 from raylm.data.tokenization.window_reader import WindowReader
 from raylm.errors import DataError
 from raylm.runs.progress import RunProgress
-from raylm.runs.run_dir import RunDir
-from raylm.training.data.datasets import PreparedData, make_reference_caches, prepare_data
+from raylm.runs.run_dir import HELD_OUT_FILE, REJECTED_EVAL_FILE, REJECTED_FILE, RunDir
+from raylm.training.data.datasets import (
+    PreparedData,
+    fingerprint_data,
+    fingerprint_unordered_rows,
+    make_reference_caches,
+    prepare_data,
+)
 from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.resolve import resolve
-from tests.data.support import make_texts, write_rows
+from tests.data.support import chat, make_texts, user, write_rows
 from tests.support.conversations import PAIRS
-from tests.support.tiny_model import build_tiny_model
+from tests.support.tiny_model import CHATML, build_tiny_model
 from tests.training.support import make_config
 
 
@@ -171,3 +180,154 @@ def test_a_small_dataset_in_a_large_mix_is_checked_in_full_before_training(
     with pytest.raises(DataError) as caught:
         prepare(make_config(tiny_model_dir, tmp_path, f"data.train=[{large}, {own}]", "window_bytes=9000"), tmp_path)
     assert "own.jsonl" in caught.value.where
+
+
+CONVERSATION = chat("a", "b", "c", "d")
+TEMPLATE = "{{ greeting }}{{ strftime_now('%Y') }}" + CHATML
+
+
+@pytest.mark.parametrize(
+    ("row", "setting", "expected"),
+    [
+        (
+            CONVERSATION,
+            "data.loss_on=last_assistant",
+            "b<|im_end|>\n<|im_start|>user\nc<|im_end|>\n<|im_start|>assistant\n[d",
+        ),
+        (CONVERSATION, "data.system=Brief", "system\nBrief"),
+        (CONVERSATION, "data.date=1999-01-02", "1999"),
+        (CONVERSATION, "data.chat_template_kwargs={greeting: Ahoy}", "Ahoy"),
+        (chat("a", "b"), "data.template='Q: {input_text} A:'", "Q: a A:["),
+        ({"messages": [user("a"), {"role": "oracle", "content": "b"}]}, "data.role_map={oracle: assistant}", "[b"),
+        ({"x": "a", "y": "b"}, "data.columns={prompt: x, completion: y}", "[b"),
+        (chat("a", "b" + "9" * 99), "data.truncation=keep_start", "[b9"),
+    ],
+)
+def test_a_setting_shapes_training_and_validation_rows_despite_the_cache(
+    row: dict[str, Any], setting: str, expected: str, tokenizer: Any, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    """A bracket marks the first token that's trained on."""
+    model = shutil.copytree(tiny_model_dir, tmp_path / "model")
+    (model / "chat_template.jinja").write_text(TEMPLATE)
+    file = write_rows(tmp_path / "rows.jsonl", [row])
+    settings = [f"data.train={file}", f"data.eval={file}", f"data.cache={tmp_path}/cache"]
+    with suppress(DataError):
+        prepare(make_config(model, tmp_path, *settings), tmp_path)
+    data = prepare(make_config(model, tmp_path, *settings, setting), tmp_path)
+    assert list(tmp_path.glob("cache/tokens/[!.]*"))
+    for table in (data.table, data.evaluation):
+        sequences = gather_sequences(table, np.arange(1))
+        parts = np.split(sequences.input_ids[0], [sequences.loss_masks[0].argmax()])
+        assert expected in "[".join(tokenizer.decode(part.tolist()) for part in parts)
+
+
+@pytest.mark.parametrize("setting", ["data.sample=0.5", "data.train_ratio=0.5"])
+def test_only_the_split_seed_picks_the_rows(setting: str, tiny_model_dir: Path, tmp_path: Path) -> None:
+    def pick(seed: str) -> set[int]:
+        config = make_config(tiny_model_dir, tmp_path, f"data.train={file}", setting, seed)
+        return set(prepare(config, tmp_path).table.stored["index"].to_pylist())
+
+    file = write_rows(tmp_path / "rows.jsonl", make_texts(range(100)))
+    rows = pick("run.seed=0")
+    assert 30 < len(rows) < 70
+    assert pick("run.seed=1") == rows != pick("data.split_seed=1")
+
+
+def test_steps_take_the_first_rows_in_file_order_or_shuffled_by_the_runs_seed(
+    tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    def read_step(setting: str) -> list[int]:
+        data = prepare(make_config(tiny_model_dir, tmp_path, f"data.train={file}", "max_rows=32", setting), tmp_path)
+        assert (data.order.num_steps, data.tokens_per_step) == (4, 16 * data.table.lengths[0])
+        return StepReader(data.table, data.order).get_step(0).rows.tolist()
+
+    file = write_rows(tmp_path / "rows.jsonl", make_texts(range(100)))
+    assert read_step("data.shuffle=false") == list(range(16))
+    assert read_step("run.seed=1") != read_step("run.seed=2")
+
+
+@pytest.mark.parametrize(
+    ("key", "options", "record"),
+    [
+        ("train", [], REJECTED_FILE),
+        ("train", ["window_bytes=256", "shuffle=false"], REJECTED_FILE),
+        ("eval", [], REJECTED_EVAL_FILE),
+    ],
+)
+def test_bad_rows_are_set_aside_only_as_far_as_allowed(
+    key: str, options: list[str], record: str, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    good = write_rows(tmp_path / "good.jsonl", make_texts(range(4)))
+    mixed = write_rows(tmp_path / "mixed.jsonl", [*make_texts(range(20)), *["{"] * 10])
+    settings = [f"data.train={good}", f"data.{key}={mixed}", "on_bad_row=quarantine", "max_bad_ratio=0.4", *options]
+    prepare(make_config(tiny_model_dir, tmp_path, *settings), tmp_path)
+    assert len((tmp_path / record).read_text().splitlines()) == 10
+    for stricter in ("on_bad_row=error", "max_bad_ratio=0.3"):
+        with pytest.raises(DataError):
+            prepare(make_config(tiny_model_dir, tmp_path, *settings, stricter), tmp_path)
+
+
+@pytest.mark.parametrize("key", ["train", "eval"])
+def test_rows_for_another_objective_are_refused(key: str, tiny_model_dir: Path, tmp_path: Path) -> None:
+    pairs = write_rows(tmp_path / "pairs.jsonl", [{"prompt": "a", "chosen": "b", "rejected": "c"}])
+    texts = write_rows(tmp_path / "texts.jsonl", make_texts(range(4)))
+    config = make_config(tiny_model_dir, tmp_path, "objective.name=dpo", f"data.train={pairs}", f"data.{key}={texts}")
+    with pytest.raises(DataError) as caught:
+        prepare(config, tmp_path)
+    assert caught.value.where.startswith(str(texts))
+
+
+def test_held_out_rows_are_saved_and_left_out_of_every_counted_window(tiny_model_dir: Path, tmp_path: Path) -> None:
+    file = write_rows(tmp_path / "rows.jsonl", make_texts(range(100)))
+    settings = [f"data.train={file}", "eval_ratio=0.4", "window_bytes=1300", "shuffle=false", "global_batch_size=1"]
+    data = prepare(make_config(tiny_model_dir, tmp_path, *settings), tmp_path)
+    num_held_out = len(_evaluated(data))
+    assert 10 < num_held_out == len((tmp_path / HELD_OUT_FILE).read_text().splitlines())
+    assert data.order.steps_per_epoch[0] == 100 - data.report.for_evaluation <= 100 - num_held_out
+    assert data.needs_feeder
+
+
+@pytest.mark.parametrize("objective", ["grpo", "sft"])
+def test_prompts_leave_room_for_their_completions(objective: str, tiny_model_dir: Path, tmp_path: Path) -> None:
+    (tmp_path / "rewards.py").write_text("def rate(completions, **columns): ...")
+    file = write_rows(tmp_path / "rows.jsonl", [*[chat("a", "b")] * 9, chat("9" * 25, "b")])
+    settings = [f"data.train={file}", f"data.eval={file}", f"rollout.rewards={tmp_path}/rewards.py:rate"]
+    for max_tokens, num_prompts in ((8, 10), (32, 9)):
+        config = make_config(
+            tiny_model_dir, tmp_path, *settings, f"objective.name={objective}", f"rollout.max_tokens={max_tokens}"
+        )
+        data = prepare(config, tmp_path)
+        assert len(data.prompts.lengths) == num_prompts
+        assert len(data.table.lengths) == (num_prompts if objective == "grpo" else 10)
+
+
+def test_the_reference_cache_follows_its_setting_and_the_models_numerics(tiny_model_dir: Path, tmp_path: Path) -> None:
+    def make(setting: str) -> tuple[Cache, ...]:
+        return make_reference_caches(
+            make_config(tiny_model_dir, tmp_path, "objective.name=dpo", setting), RunDir(tmp_path)
+        )
+
+    assert make(f"data.cache={tmp_path}/mine")[1].root == f"{tmp_path}/mine"
+    assert len(make("data.cache=false")) == 1
+    assert make("objective.name=sft") == ()
+    assert len({make(setting)[0].key for setting in ("method=full", "method=qlora", "model.attention=sdpa")}) == 3
+
+
+@pytest.mark.parametrize(("key", "ratio"), [("data.eval_ratio", 0.9999), ("data.train_ratio", 0.0001)])
+def test_a_ratio_must_leave_rows_to_train_on(key: str, ratio: float, tiny_model_dir: Path, tmp_path: Path) -> None:
+    file = write_rows(tmp_path / "rows.jsonl", make_texts(range(1)))
+    with pytest.raises(DataError) as caught:
+        prepare(make_config(tiny_model_dir, tmp_path, f"data.train={file}", f"{key}={ratio}"), tmp_path)
+    assert caught.value.where == key
+
+
+def test_the_fingerprints_tell_reordered_rows_from_changed_ones(tiny_model_dir: Path, tmp_path: Path) -> None:
+    ordered = []
+    unordered = []
+    for numbers in ([1, 2], [2, 1], [1, 3]):
+        file = write_rows(tmp_path / "rows.jsonl", make_texts(numbers))
+        data = prepare(make_config(tiny_model_dir, tmp_path, f"data.train={file}"), tmp_path)
+        ordered.append(fingerprint_data(data.dataset, data.table))
+        unordered.append(fingerprint_unordered_rows(data.dataset, data.table))
+    assert ordered[0] not in ordered[1:]
+    assert unordered[0] == unordered[1] != unordered[2]

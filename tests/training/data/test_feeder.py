@@ -18,8 +18,6 @@ from raylm.training.resolve import resolve
 from tests.data.support import BUG_ROW, break_parser, write_rows
 from tests.training.support import make_config
 
-pytestmark = pytest.mark.lengthy
-
 NUM_ROWS = 200
 TOO_LONG = {"prompt": "q", "completion": "a b " * 11}
 Start = Callable[..., tuple[PreparedData, WindowChecker]]
@@ -74,6 +72,7 @@ def test_by_default_a_malformed_row_stops_a_run_only_before_training(
         checker.prepare(2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("on_bad_row", ["auto", "quarantine"])
 def test_a_bug_in_later_windows_logs_one_traceback(
     start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, on_bad_row: str
@@ -97,6 +96,7 @@ def test_unused_content_of_a_later_window_is_reported_once(
     assert caplog.text.count("not used for training: the column context") == 1
 
 
+@pytest.mark.integration
 def test_a_changed_image_stops_the_run_at_its_window(vision_model_dir: Path, tmp_path: Path) -> None:
     file = write_data(tmp_path, 12)
     settings = [f"data.train={file}", "data.window_bytes=1000", "data.shuffle=false", "training.num_epochs=null"]
@@ -146,6 +146,7 @@ def test_each_window_counts_once_in_all_epochs_and_attempts(start: Start, tmp_pa
     assert rejected == [3, 50, 199]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_back", [True, False])
 def test_a_failed_read_ahead_is_retried_when_the_window_is_needed(start: Start, tmp_path: Path, is_back: bool) -> None:
     """The requests pass through the feeder, which must not remember the failure either."""
