@@ -6,6 +6,7 @@ import pickle
 import types
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pyarrow as pa
@@ -24,10 +25,12 @@ from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.rollouts.advantages import compute_advantages, has_signal, penalize_length, select_best_and_worst
+from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.checks import check_reward_arguments, check_rewards
 from raylm.rollouts.groups import RolloutGroup, TrainerState
 from raylm.rollouts.model_scorer import ModelScorer
-from raylm.rollouts.rewards import FunctionScorer, load_function
+from raylm.rollouts.rewards import CombinedRewards, FunctionScorer, load_function
+from tests.rollouts.support import LocalScorers
 
 NAN = math.nan
 REWARDS = np.array([[1.0, 0.0, 0.5, 0.5], [2.0, 2.0, 2.0, 2.0], [NAN, 3.0, 1.0, NAN], [NAN, NAN, NAN, NAN]])
@@ -223,3 +226,15 @@ def test_a_reward_model_reads_everything_that_the_model_was_asked(tiny_model_dir
     assert rate(model, RolloutGroup(rows[2], ["<think>Who am I?</think>A model."])) == scores[2], (
         "it does not read thinking"
     )
+
+
+def test_sources_get_their_timeout_and_weights_and_skip_failed_conversations(tmp_path: Path) -> None:
+    file = tmp_path / "numbers_only.py"
+    file.write_text("def read(completions): return map(float, completions)")
+    sources = [{"path": f"{file}:read", "weight": weight} for weight in (10, 0.5)]
+    with mock.patch("raylm.rollouts.rewards.ScorerPool", wraps=LocalScorers) as pool:
+        rewards = CombinedRewards(RolloutConfig(rewards=sources, agent="a.py:solve", reward_timeout_s=7))
+    assert pool.call_args.args[1] == 7
+    outcomes = [AgentOutcome(None, "raised KeyError", has_failed=True), AgentOutcome(100.0)]
+    [(failed, scored)] = rewards.score([RolloutGroup('{"prompt": "a", "columns": {}}', ["x", "2"], outcomes=outcomes)])
+    assert (failed.score.status, scored.score.reward, scored.by_source) == ("failed", 121, [2, 2, 100])
