@@ -22,7 +22,7 @@ from raylm.serving.application import build_application
 from raylm.serving.checks import check_port
 from raylm.serving.engine_args import is_pooling
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock, read_owner
-from raylm.serving.middleware.api_keys import KEY_VARIABLE
+from raylm.serving.middleware.api_keys import KEY_VARIABLE, NO_KEY
 from raylm.serving.other_applications import check_other_applications, describe_application
 from raylm.serving.plan import ServePlan, plan_server, split_models
 from raylm.serving.processes import ChildProcesses, clean_up_processes
@@ -233,6 +233,8 @@ def _delete_at_exit(app_name: str, children: ChildProcesses, is_replaced: Callab
 
 def _make_authorization_option(key_file: str | None) -> str:
     """Returns curl's option for the API key, with a leading space. Empty if the server has no key."""
+    if key_file == NO_KEY:
+        key_file = None
     if key_file and not key_file.endswith((".yaml", ".yml")):  # a YAML file lists several keys
         key = f"$(head -n 1 {shlex.quote(key_file)})"
     elif key_file or os.environ.get(KEY_VARIABLE):

@@ -35,6 +35,7 @@ def test_it_sends_the_key_of_the_file(tmp_path: Path, monkeypatch: pytest.Monkey
     assert headers == ["-H", "content-type: application/json", "-H", "authorization: Bearer s3cret"]
     assert (data, json.loads(body)["model"]) == ("-d", "it's")
     assert "authorization" not in "".join(arguments({"model": "m"}))
+    assert "authorization" not in "".join(arguments({"model": "m", "api_key_file": "none"}))
 
 
 def test_of_a_list_of_keys_it_sends_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
