@@ -1,6 +1,8 @@
-"""CORS, and the warning about open servers. test_proxy.py runs admission control behind a real Serve."""
+"""Admission settings, from the config to the response. test_proxy.py runs admission control behind a real Serve."""
 
 import asyncio
+from pathlib import Path
+from unittest import mock
 
 import pytest
 from starlette.applications import Starlette
@@ -11,6 +13,7 @@ from raylm.errors import ConfigError
 from raylm.serving import ingress
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.serving.middleware.api_keys import make_single_key
+from tests.serving.in_process import make_plan, serve_in_process
 
 
 @pytest.mark.parametrize(
@@ -48,3 +51,31 @@ def test_one_models_origins_do_not_open_another_model() -> None:
     args = ServeArgs.model_validate({"models": [{"model": "a", "engine": {"allowed_origins": "*"}}, {"model": "b"}]})
     with pytest.raises(ConfigError, match=r"^models: "):
         load_admission_settings(args)
+
+
+def test_a_key_that_only_the_node_has_protects_a_replica(
+    served_model_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("VLLM_API_KEY", raising=False)
+    plan = make_plan({"model": str(served_model_dir), "limits.requests_per_minute": 1, "log_prompts": True})
+    assert not plan.admission.keys
+    with serve_in_process(plan, VLLM_API_KEY="n0de") as local:
+        assert local.client.get("/metrics").status_code == 401  # vLLM's own check would leave it open
+        assert [local.complete(key).status_code for key in (None, "wrong", "n0de", "n0de")] == [401, 401, 200, 429]
+        assert "prompt" in local.read_last_log_line()["request"]
+
+
+@pytest.mark.parametrize(
+    ("host", "name", "status"),
+    [("127.0.0.1", "llm.example", 200), ("127.0.0.1", "evil.example", 403), ("0.0.0.0", "evil.example", 200)],
+)
+def test_a_server_on_loopback_refuses_and_counts_names_that_are_not_allowed(
+    host: str, name: str, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counted = mock.Mock()
+    monkeypatch.setattr(ingress, "_find_host", lambda: host)
+    monkeypatch.setattr(ingress, "make_request_counter", lambda: counted)
+    plan = make_plan({"model": "m", "api_key_file": "none", "allowed_hosts": "llm.example", "access_log": False})
+    client = TestClient(asyncio.run(ingress.add_admission(Starlette(), plan.admission)), base_url="http://127.0.0.1")
+    assert client.get("/", headers={"host": name}).status_code == status
+    assert counted.call_args.args[0]["status"] == status

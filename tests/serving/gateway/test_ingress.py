@@ -1,10 +1,14 @@
-"""The gateway's app without Ray, with small apps in place of the engines and a server that behaves like uvicorn."""
+"""The gateway's app without Ray, with small apps in place of the engines and a server that behaves like uvicorn.
+
+The tests with `local` run the gateway and the replicas that a config leads to.
+"""
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from ray.exceptions import RayActorError
@@ -12,12 +16,13 @@ from ray.exceptions import RayActorError
 from raylm.config.serving import LimitsConfig
 from raylm.serving.gateway import ingress as gateway_module
 from raylm.serving.gateway.forward import stream_app_messages
-from raylm.serving.gateway.ingress import EngineRoute, GatewayApp, RoutedEngine
+from raylm.serving.gateway.ingress import EngineRoute, Gateway, GatewayApp, RoutedEngine
 from raylm.serving.ingress import add_admission
 from raylm.serving.middleware import access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
+from tests.serving.in_process import LocalServer, make_plan, serve_in_process
 from tests.serving.middleware.vllm_support import Engine
 from tests.support.waiting import run_in_virtual_time
 
@@ -325,3 +330,56 @@ def test_tokens_that_were_received_are_charged(engine: Engine, tmp_path: Path, h
     outcome = {"complete": "complete", "late": "timeout"}.get(how, "disconnect")
     assert (line["outcome"], line["prompt_tokens"]) == (outcome, 3)
     assert line["completion_tokens"] == (4 if stream or how == "complete" else 0)
+
+
+def test_a_new_gateway_waits_for_its_engines(monkeypatch: pytest.MonkeyPatch) -> None:
+    are_up = mock.AsyncMock(side_effect=[False, False, True])
+    monkeypatch.setattr(gateway_module, "are_engines_up", are_up)
+    new: Any = Gateway.__new__(Gateway)
+    run_in_virtual_time(new.__init__([], {}, AdmissionSettings()))
+    assert are_up.await_count == 3
+
+
+@pytest.fixture(scope="module")
+def local(served_model_dir: Path, two_versions: Path) -> Iterator[LocalServer]:
+    """Two models, with a key that the nodes have and the plan doesn't."""
+    model = str(served_model_dir)
+    first = {"model": model, "name": "a", "adapter": str(two_versions / "v1")}
+    second = {"model": model, "name": "b", "aliases": ["c"], "share_prefix_cache": True, "num_cpus": 3}
+    with mock.patch.dict("os.environ", VLLM_API_KEY=""):
+        plan = make_plan({"models": [first, second], "limits.max_request_mib": 0.001})
+    assert not plan.admission.keys
+    with serve_in_process(plan, VLLM_API_KEY="n0de") as server:
+        yield server
+
+
+def test_a_key_that_only_the_node_has_protects_the_gateway(local: LocalServer) -> None:
+    assert [local.complete(key, model="a").status_code for key in (None, "wrong", "n0de")] == [401, 401, 200]
+
+
+def test_the_gateway_enforces_the_configured_limits(local: LocalServer) -> None:
+    assert local.complete("n0de", model="a", prompt="x" * 2000).status_code == 413
+
+
+def test_the_gateway_lists_the_configured_names(local: LocalServer) -> None:
+    cards = local.client.get("/v1/models", headers={"x-api-key": "n0de"}).json()["data"]
+    assert [card["id"] for card in cards] == ["a", "a:v1", "b", "c"]
+
+
+@pytest.mark.parametrize(("asked", "name"), [("a", "a"), ("a:v1", "a:v1"), ("c", "b")])
+def test_a_configured_name_reaches_its_engine_and_is_charged(local: LocalServer, asked: str, name: str) -> None:
+    assert local.complete("n0de", model=asked).json()["model"] == name
+    line = local.read_last_log_line()
+    assert (line["model"], line["prompt_tokens"], line["completion_tokens"]) == (name, 3, 2)
+
+
+def test_each_engine_has_its_own_models_settings(local: LocalServer) -> None:
+    for name in "ab":
+        assert local.complete("n0de", model=name).status_code == 200
+    assert [engine.requests[-1].cache_salt is None for engine in local.engines] == [False, True]
+    assert [engine.environment["OMP_NUM_THREADS"] for engine in local.engines] == ["1", "3"]
+
+
+def test_every_replica_can_tell_an_upgrade_what_runs(local: LocalServer) -> None:
+    plans = [asyncio.run(replica.read_plan()) for replica in local.deployments.values()]
+    assert [plan.names for plan in plans] == [["a", "a:v1", "b", "c"]] * 3

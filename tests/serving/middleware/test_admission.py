@@ -13,6 +13,7 @@ from raylm.config.serving import LimitsConfig, ServeArgs
 from raylm.errors import ConfigError
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
+from tests.serving.in_process import make_plan
 from tests.serving.middleware.support import KEYS, ask, behind, costing, echo, respond
 from tests.support.waiting import run_in_virtual_time
 
@@ -203,3 +204,33 @@ def test_the_observer_gets_every_request_except_successful_health_checks() -> No
         ("alice", 413, 0),
     ]
     assert [line["model"] for line in seen] == ["m", "m", "m", None, None, None]
+
+
+def test_the_plan_has_every_admission_setting_of_the_config(tmp_path: Path) -> None:
+    (tmp_path / "keys.yaml").write_text("[{name: alice, key: al1ce, tokens_per_minute: 9}]")
+    cors = {
+        "allowed_origins": "http://a",
+        "allowed_methods": ["GET"],
+        "allowed_headers": "b",
+        "allow_credentials": True,
+    }
+    settings = {
+        "models": [{"model": "m"}],
+        "api_key_file": str(tmp_path / "keys.yaml"),
+        "limits": {"max_concurrent": 3, "max_queue": 0},
+        "allowed_hosts": "LLM.example",
+        "engine": cors,
+    }
+    admission = make_plan(settings).admission
+    assert [(key.name, key.tokens_per_minute) for key in admission.keys] == [("alice", 9)]
+    assert (admission.limits.max_concurrent, admission.limits.max_waiting) == (3, 0)
+    assert admission.allowed_hosts == ("llm.example",)
+    assert admission.cors == {
+        "allow_origins": ["http://a"],
+        "allow_methods": ["GET"],
+        "allow_headers": ["b"],
+        "allow_credentials": True,
+    }
+    assert (admission.access_log, admission.log_prompts) == (True, False)
+    assert make_plan({"model": "m", "log_prompts": True}).admission.log_prompts
+    assert not make_plan({"model": "m", "access_log": False}).admission.access_log
