@@ -6,8 +6,10 @@ import shutil
 import socket
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -16,12 +18,15 @@ from raylm.cluster.placement import NODE_GROUP, Node
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ClusterError, ServingError
+from raylm.serving import deploy
 from raylm.serving.deploy import (
     delete_deployment,
     deploy_app,
 )
 from raylm.serving.locks import hold_application_lock
 from raylm.serving.plan import ServePlan, plan_server
+from raylm.serving.proxy import HttpProxy
+from tests.serving.in_process import list_deployments
 from tests.serving.lora.support import build_adapter
 
 
@@ -121,3 +126,83 @@ def test_a_cluster_that_has_no_gpu_yet_needs_a_choice(served_model_dir: Path) ->
     assert caught.value.where == "num_gpus"
     for count in (0, 1):
         assert plan_server(ServeConfig(model=str(served_model_dir), num_gpus=count), nodes).models[0].num_gpus == count
+
+
+MODELS = [{"model": "a"}, {"model": "b"}]
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
+    """Replaces raylm's calls to a cluster, on which `serve deploy` has started MODELS."""
+    cluster = mock.Mock()
+    results = {
+        "_connect_to_cluster": nullcontext(),
+        "hold_application_lock": nullcontext(),
+        "hold_serve_lock": nullcontext(),
+        "read_running_plans": [plan(models=MODELS)],
+        "read_running_options": {name: {"version": "old"} for name in ("gateway", "engine-a", "engine-b")},
+        "start_proxy": HttpProxy("127.0.0.1", 8000, "running", has_tls=False),
+        **dict.fromkeys(("submit_application", "wait_for_application", "claim_application", "log_context_lengths")),
+        **dict.fromkeys(("check_other_applications", "describe_application", "_describe_running")),
+    }
+    for name, result in results.items():
+        getattr(cluster, name).return_value = result
+        monkeypatch.setattr(deploy, name, getattr(cluster, name))
+    monkeypatch.setattr("raylm.serving.plan.find_nodes", lambda _: [Node({"CPU": 8})])
+    return cluster
+
+
+def list_kept(cluster: mock.Mock) -> list[dict[str, bool]]:
+    """Returns, for each submitted application, whether each deployment keeps its running replicas."""
+    submitted = [list_deployments(call.args[0]) for call in cluster.submit_application.call_args_list]
+    return [{name: each._version == "old" for name, each in deployments.items()} for deployments in submitted]
+
+
+@pytest.mark.parametrize(
+    ("settings", "subject"),
+    [
+        ({"model": "a", "gateway": "always"}, "drop_names"),
+        ({"model": "a", "drop_names": "b"}, "gateway"),
+        ({"models": MODELS, "route_prefix": "/moved"}, "^route_prefix"),
+    ],
+)
+def test_an_upgrade_that_would_break_clients_changes_nothing(
+    cluster: mock.Mock, settings: dict[str, Any], subject: str
+) -> None:
+    for command in (deploy_app, deploy.plan_deployment):
+        with pytest.raises(ServingError, match=subject):
+            command(load_config(ServeConfig, settings))
+    assert list_kept(cluster) == []
+
+
+def test_a_conflict_with_another_application_changes_nothing(cluster: mock.Mock) -> None:
+    cluster.check_other_applications.side_effect = ServingError("route_prefix", "is in use.")
+    with pytest.raises(ServingError, match=r"^route_prefix"):
+        deploy_app(load_config(ServeConfig, {"models": MODELS}))
+    assert list_kept(cluster) == []
+
+
+def test_a_dropped_model_runs_until_the_new_gateway_has_taken_over(cluster: mock.Mock) -> None:
+    deploy_app(ServeConfig(model="a", gateway="always", drop_names=["b"]))
+    new = {"gateway": False, "engine-a": False}
+    assert list_kept(cluster) == [{**new, "engine-b": True}, new]
+    steps = ["submit_application", "wait_for_application"]
+    assert [name for name, *_ in cluster.mock_calls if name in steps] == steps * 2
+
+
+def test_a_deployment_takes_over_the_named_application_and_outlives_the_command(cluster: mock.Mock) -> None:
+    config = load_config(ServeConfig, {"models": MODELS, "app_name": "mine", "cluster_address": "head:6379"})
+    deploy_app(config)
+    cluster._connect_to_cluster.assert_called_once_with("head:6379")
+    cluster.start_proxy.assert_called_once_with(config, detached=True)
+    for step in (cluster.hold_application_lock, cluster.read_running_plans, cluster.claim_application):
+        step.assert_called_once_with("mine")
+
+
+@pytest.mark.parametrize("error", [ServingError("a", "did not start."), KeyboardInterrupt()])
+def test_a_failed_upgrade_restores_the_running_replicas(cluster: mock.Mock, error: BaseException) -> None:
+    cluster.wait_for_application.side_effect = [error, None]
+    with pytest.raises(type(error)):
+        deploy_app(load_config(ServeConfig, {"models": [*MODELS, {"model": "c"}]}))
+    assert list_kept(cluster)[1:] == [{"gateway": True, "engine-a": True, "engine-b": True}]
+    cluster.claim_application.assert_not_called()

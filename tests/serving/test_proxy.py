@@ -10,15 +10,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from uuid import uuid4
 
 import httpx
 import psutil
 import pytest
 
+from raylm.cluster.placement import Node
 from raylm.cluster.ray_internals import set_deployment_options
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
+from raylm.errors import ServingError
+from raylm.serving import proxy
 from raylm.serving.application import _COMMON_OPTIONS, GRPC_ENVIRONMENT, _make_logging_config
 from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.gateway.ingress import EngineRoute, Gateway
@@ -38,6 +42,52 @@ OPTIONS: dict[str, Any] = {
     "logging_config": _make_logging_config(),
     **_COMMON_OPTIONS,
 }
+
+
+@pytest.fixture
+def serve_start(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
+    """Records how Serve would be started on a local Ray."""
+    start = mock.Mock()
+    monkeypatch.setattr("ray.serve.start", start)
+    monkeypatch.setattr(proxy, "find_proxy", lambda: None)
+    monkeypatch.setattr(proxy, "list_nodes", lambda: [Node({"CPU": 2})])
+    monkeypatch.setattr(proxy, "list_other_nodes", list)
+    monkeypatch.setattr(proxy, "call_on_nodes", lambda *_: [])
+    monkeypatch.setattr(proxy, "uses_local_ray", lambda: True)
+    monkeypatch.setattr(proxy, "shut_down_if_empty", lambda: True)
+    return start
+
+
+def test_serve_gets_the_address_and_the_certificate(serve_start: mock.Mock) -> None:
+    number = free_port()
+    config = ServeConfig(model="m", host="0.0.0.0", port=number, tls_cert_file="/c", tls_key_file="/k")
+    with run_proxy(config) as started:
+        assert started.make_url("/team") == f"https://127.0.0.1:{number}/team"
+    expected = {"host": "0.0.0.0", "port": number, "ssl_certfile": "/c", "ssl_keyfile": "/k"}
+    assert serve_start.call_args.kwargs["http_options"] == expected
+    assert not Path(started.private_folder).exists()
+
+
+@pytest.mark.parametrize(("chat_affinity", "is_autoscaled", "draining_s"), [(True, False, "0"), (False, True, "5")])
+def test_haproxy_gets_the_affinity_and_drains_replicas_that_scale(
+    serve_start: mock.Mock, chat_affinity: bool, is_autoscaled: bool, draining_s: str
+) -> None:
+    with run_proxy(ServeConfig(model="m", port=free_port(), chat_affinity=chat_affinity), is_autoscaled=is_autoscaled):
+        variables = serve_start.call_args.kwargs["controller_options"]["runtime_env"]["env_vars"]
+    assert ("balance hash" in "".join(variables.values())) == chat_affinity
+    assert variables["RAY_SERVE_DIRECT_INGRESS_MIN_DRAINING_PERIOD_S"] == draining_s
+
+
+def test_a_server_that_can_be_upgraded_drains_its_replicas(serve_start: mock.Mock) -> None:
+    Path(proxy.start_proxy(ServeConfig(model="m", port=free_port()), detached=True).private_folder).rmdir()
+    variables = serve_start.call_args.kwargs["controller_options"]["runtime_env"]["env_vars"]
+    assert variables["RAY_SERVE_DIRECT_INGRESS_MIN_DRAINING_PERIOD_S"] == "5"
+
+
+def test_a_certificate_is_not_ignored_on_a_running_serve(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proxy, "find_proxy", lambda: proxy.HttpProxy("0.0.0.0", 8000, "running", has_tls=False))
+    with pytest.raises(ServingError, match=r"^tls_cert_file"):
+        proxy.start_proxy(ServeConfig(model="m", tls_cert_file="/c", tls_key_file="/k"), detached=True)
 
 
 def classes(begun: Path) -> tuple[type, type, type]:

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from raylm.cli import main
+from raylm.cluster.ray_internals import DeploymentTarget
 from raylm.config.load import load_config
 from raylm.config.serving import DEFAULT_APP_NAME, ServeArgs, ServeConfig
 from raylm.errors import ServingError
-from raylm.serving import build_app
+from raylm.serving import build_app, running_plan
 from raylm.serving.application import _make_model_deployment, build_application
 from raylm.serving.deploy import (
     _replace_application,
@@ -28,6 +29,7 @@ from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import read_running_options, read_running_plans
 from raylm.serving.server import _is_replaced, plan_endpoint
 from raylm.serving.status import announce_activity, submit_application, wait_for_application
+from tests.serving.in_process import make_plan
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -209,3 +211,27 @@ def test_a_command_names_the_application_of_another_team_and_leaves_it(
     assert main(["deploy", "--status", "--json"]) == 0
     [listed] = json.loads(capsys.readouterr().out)["applications"]
     assert (listed["app_name"], listed["url"], listed["models"]) == ("support", f"{url}/a", [["lisa"]])
+
+
+def test_each_part_of_a_running_plan_comes_from_the_deployment_that_has_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The gateway dates from version 1, and the engine is being upgraded from 2 to 3."""
+    monkeypatch.delenv("VLLM_API_KEY", raising=False)
+    first, second, third = (make_plan({"model": "m", "gateway": "always", "engine.seed": seed}) for seed in (1, 2, 3))
+    targets = {
+        "gateway": DeploymentTarget({"plan": first}, {"VLLM_API_KEY": "s3cret"}, {"version": "1"}),
+        "engine-m": DeploymentTarget({"plan": third}, {}, {"version": "3"}),
+    }
+    deployments = {
+        "gateway": SimpleNamespace(status="HEALTHY", replica_states={"RUNNING": 1}),
+        "engine-m": SimpleNamespace(status="UPDATING", replica_states={"RUNNING": 2}),
+    }
+    applications = {"mine": SimpleNamespace(status="DEPLOYING", deployments=deployments)}
+    monkeypatch.setattr(running_plan, "find_application", applications.get)
+    monkeypatch.setattr(running_plan, "read_deployment_target", lambda name, _: targets[name])
+    monkeypatch.setattr(running_plan, "read_pickled_kwargs", lambda *_: b"raylm.serving.plan")
+    monkeypatch.setattr(running_plan, "list_route_prefixes", lambda: {"mine": "/team"})
+    monkeypatch.setattr(running_plan, "_read_from_replicas", lambda *_: [third, second])
+    serving, starting = running_plan.read_running_plans("mine")
+    assert (serving.models, starting.models) == (second.models, third.models)
+    assert (serving.config.route_prefix, len(serving.admission.keys)) == ("/team", 1)
+    assert running_plan.read_running_options(serving) == {"gateway": {"version": "1"}}

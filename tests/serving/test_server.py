@@ -8,14 +8,17 @@ import json
 import os
 import re
 import signal
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
 from openai import OpenAI
 
 from raylm.cli.chat import HELP, chat_in_terminal
+from raylm.cluster.placement import Node
 from raylm.config.inference import ChatConfig
 from raylm.config.serving import ServeConfig
 from raylm.data.schema import RowProblem
@@ -24,6 +27,7 @@ from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.errors import ServingError
 from raylm.inference.chat import open_chat
+from raylm.serving.proxy import HttpProxy
 from raylm.serving.server import run_server
 from tests.data.support import bot, call, chat, result
 from tests.serving.admission_support import LIMITED_KEY, SENTINEL, self_signed
@@ -281,3 +285,54 @@ def test_faults_of_certificates_are_found_before_anything_starts(served_model_di
             run_server(ServeConfig.model_validate({**config, "tls_key_file": str(file)})),
         ):
             pass
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.MagicMock:
+    """Replaces raylm's calls to a running cluster, which has no application until one is submitted."""
+    cluster = mock.MagicMock()
+    results = {
+        "run_proxy": nullcontext(HttpProxy("127.0.0.1", 9000, "haproxy", has_tls=False)),
+        "clean_up_processes": nullcontext(cluster.children),
+        **dict.fromkeys(("connect_to_ray", "hold_application_lock", "hold_serve_lock"), nullcontext()),
+        **dict.fromkeys(("is_local", "uses_local_ray"), False),
+        **dict.fromkeys(("claim_application", "read_owner"), b"me"),
+        **dict.fromkeys(("describe_connecting", "describe_application"), "text"),
+        **dict.fromkeys(("find_application", "check_other_applications", "submit_application")),
+        **dict.fromkeys(("wait_for_application", "log_context_lengths")),
+    }
+    for name, value in results.items():
+        getattr(cluster, name).return_value = value
+        monkeypatch.setattr(f"raylm.serving.server.{name}", getattr(cluster, name))
+    submitted = mock.Mock(deployments={})
+    cluster.find_application.side_effect = lambda _: submitted if cluster.submit_application.called else None
+    monkeypatch.setattr("raylm.serving.plan.find_nodes", lambda _: [Node({"CPU": 8})])
+    monkeypatch.setattr("ray.serve.delete", cluster.delete)
+    return cluster
+
+
+def test_a_server_runs_under_its_name_and_prefix_until_the_block_ends(cluster: mock.MagicMock) -> None:
+    config = ServeConfig(
+        model="m",
+        aliases=["n"],
+        num_replicas=(1, 2),
+        app_name="mine",
+        route_prefix="/team",
+        cluster_address="head:6379",
+    )
+    with run_server(config) as endpoint:
+        assert (endpoint.url, endpoint.models, endpoint.app_name) == ("http://127.0.0.1:9000/team", ("m", "n"), "mine")
+        cluster.connect_to_ray.assert_called_once_with("head:6379")
+        cluster.check_other_applications.assert_called_once()
+        cluster.run_proxy.assert_called_once_with(config, is_autoscaled=True)
+        cluster.wait_for_application.assert_called_once_with(mock.ANY, endpoint.url)
+    cluster.delete.assert_called_once_with("mine")
+
+
+def test_an_application_of_another_program_is_neither_deleted_nor_replaced(cluster: mock.MagicMock) -> None:
+    with run_server(ServeConfig(model="m")):
+        cluster.read_owner.return_value = b"another program"
+    with pytest.raises(ServingError, match=r"^cluster"), run_server(ServeConfig(model="m")):
+        pass
+    cluster.submit_application.assert_called_once()
+    cluster.delete.assert_not_called()
