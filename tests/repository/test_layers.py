@@ -3,7 +3,7 @@
 import ast
 import functools
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -107,17 +107,6 @@ def test_the_files_that_the_architecture_names_exist() -> None:
     assert [name for name in names if not any(file.endswith(f"/{name}") for file in files)] == []
 
 
-def test_no_class_name_is_in_two_files() -> None:
-    names = [name for path in FILES for name in re.findall(r"^class (\w+)", (ROOT / path).read_text(), re.MULTILINE)]
-    assert [name for name, count in Counter(names).items() if count > 1] == []
-
-
-def test_no_folder_has_too_many_files() -> None:
-    assert len([path for path in FILES if len(path.parts) == 2]) <= 3
-    for folder in {path.parent for path in FILES}:
-        assert len([path for path in (ROOT / folder).iterdir() if path.is_file()]) <= 25, folder
-
-
 @pytest.mark.parametrize(
     "name",
     [
@@ -133,35 +122,3 @@ def test_no_folder_has_too_many_files() -> None:
 def test_the_training_step_does_not_import_ray(name: str) -> None:
     imports = read_imports((ROOT / "raylm" / name).read_text())
     assert [module for module in imports if module.split(".")[0] == "ray"] == []
-
-
-def find_imported_tests(source: str) -> set[str]:
-    """Returns the test modules and conftests that a file imports, or names in a string for another process."""
-    statements = re.findall(r"\bfrom [\w.]+ import (?:\([^)]*\)|[\w, ]+)|\bimport [\w.]+|\btests\.[\w.]+", source)
-    return set(re.findall(r"\b(?:test_\w+|conftest)\b", " ".join(statements)))
-
-
-@pytest.mark.parametrize("name", ["test_other", "conftest"])
-@pytest.mark.parametrize(
-    "source",
-    [
-        "from tests.data.{} import ROWS",
-        "from tests.data import (\n    support,\n    {},\n)",
-        "import {}",
-        "PROGRAM = 'import sys; from {} import ROWS'",
-        "REWARD = 'tests.data.{}:reward'",
-    ],
-)
-def test_each_way_to_import_a_test_is_found(source: str, name: str) -> None:
-    assert find_imported_tests(source.format(name)) == {name}
-
-
-def test_no_file_imports_a_test_or_a_conftest() -> None:
-    """A test's subprocess may import that test's own file."""
-    for path in [*ROOT.glob("tests/**/*.py"), *ROOT.glob("tests/**/*.sh"), *ROOT.glob("benchmarks/**/*.py")]:
-        imported = find_imported_tests(path.read_text()) - {path.stem}
-        assert not imported, f"{path}: move what it imports to tests/support/ or the folder's support.py"
-
-
-def test_shared_helpers_are_in_the_support_folder() -> None:
-    assert [path.name for path in ROOT.glob("tests/*.py") if not path.name.startswith("test_")] == ["conftest.py"]

@@ -21,7 +21,7 @@ COMMANDS = {command.comment: command.line for command in read_commands(PAGE)}
 def covers(*names: str) -> pytest.MarkDecorator:
     """Runs a test for each of these commands, with its name in the argument `command`.
 
-    test_page.py requires such a test or a reason for each command. The `shell` fixture checks that the test runs it.
+    The `shell` fixture checks that the test runs it.
     """
     return pytest.mark.parametrize("command", names)
 
