@@ -32,8 +32,19 @@ METHODS = {
 }
 
 
+def _skip_if_unsupported(attention: str = "segments", precision: str = "fp32") -> None:
+    """Skips what this machine can't run. A T4 has neither bf16 nor the fused attention kernels."""
+    spec = ATTENTIONS[attention]
+    capability = max(spec.capability or 0, 8 if precision == "bf16" else 0)
+    if torch.cuda.get_device_capability(GPU)[0] < capability:
+        pytest.skip(f"{attention} in {precision} needs a GPU with compute capability {capability}.0")
+    if spec.module:
+        pytest.importorskip(spec.module, reason=f"install {spec.package} (for version 2, run `make flash-attn`)")
+
+
 def _assert_same_losses(folder: Path, run: list[str], on_gpu: list[str], rows: Rows, precision: str = "fp32") -> None:
     """run: settings of both runs; on_gpu: further ones there. The run on the CPU is in fp32."""
+    _skip_if_unsupported(precision=precision)
     # With heads of 16 dimensions. flex_attention supports no smaller ones.
     model = build_tiny_model(
         folder / "model",
@@ -77,23 +88,11 @@ def test_adapters_on_experts(rank: int, compiles: bool, published: Callable[[str
     _assert_same_losses(tmp_path, run, [f"training.compile={compiles}"], Rows(), "bf16")
 
 
-@pytest.mark.parametrize(
-    ("attention", "package"),
-    [
-        ("segments", None),
-        ("sdpa", None),
-        ("eager", None),
-        ("flex_attention", None),
-        ("varlen", None),
-        ("flash_attention_2", "flash_attn"),
-        ("flash_attention_3", "flash_attn_interface"),
-    ],
-)
-def test_attention(attention: str, package: str | None, tmp_path: Path) -> None:
-    if package:
-        pytest.importorskip(package, reason=f"install {package} (for version 2, run `make flash-attn`)")
+@pytest.mark.parametrize("attention", ["segments", "sdpa", "eager", "flex_attention", "varlen", *FLASH])
+def test_attention(attention: str, tmp_path: Path) -> None:
+    _skip_if_unsupported(attention)
     unpacked = ["training.micro_batch_tokens=1"] if attention in ("sdpa", "eager") else []
-    precision = "bf16" if package or attention == "varlen" else "fp32"
+    precision = "bf16" if ATTENTIONS[attention].is_flash else "fp32"
     _assert_same_losses(tmp_path, unpacked, [f"model.attention={attention}"], Rows(), precision)
 
 
@@ -107,8 +106,7 @@ def test_attention(attention: str, package: str | None, tmp_path: Path) -> None:
     ],
 )
 def test_prefix_trees(attention: str, feature: str, option: str) -> None:
-    if module := ATTENTIONS[attention].module:
-        pytest.importorskip(module, reason=f"install {module} (for version 2, run `make flash-attn`)")
+    _skip_if_unsupported(attention, "bf16")
     torch.compiler.reset()  # otherwise, the cases together exceed the limit of compiled variants
     check_random_trees(feature, attention, GPU, option, num_trees=10)
 
@@ -125,6 +123,7 @@ def test_what_changes_memory_and_speed_only(setting: str, tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_in_the_backward_pass_stops_the_run(fault: str, tmp_path: Path) -> None:
+    _skip_if_unsupported("varlen", "bf16")
     model = build_tiny_model(tmp_path / "model", hidden_size=64)
     settings = ["model.attention=varlen", "training.precision=bf16", "data.max_seq_len=256"]
     with plant_fault(fault, "varlen"), pytest.raises(ModelError, match="gradient of"):
@@ -134,6 +133,7 @@ def test_a_fault_in_the_backward_pass_stops_the_run(fault: str, tmp_path: Path) 
 @pytest.mark.parametrize(("attention", "precision"), [("varlen", "bf16"), ("segments", "bf16"), ("segments", "fp16")])
 def test_large_attention_scores_train_with_fused_kernels(attention: str, precision: str, tmp_path: Path) -> None:
     """Unlike `auto`, a named implementation can't fall back if a startup check rejects it."""
+    _skip_if_unsupported(attention, precision)
     model = build_large_score_model(tmp_path / "model")
     run = [*METHODS["lora"], "training.max_steps=2"]
     on_gpu = [f"model.attention={attention}", f"training.precision={precision}"]
