@@ -58,11 +58,8 @@ quickstart: setup
 test: setup-dev
 	$(PYTEST) -m '$(SUITE)' $(PARALLEL) $(ARGS)
 
-# Two runs, because lengthy tests must not see a GPU. Exit code 5 means that ARGS selected no test for that run.
 test-integration: setup-dev
-	$(PYTEST) -m lengthy $(PARALLEL) $(ARGS); lengthy=$$?; \
-	$(PYTEST) -m integration $(PARALLEL) $(ARGS); \
-	case $$lengthy,$$? in 0,0 | 0,5 | 5,0) ;; *) exit 1 ;; esac
+	$(PYTEST) -m integration $(PARALLEL) $(ARGS)
 
 test-slow: setup-dev
 	$(PYTEST) -m slow $(PARALLEL) $(ARGS)
@@ -71,25 +68,25 @@ test-slow: setup-dev
 test-gpu: setup-dev
 	$(PYTEST) -m gpu tests/gpu $(ARGS); status=$$?; $(PYTEST) -m gpu tests/e2e/test_chain.py tests/integration/test_sweeps.py tests/integration/test_layout.py $(ARGS) && exit $$status
 
-# Needs no GPU, but 10 GB of disk for the GPU packages. To run the other tests that start nothing with them:
-# make test VENV=.venv-cuda DEVICE=gpu SUITE='fast or lengthy'
+# Needs no GPU, but 10 GB of disk for the GPU packages. To run the fast suite with them:
+# make test VENV=.venv-cuda DEVICE=gpu ARGS=--ignore=tests/e2e/test_chain.py
 test-cuda-build:
 	$(MAKE) setup-dev VENV=$(CUDA_VENV) DEVICE=gpu
 	env -u PYTHONDONTWRITEBYTECODE $(CUDA_VENV)/bin/python -m pytest -m cuda_build tests/cuda_build $(ARGS)
 
-# The fast tests that use vLLM's code without an engine. With VLLM_TARGET_DEVICE=cpu, its CUDA build can run them too.
+# The tests that use vLLM's code without an engine. Its CUDA build can run them too.
 VLLM_TESTS := tests/engines tests/serving tests/repository/test_private_interfaces.py tests/config/test_speculative.py \
 	tests/data/templates/test_chat.py tests/inference/test_generate_stage.py tests/models/lora/test_files.py \
 	tests/models/test_rope.py tests/rollouts/agents/test_server.py tests/rollouts/test_weight_sync.py
-NEWEST_TESTS := test $(NEWEST) SUITE='fast or lengthy or lint'
+NEWEST_TESTS := test $(NEWEST) SUITE='fast or integration or lint'
 test-newest:
 	$(MAKE) $(NEWEST_TESTS) VENV=$(NEWEST_VENV)
 	$(MAKE) test-cuda-build $(NEWEST) CUDA_VENV=$(NEWEST_CUDA_VENV)
-	VLLM_TARGET_DEVICE=cpu $(MAKE) $(NEWEST_TESTS) VENV=$(NEWEST_CUDA_VENV) DEVICE=gpu ARGS='$(VLLM_TESTS)'
+	$(MAKE) $(NEWEST_TESTS) VENV=$(NEWEST_CUDA_VENV) DEVICE=gpu ARGS='$(VLLM_TESTS)'
 
 # Each Ray is installed in its own folder, which PYTHONPATH puts ahead of the locked version.
 RAY_TESTS := tests/repository/test_ray_versions.py \
-	'tests/e2e/test_chain.py::test_a_server_generates_what_zero_3_has_trained[cpu]' \
+	'tests/e2e/test_chain.py::test_a_server_generates_what_zero_3_has_trained[cluster]' \
 	tests/tuning/test_sweep.py::test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model \
 	tests/serving/test_upgrades.py::test_an_upgrade_under_load_loses_no_request
 test-ray-versions: setup-dev $(RAY_VERSIONS:%=$(RAY_DIR)/%/.ready)

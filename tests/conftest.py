@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 from urllib.request import Request, urlopen
 
@@ -26,18 +26,18 @@ os.environ.setdefault(
 os.environ["HF_HOME"] = tempfile.mkdtemp(prefix="raylm-test-cache-")
 
 import pytest
-import torch
 
-from examples.vision.tiny import build_model as build_vision_model
 from raylm.cluster.connection import connect_to_ray
 from raylm.storage.remote_path import AnyPath, RemotePath
 from tests.support.conversations import WriteDataset, write_conversations
 from tests.support.fake_hub import FakeHub, serve_hub
-from tests.support.processes import VISIBLE_GPUS, long_temp_dir
-from tests.support.ranks import Ranks
-from tests.support.suites import LIGHT_SUITES, SharedProcesses, suite_of
+from tests.support.processes import hide_gpus, long_temp_dir
+from tests.support.suites import SharedProcesses, suite_of
 from tests.support.tiny_model import build_tiny_model, build_tokenizer, set_default_sampling
 from tests.support.vllm_programs import VllmPrograms
+
+if TYPE_CHECKING:
+    from tests.support.ranks import Ranks
 
 atexit.register(shutil.rmtree, os.environ["HF_HOME"], ignore_errors=True)
 os.environ["RAY_ADDRESS"] = "local"  # never a cluster that happens to be running
@@ -55,17 +55,13 @@ _LD_PRELOAD = os.environ.get("LD_PRELOAD", "")
 def pytest_configure(config: pytest.Config) -> None:
     """Prepares the environment of the test process and its children."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
-    os.environ.setdefault("OMP_NUM_THREADS", "1")  # tiny models are no faster on several cores, and idle threads spin
-    if config.option.markexpr.startswith(LIGHT_SUITES):  # the same results with any number of GPUs
-        os.environ.setdefault(VISIBLE_GPUS, os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
-        os.environ["CUDA_VISIBLE_DEVICES"] = ""
-    elif shutil.which("nvidia-smi") and not torch.cuda.is_available():  # raylm would refuse to leave the GPU idle
-        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    os.environ["OMP_NUM_THREADS"] = "1"  # tiny models are no faster on several cores, and idle threads spin
+    if config.option.markexpr.partition(" ")[0] not in ("gpu", "cuda_build"):
+        hide_gpus()
     # A precision of `auto` is then fp32 on every processor, also in workers and engines. Tests of bf16 ask for it.
     os.environ["ONEDNN_MAX_CPU_ISA"] = "AVX512_CORE_VNNI"
     startup = str(Path(__file__).with_name("startup"))
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), startup]))
-    torch.set_num_threads(1)  # PyTorch was imported before OMP_NUM_THREADS was set
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a script: servers would inherit it
         signal.signal(signal.SIGINT, signal.default_int_handler)
     _protect_root_logger()
@@ -94,13 +90,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture(autouse=True)
 def no_ray_in_fast_tests(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fails a test in a light suite that would start a local Ray in the test process."""
+    """Fails a fast test that would start a local Ray in the test process."""
 
     def refuse(*_: Any) -> None:
         pytest.fail("This test starts Ray: use the fixture ray_cluster, which moves it to `make test-integration`.")
 
     with pytest.MonkeyPatch.context() as patch:  # not the fixture, which tests may undo
-        if suite_of(request.node) in LIGHT_SUITES:
+        if suite_of(request.node) in ("fast", "lint"):
             patch.setattr("raylm.cluster.connection._start_local", refuse)
         yield
 
@@ -108,9 +104,11 @@ def no_ray_in_fast_tests(request: pytest.FixtureRequest) -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def torch_state() -> Iterator[None]:
     """Makes random tensors and the thread count, which a training run changes, independent of earlier tests."""
-    torch.default_generator.manual_seed(0)
+    if torch := sys.modules.get("torch"):  # files that don't need it start in a fraction of the time
+        torch.default_generator.manual_seed(0)
     yield
-    torch.set_num_threads(1)
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(1)
 
 
 @pytest.fixture(autouse=True)
@@ -149,7 +147,9 @@ def tiny_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def vision_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The tiny vision-language model of examples/vision."""
-    return build_vision_model(tmp_path_factory.mktemp("vision") / "model")
+    from examples.vision.tiny import build_model
+
+    return build_model(tmp_path_factory.mktemp("vision") / "model")
 
 
 @pytest.fixture(scope="session")
@@ -249,9 +249,11 @@ def hub(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeHub]:
 
 
 @pytest.fixture(scope="module")
-def pool() -> Iterator[Ranks]:
+def pool() -> Iterator["Ranks"]:
     """Starts processes when a test needs them. They end with the file: each process group of gloo leaves threads, and
     hundreds of them slow down all later tests."""
+    from tests.support.ranks import Ranks
+
     ranks = Ranks()
     yield ranks
     ranks.close()

@@ -13,7 +13,7 @@ from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.training import run
 from raylm.tuning.results import SweepResult
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 CALLBACK = """
 import signal

@@ -25,7 +25,7 @@ from raylm.runs.run_dir import open_run_dir
 from raylm.storage.locks import work_folder
 from tests.training.support import make_attempt, make_config
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 PACKAGES = "ray/session_1/runtime_resources/working_dir_files"
 FOLDER = f"/tmp/{PACKAGES}/_ray_pkg_1"

@@ -26,7 +26,7 @@ from tests.support import in_process
 from tests.support.tiny_model import build_thinking_model
 from tests.training.support import make_config
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 OFF = {"enable_thinking": False}
 ON = {"enable_thinking": True}

@@ -17,7 +17,7 @@ from raylm.cli import main
 from raylm.errors import RaylmError
 from raylm.tuning.results import SweepResult
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[2]
 
@@ -164,7 +164,6 @@ def test_an_incomplete_sweep_is_no_success(
     assert run_here("sweep", "s.yaml").returncode == code
 
 
-@pytest.mark.integration
 def test_a_model_and_a_file_lead_to_a_chat_and_to_further_training(
     tiny_model_dir: Path, run_here: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

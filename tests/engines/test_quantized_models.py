@@ -21,7 +21,7 @@ from tests.support.tiny_model import build_tiny_model
 from tests.support.vllm_programs import ALL_INSTRUCTIONS, VllmPrograms
 
 
-@pytest.mark.lengthy
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["fp8", "int8", "int4"])
 def test_the_loss_matches_transformers(kind: str, tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", hidden_size=64)

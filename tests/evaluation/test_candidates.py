@@ -15,7 +15,7 @@ from raylm.models.files.folder import read_json
 from tests.support import in_process
 from tests.support.stages import configure_dpo, configure_sft
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")

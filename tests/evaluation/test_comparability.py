@@ -15,7 +15,7 @@ from tests.data.support import bot, chat, user, write_rows
 from tests.evaluation.support import CHATS, write_run
 from tests.support.tiny_model import CHATML
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 LAST_THINKING = CHATML.replace(
     "{{ message['content'] }}",

@@ -19,7 +19,7 @@ from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question
 from tests.support.families import build_family
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 TASK = TaskConfig(data="d", prompt="p", choices="c")
 QUESTIONS = [

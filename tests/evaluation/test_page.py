@@ -21,7 +21,7 @@ from tests.support.stages import configure_sft
 from tests.ui.folders import write_run
 
 
-@pytest.mark.lengthy
+@pytest.mark.integration
 def test_the_command_in_a_report_adds_answers_to_it(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,7 +18,7 @@ from tests.support.conversations import WriteDataset
 from tests.support.tiny_model import build_tiny_model
 from tests.training.support import Rows, make_config, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 ROWS = [{"q": f"question {number}, who?", "c": ["yes", "no", "the answer"], "a": number % 3} for number in range(150)]
 

@@ -217,7 +217,7 @@ def test_llama_cpp_adds_the_exported_system_prompt(tmp_path: Path) -> None:
     assert own == default.replace(AWKWARD_TEXT, "Mine")
 
 
-@pytest.mark.lengthy
+@pytest.mark.integration
 def test_the_advice_for_a_quantized_file_compares_it_with_the_original(
     tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -24,7 +24,7 @@ from tests.support.published_models import Published
 from tests.support.small_updates import load
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 TOKENS = ["<|act|>", "<|obs|>", "<|end|>"]
 
@@ -287,7 +287,6 @@ def test_an_adapter_that_cannot_be_merged_is_refused(config: Any, tmp_path: Path
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.integration
 def test_a_hub_model_is_merged_in_the_commit_of_its_training(
     published: Published, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

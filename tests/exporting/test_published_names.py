@@ -28,7 +28,7 @@ from tests.support.published_models import build_published
 from tests.support.vision_models import TOWER
 from tests.support.vllm_programs import VllmPrograms
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 COMPOSED: dict[str, tuple[str, dict[str, Any]]] = {
     "llama4": ("llama4_text", {**TOWER, "intermediate_size": 128, "projector_output_dim": 32, "vision_output_dim": 32}),

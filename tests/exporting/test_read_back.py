@@ -30,7 +30,7 @@ from tests.support.small_updates import GENTLE, LORA, build_bf16_model, load, tr
 from tests.support.tiny_model import read_gguf_model
 from tests.training.support import ONE_MICRO_BATCH, read_checkpoint
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 FULL = ("training.method=full", "optimizer.weight_decay=0", ONE_MICRO_BATCH)
 ONE_STEP = "training.max_steps=1"

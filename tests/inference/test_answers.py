@@ -131,7 +131,7 @@ def test_other_changes_need_overwrite(teacher: Teacher, settings: dict[str, Any]
     assert teacher.generate([1, 3], **settings, overwrite=True).resumed == 0
 
 
-@pytest.mark.lengthy
+@pytest.mark.integration
 def test_the_limit_can_be_raised_in_object_storage(
     teacher: Teacher, bucket: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

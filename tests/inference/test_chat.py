@@ -26,7 +26,7 @@ from tests.support.quantized import write_quantized
 from tests.support.suites import skip_without_vllm
 from tests.support.tiny_model import CHATML, build_tiny_model
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 HELLO = {"role": "user", "content": "hello"}
 GREEDY: dict[str, Any] = {"temperature": 0, "max_tokens": 12, "dtype": "float32"}

@@ -19,7 +19,7 @@ from tests.support import in_process
 from tests.support.machines import H100, MODELS, RTX_4090, T4, write_model
 from tests.support.stages import configure_sft
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 FILE_GIB = {"Llama 8B": 15, "gpt-oss-20b": 39, "Qwen3 32B": 61, "Llama 70B": 132}
 

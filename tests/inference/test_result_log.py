@@ -23,7 +23,7 @@ from raylm.inference.output import check_output, read_output_rows, write_output
 from raylm.inference.result_log import ResultLog
 from raylm.storage.remote_path import parse_path
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 RUN = {"settings": {"temperature": 0.0, "seed": 1}, "input": {"a.jsonl": "1", "b.jsonl": "2"}}
 PROMPTS = {"settings": {}, "input": {"prompts": "1"}}

@@ -22,7 +22,7 @@ from tests.data.support import write_rows
 from tests.support import in_process
 from tests.support.tiny_model import build_tiny_model
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 LimitMemory = Callable[[int, float], None]
 

@@ -108,7 +108,6 @@ class CountRanks(Callback):
         run.log({"my/ranks": run.strategy.world_size})
 
 
-@pytest.mark.slow
 def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], one: Any, tmp_path: Path) -> None:
     """Ray Train starts both again, and they resume from the newest complete checkpoint. The ranks have
     different numbers of labels. Two workers evaluate seven rows, each once."""

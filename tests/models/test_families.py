@@ -28,7 +28,7 @@ from raylm.training.strategies.base import SingleStrategy
 from tests.support.families import BATCH, CPU, EXPERTS, FAMILIES, build_config, build_random_model, compute_eager_losses
 from tests.support.probe import start_probe
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 DOCS = Path(__file__).parents[2] / "docs" / "models.md"
 END = "<!-- end families -->\n"

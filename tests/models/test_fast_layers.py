@@ -30,7 +30,7 @@ from raylm.utils.device import autocast
 from tests.support.families import BATCH, FAMILIES, build_random_model
 from tests.training.support import CPU, load_module, make_config
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 LORA = "training.method=lora"
 PLAIN = "training.fast_layers=false"

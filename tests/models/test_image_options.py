@@ -47,7 +47,7 @@ def test_unusable_options_are_refused(vision_model_dir: Path, options: dict[str,
     assert caught.value.where == where
 
 
-@pytest.mark.lengthy
+@pytest.mark.integration
 def test_an_option_that_the_processor_overrides_is_refused(tmp_path: Path) -> None:
     model = build_vision_model("gemma3", tmp_path / "model")
     with pytest.raises(ConfigError) as caught:
@@ -77,7 +77,7 @@ def test_new_options_are_added_to_inherited_ones(vision_model_dir: Path, tmp_pat
     assert make_inputs_absolute(config).model.image_processor == {"min_pixels": 2, "max_pixels": 4}
 
 
-@pytest.mark.lengthy
+@pytest.mark.integration
 def test_options_follow_the_model(vision_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     base = shutil.copytree(vision_model_dir, tmp_path / "base")
     write_image_options(base, FIVE_TILES)

@@ -22,7 +22,7 @@ from raylm.rollouts.agents.server import resolve_template_and_parser
 from raylm.serving.templates import describe_template_mismatch
 from tests.support.tiny_model import AWKWARD_TEXT, CHATML, THINKING_CHATML, build_tiny_model, build_tokenizer
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 PLAIN = "{% for message in messages %}{{ message.role }}: {{ message.content }};{% endfor %}"
 PARTS = (

@@ -28,7 +28,7 @@ from tests.support.families import build_family
 from tests.support.tiny_model import build_tiny_model
 from tests.training.support import CPU, PairRows, Rows, make_config, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 Check = Callable[..., None]
 ROLES = {

@@ -26,7 +26,7 @@ from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_large_score_model
 from tests.training.support import CPU, Rows, make_config, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 def _make_use(model: Path, max_seq_len: int | None = None, **settings: Any) -> ModelUse:

@@ -30,7 +30,7 @@ from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.support.tiny_model import CHATML
 from tests.training.support import ONE_MICRO_BATCH, PairRows, make_config, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 CPU = torch.device("cpu")
 ROWS = PairRows(12)

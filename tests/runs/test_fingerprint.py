@@ -35,7 +35,7 @@ from raylm.serving.plan import plan_server
 from tests.serving.lora.support import build_adapter
 from tests.support.fake_hub import FakeHub
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 COMMIT = "a" * 40
 CODE = """

@@ -14,7 +14,7 @@ from raylm.ui.commands.spec import build_spec
 from tests.support import in_process
 from tests.support.stages import configure_dpo, configure_sft
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture

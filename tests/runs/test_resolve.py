@@ -26,7 +26,7 @@ from raylm.utils.display import warn_once
 from tests.support import in_process
 from tests.support.stages import StopAtStepThree, configure_dpo, configure_sft
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")

@@ -30,7 +30,7 @@ from tests.support.settings import PLAIN_FULL
 from tests.support.waiting import wait_until
 from tests.training.support import Rows, make_config, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 URI = "s3://data/runs/one"
 Train = Callable[..., TrainResult]
@@ -86,7 +86,6 @@ def before_step(patch: pytest.MonkeyPatch, step: int, action: Callable[[], objec
     patch.setattr(Heartbeat, "before_step", call)
 
 
-@pytest.mark.integration
 def test_another_machine_continues_with_the_history_and_the_best_checkpoint(train: Train, tmp_path: Path) -> None:
     store = parse_path(URI)
     at_checkpoint: dict[str, bytes] = {}

@@ -26,7 +26,7 @@ from tests.data.support import make_piece_source
 from tests.support.fake_hub import FakeHub
 from tests.training.support import make_config
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 def _set_free_bytes(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:

@@ -1,5 +1,6 @@
 """Prepares the environment of child processes, and finds them once they run."""
 
+import functools
 import importlib.metadata
 import os
 import tempfile
@@ -14,11 +15,26 @@ from raylm.utils.sockets import create_short_link
 VISIBLE_GPUS = "RAYLM_TEST_VISIBLE_GPUS"
 
 
+@functools.cache
+def has_cuda_vllm() -> bool:
+    """Returns whether the installed vLLM is a CUDA build, whose engines can't run on a CPU."""
+    return any("+cpu" not in vllm.version for vllm in importlib.metadata.distributions(name="vllm"))
+
+
+def hide_gpus() -> None:
+    """Hides this machine's GPUs from this process and its children, so that tests give the same results anywhere."""
+    os.environ.setdefault(VISIBLE_GPUS, os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    if has_cuda_vllm():  # it asks NVML, which sees hidden GPUs too
+        os.environ["VLLM_TARGET_DEVICE"] = "cpu"
+
+
 def make_environment_with_gpus() -> dict[str, str]:
-    """Returns the environment for a server. vLLM's CUDA build must see the GPUs, which `make test` hides."""
+    """Returns the environment for a server, which undoes `hide_gpus` if vLLM needs a GPU."""
     environment = dict(os.environ)
-    if not any("+cpu" not in vllm.version for vllm in importlib.metadata.distributions(name="vllm")):
+    if not has_cuda_vllm():
         return environment
+    environment.pop("VLLM_TARGET_DEVICE", None)
     if visible := environment.get(VISIBLE_GPUS):
         environment["CUDA_VISIBLE_DEVICES"] = visible
     if visible == "all":

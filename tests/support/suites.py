@@ -1,15 +1,15 @@
 """A pytest plugin that sorts tests into suites by what they start, and distributes them to the test processes.
 
 Most of the time of a test goes into starting Ray, vLLM or Python with PyTorch. So a test that uses one of `STARTS` is
-an integration test, and the files that use the same cluster or server run one after the other in one process, which
+an integration test, and the tests that use the same cluster or server run one after the other in one process, which
 starts it once. The cost: a test process cannot take over a part of such a group when it has nothing else to do.
 
-Each test gets its suite's marker, so `-m slow` selects one. Without a path or `-m`, pytest runs the
-fast suite. The plugin also skips the tests that need a missing GPU or vLLM.
+There are three suites by cost: fast, integration and slow. Each test gets its suite's marker, so `-m slow` selects one.
+Plain `pytest` runs the fast suite, and `pytest FILE` runs what CI would run in that file. The plugin also skips the
+tests that need a missing GPU or vLLM.
 """
 
 import functools
-import importlib.metadata
 import os
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
@@ -21,6 +21,7 @@ import pytest
 
 from raylm.engines.installation import explain_missing_vllm
 from raylm.errors import MissingVllmError
+from tests.support.processes import has_cuda_vllm
 
 T = TypeVar("T")
 
@@ -28,10 +29,16 @@ SHARED = ("ray_cluster", "shared_server", "vllm")
 """Fixtures whose processes several files share. A file that uses more than one is in the group of the first."""
 STARTS = (*SHARED, "job_cluster", "hosts", "pool")
 """Fixtures that start processes with Ray, vLLM or PyTorch."""
-MARKED_SUITES = ("gpu", "cuda_build", "slurm", "slow", "integration")
-"""Suites that have a marker. The first one that a test has is its suite."""
-LIGHT_SUITES = ("fast", "lengthy", "lint")
-"""Suites for all other tests, which start none of `STARTS`."""
+SUITES = {
+    "gpu": "needs a CUDA device",
+    "cuda_build": "needs the packages of requirements/gpu.lock, but no GPU",
+    "slurm": "starts a real Slurm, which needs root and its packages",
+    "slow": "kills, several hosts, browsers, and long tables",
+    "fast": "the default. Write it to keep a test in `make test` although it starts processes",
+    "integration": "starts Ray, vLLM or PyTorch, or takes seconds",
+    "lint": "the default in tests/repository, which `make lint` runs",
+}
+"""Markers and their meanings. The first one that a test has is its suite."""
 SLOW_TIMEOUT_S = 1200
 STARTS_VLLM = ("shared_server", "vllm")
 """Fixtures that imply the marker `needs_vllm`."""
@@ -71,14 +78,12 @@ def shared_processes(pytestconfig: pytest.Config) -> SharedProcesses:
 
 
 def suite_of(item: pytest.Item) -> str:
-    """Returns one of `MARKED_SUITES` or `LIGHT_SUITES`."""
-    for name in MARKED_SUITES:
+    """Returns one of `SUITES`."""
+    for name in SUITES:
         if item.get_closest_marker(name):
             return name
     if _fixtures(item) & set(STARTS):
         return "integration"
-    if item.get_closest_marker("lengthy"):
-        return "lengthy"
     return "lint" if item.nodeid.startswith("tests/repository/") else "fast"
 
 
@@ -109,16 +114,9 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before conftest.py reads the selection
 def pytest_configure(config: pytest.Config) -> None:
-    if not config.option.markexpr and config.args_source is not pytest.Config.ArgsSource.ARGS:
-        config.option.markexpr = "fast"
-    config.addinivalue_line("markers", "fast: added to every test that's in no other suite")
-    config.addinivalue_line("markers", "lengthy: starts nothing but takes seconds, so `make test-integration` runs it")
-    config.addinivalue_line("markers", "lint: replaces `fast` in tests/repository, which `make lint` runs")
-    config.addinivalue_line("markers", "integration: starts Ray, vLLM or PyTorch, or takes seconds")
-    config.addinivalue_line("markers", "slow: kills, several hosts, browsers, and long tables")
-    config.addinivalue_line("markers", "gpu: needs a CUDA device")
-    config.addinivalue_line("markers", "cuda_build: needs the packages of requirements/gpu.lock, but no GPU")
-    config.addinivalue_line("markers", "slurm: starts a real Slurm, which needs root and its packages")
+    config.option.markexpr = config.option.markexpr or _choose_default_suites(config)
+    for name, meaning in SUITES.items():
+        config.addinivalue_line("markers", f"{name}: {meaning}")
     config.addinivalue_line("markers", "needs_vllm: skipped without vLLM, for example because a subprocess uses it")
     config.stash[_PROCESSES] = SharedProcesses()
     if WHY_NO_VLLM and os.environ.get("RAYLM_TEST_REQUIRE_VLLM"):
@@ -138,7 +136,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Groups the selected tests, and sorts the groups so that the longest start first."""
     suites = set(config.option.markexpr.split(" or "))
-    if suites <= {*LIGHT_SUITES, *MARKED_SUITES}:
+    if suites <= SUITES.keys():
         # pytest would select only after the grouping, and keep a slow test whose file is marked `integration`.
         config.hook.pytest_deselected(items=[item for item in items if suite_of(item) not in suites])
         items[:] = [item for item in items if suite_of(item) in suites]
@@ -147,14 +145,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         used[item.path] |= _fixtures(item)
     groups: dict[str, list[pytest.Item]] = defaultdict(list)
     for item in items:
-        group = next((name for name in SHARED if name in used[item.path]), item.nodeid.partition("::")[0])
+        if _fixtures(item) & set(SHARED):
+            group = next(name for name in SHARED if name in used[item.path])
+        else:
+            group = item.nodeid.partition("::")[0]
         groups[group].append(item)
         item.stash[_GROUP] = group
         item.add_marker(pytest.mark.xdist_group(group))
         if suite_of(item) == "slow" and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
-        if WHY_NO_VLLM and (item.get_closest_marker("needs_vllm") or _fixtures(item) & set(STARTS_VLLM)):
+        needs_vllm = item.get_closest_marker("needs_vllm") or _fixtures(item) & set(STARTS_VLLM)
+        if needs_vllm and WHY_NO_VLLM:
             item.add_marker(pytest.mark.skip(_SKIP_REASON))
+        elif needs_vllm and suite_of(item) in ("integration", "slow") and has_cuda_vllm():
+            item.add_marker(pytest.mark.skip("runs vLLM on the CPU: pass VENV=.venv-cpu DEVICE=cpu to make"))
     order = sorted(groups, key=lambda name: (name in SHARED, sum(map(_timeout_s, groups[name]))), reverse=True)
     items[:] = [item for name in order for item in groups[name]]
 
@@ -202,6 +206,13 @@ def pytest_sessionfinish(session: pytest.Session) -> Generator[None, None, None]
         session.config.stash[_PROCESSES].close()
 
 
+def _choose_default_suites(config: pytest.Config) -> str:
+    if config.args_source is not pytest.Config.ArgsSource.ARGS:
+        return "fast"
+    names_a_test = any("::" in argument for argument in config.args)
+    return "" if names_a_test else "fast or integration or lint"
+
+
 @contextmanager
 def _skip_on_missing_vllm() -> Iterator[None]:
     try:
@@ -219,7 +230,7 @@ def _find_missing_requirement(suite: str) -> str:
         import torch
 
         return "" if torch.cuda.is_available() else "a GPU: run `make test-gpu` on a machine with one"
-    if suite == "cuda_build" and not list(importlib.metadata.distributions(name="vllm")):
+    if suite == "cuda_build" and not has_cuda_vllm():
         return "the GPU packages: run `make test-cuda-build`"
     if suite == "slurm":
         return "its own Slurm cluster: run `make test-slurm`"

@@ -16,7 +16,7 @@ from tests.support import in_process
 from tests.support.conversations import PAIRS, write_conversations
 from tests.training.support import Rows, make_attempt, make_config, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 DATA = Path(__file__).parents[2] / "examples/data/identity.json"
 

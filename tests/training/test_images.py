@@ -30,7 +30,7 @@ from tests.support.vllm_programs import VllmPrograms
 from tests.training.picture_rows import PictureRows
 from tests.training.support import CPU, load_module, make_config, read_checkpoint, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from raylm.training.resolve import make_paths_absolute, resolve, resolve_with_to
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 ROWS = Rows()
 WEIGHTS = "adapter_model.safetensors"

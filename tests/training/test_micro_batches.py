@@ -30,7 +30,7 @@ from tests.support.tiny_model import build_tiny_model
 from tests.support.worker_data import build_table
 from tests.training.support import CPU, Rows, make_config, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 TEMPLATE = (
     "{% for message in messages %}<|im_start|>{{ message.role }}\n"

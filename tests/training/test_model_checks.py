@@ -25,7 +25,7 @@ from tests.support.fake_hub import FakeHub
 from tests.support.tiny_model import CHATML, build_tiny_model, build_tokenizer
 from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 Check = Callable[..., str]
 IM_START = 1

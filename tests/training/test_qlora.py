@@ -28,7 +28,7 @@ from tests.models.bnb_reference import dequantize_model
 from tests.support.conversations import PAIRS
 from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, read_checkpoint, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 ROWS = Rows()
 CPU = torch.device("cpu")

@@ -32,7 +32,7 @@ from tests.training.support import (
     run_in_process,
 )
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 CPU = torch.device("cpu")
 EMBEDDING = "model.embed_tokens.weight"

@@ -13,7 +13,7 @@ from raylm.tuning.run import outline_sweep
 from raylm.tuning.trial_configs import TrialConfigs, inline_base
 from tests.support.tiny_model import build_tiny_model
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[2]
 RECIPES = sorted((ROOT / "tune").glob("*.yaml"))

@@ -1,4 +1,4 @@
-"""Unix sockets in a temporary folder with a long path. tests/e2e/test_chain.py trains and serves with such a folder."""
+"""Unix sockets in a temporary folder with a long path. tests/e2e/test_chain.py runs commands with such a folder."""
 
 import os
 import socket

@@ -22,7 +22,7 @@ from raylm.training.data.datasets import open_reader, prepare_data, select_train
 from raylm.training.resolve import resolve
 from tests.data.support import bot, chat, user, write_rows
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 HASHES = np.random.default_rng(1).integers(2**64, size=1000, dtype=np.uint64)
 ROWS = np.arange(1000)

@@ -17,7 +17,7 @@ from raylm.data.sources.raw_tables import make_row_keys
 from raylm.errors import DataError
 from tests.data.support import fill_cache, make_piece_source, open_windows
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 TEXTS = [f"text {number:04d}" for number in range(300)]
 

@@ -14,7 +14,7 @@ import raylm
 from raylm.data.sources.readers import read_record_batches
 from tests.support.tables import TABLE, assert_converted, read_dataset, save_object
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 def write_parquet(table: pa.Table, folder: Path) -> Path:

@@ -14,7 +14,7 @@ from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning import trace
 from tests.gpu.prefix_trees import FEATURES, build_module, check_random_trees
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 CPU = torch.device("cpu")
 META = torch.device("meta")

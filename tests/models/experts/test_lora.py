@@ -34,7 +34,7 @@ from tests.support.small_updates import LORA, load, train_and_export
 from tests.support.tiny_model import build_tokenizer
 from tests.training.support import CPU, make_config
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 SEQUENCES = [torch.randint(3, 300, (size,), generator=torch.Generator().manual_seed(size)) for size in (21, 6, 30)]
 BATCH = collate([ids.int().numpy() for ids in SEQUENCES], [(ids > 0).numpy() for ids in SEQUENCES])

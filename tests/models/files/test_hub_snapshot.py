@@ -45,7 +45,7 @@ def list_names(folder: str) -> set[str]:
     return {file.name for file in Path(folder).iterdir()}
 
 
-@pytest.mark.lengthy
+@pytest.mark.integration
 def test_commands_ask_a_silent_hub_once_and_store_no_cache_path(
     hub: FakeHub, files: dict[str, bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

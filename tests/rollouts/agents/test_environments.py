@@ -15,7 +15,7 @@ from raylm.rollouts.agents.protocol import AgentOutcome, Assignment, Seeds
 from tests.rollouts.agents.conversations import Message, Request, ScriptedModel, call_tool, scripted_model, to_json
 from tests.support.notebook import run_cells
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 def follow_prompt(request: Request) -> Message:

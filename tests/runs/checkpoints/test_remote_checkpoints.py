@@ -17,7 +17,7 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.storage.remote_path import RemotePath
 from tests.support.s3_requests import record_checkpoint_downloads
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture

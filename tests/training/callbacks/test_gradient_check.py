@@ -23,7 +23,7 @@ from tests.support.ranks import Ranks
 from tests.support.vision_models import build_vision_model
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 def _assert_same_checkpoints(first: Path, second: Path) -> None:

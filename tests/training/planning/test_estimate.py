@@ -14,7 +14,7 @@ from tests.data.support import write_rows
 from tests.support.tiny_model import build_tiny_model
 from tests.training.support import make_config
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 MakePlan = Callable[..., Plan]
 

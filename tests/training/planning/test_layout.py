@@ -34,7 +34,7 @@ from tests.support.machines import (
 )
 from tests.support.model_sizes import GIB
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 FULL = "method=full"
 GRPO = ("objective=grpo", "rewards=r.py:f", "rollout.max_tokens=512", "max_seq_len=1024")

@@ -38,7 +38,7 @@ from tests.support.small_updates import build_bf16_model
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.training.support import load_module, make_config
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 CPU = torch.device("cpu")
 SIZES = {"hidden_size": 128, "intermediate_size": 320, "max_position_embeddings": 512, "num_hidden_layers": 3}
@@ -317,7 +317,6 @@ def test_time_and_room(make_plan: Any) -> None:
     assert marked[0].startswith("* single")
 
 
-@pytest.mark.integration
 def test_a_plan_for_gpus_has_checkpointing_and_saves_more_by_offloading(
     plan_three_blocks: Any, large_micro_batch: list[str]
 ) -> None:

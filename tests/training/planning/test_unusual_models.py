@@ -14,7 +14,7 @@ from tests.support.architectures import save_tiny_model
 from tests.support.machines import RTX_4090, describe_machines, describe_run, describe_workload
 from tests.training.support import make_config
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize(("method", "strategy"), [("lora", "ddp"), ("full", "deepspeed")])

@@ -23,7 +23,7 @@ from raylm.training.resolve import make_paths_absolute
 from raylm.training.resume.snapshots import snapshot_into_run
 from tests.support.tables import read_dataset
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 RESUME = {"training.resume": "auto"}
 OVERWRITE = {"run.overwrite": True}

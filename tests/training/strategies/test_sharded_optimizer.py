@@ -180,7 +180,7 @@ def test_a_checkpoint_goes_on_with_other_strategies_and_ranks(
     [
         (FSDP, "lamb", ["training.ema_decay=0.9"]),
         pytest.param(FSDP, "came", LISA, marks=SLOW),
-        pytest.param(ZERO_3, "muon", [], marks=SLOW),
+        (ZERO_3, "muon", []),
         pytest.param(ZERO_3, "adafactor", [*LISA], marks=SLOW),
         pytest.param(ZERO_2, "sophia", ["optimizer.options={hessian_interval_steps: 2}"], marks=SLOW),
         pytest.param(ZERO_3, "lamb", OFFLOADED, marks=SLOW),

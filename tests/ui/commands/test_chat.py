@@ -20,7 +20,7 @@ from tests.support.stages import configure_sft
 from tests.support.tiny_model import set_default_sampling
 from tests.ui.folders import write_run
 
-pytestmark = pytest.mark.lengthy
+pytestmark = pytest.mark.integration
 
 
 def ask_all(run: Path, content: Any, **sampling: Any) -> tuple[LoadedChat, list[str]]:
