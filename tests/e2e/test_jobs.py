@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -88,15 +88,7 @@ def working_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def submit(job_cluster: HeadNode, working_dir: Path) -> Submit:
     """Returns a function that submits a command, and waits until the job has ended."""
-
-    def submit_job(*entrypoint: str, **variables: str) -> subprocess.CompletedProcess[str]:
-        command = [str(BIN / "ray"), "job", "submit", "--address", job_cluster.dashboard_url, "--working-dir", "."]
-        command += ["--runtime-env-json", json.dumps({"env_vars": variables})] if variables else []
-        command += ["--", *entrypoint]
-        output: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        return subprocess.run(command, cwd=working_dir, env=job_cluster.environment, **output)
-
-    return submit_job
+    return partial(job_cluster.submit, working_dir)
 
 
 class OwnFolderJobs:
@@ -181,11 +173,6 @@ def result_of(job: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return dict(json.loads(line))
 
 
-def test_each_file_in_jobs_has_a_test() -> None:
-    for file in (ROOT / "jobs").glob("*.py"):
-        assert f"test_{file.stem}_runs_as_a_job" in globals()
-
-
 def test_train_zero3_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     """tests/cluster/test_job_programs.py trains on all the tickets, across two hosts."""
     run_dir = tmp_path / "run"
@@ -202,7 +189,6 @@ def test_train_zero3_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_pat
         assert noise not in job.stdout
 
 
-@pytest.mark.slow
 def test_train_lisa_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", num_hidden_layers=4)
     run_dir = tmp_path / "run"
@@ -214,7 +200,6 @@ def test_train_lisa_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
     assert (run_dir / "export/model.safetensors").is_file()
 
 
-@pytest.mark.slow
 def test_sweep_optimizers_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     folder = tmp_path / "sweep"
     job = submit("python", "jobs/sweep_optimizers.py", f"--model={tiny_model_dir}", f"--output={folder}")

@@ -1,5 +1,6 @@
 """A head node on this machine, started with `ray start` as an operator would."""
 
+import json
 import os
 import secrets
 import subprocess
@@ -36,22 +37,33 @@ class HeadNode:
     dashboard_url: str
     environment: dict[str, str]
 
+    def submit(self, working_dir: Path, *entrypoint: str, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Runs `ray job submit` until the job has ended. The result's `stdout` has the job's log."""
+        command = [str(BIN / "ray"), "job", "submit", "--address", self.dashboard_url, "--working-dir", "."]
+        command += ["--runtime-env-json", json.dumps({"env_vars": variables})] if variables else []
+        command += ["--", *entrypoint]
+        return subprocess.run(
+            command, cwd=working_dir, env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+
 
 @contextmanager
-def head_node(*, num_cpus: int, num_gpus: int = 0) -> Iterator[HeadNode]:
+def head_node(*, num_cpus: int, num_gpus: int = 0, variables: Mapping[str, str] = os.environ) -> Iterator[HeadNode]:
     """Runs a head node that requires a token. It has its own folder and ports, so other clusters can run next to it."""
     port = free_port()
     dashboard_port = free_port()
     with long_temp_dir() as folder:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
+        short_path = str(create_short_link(str(folder)))  # `ray start` doesn't shorten its sockets' paths itself
+        environment = {name: value for name, value in variables.items() if not name.startswith("RAY_")}
         environment |= {
             "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
-            "RAY_TMPDIR": str(create_short_link(str(folder))),  # `ray start` does not shorten the path itself
+            "RAY_TMPDIR": short_path,
+            "TMPDIR": short_path,
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
             "RAY_worker_niceness": "0",  # by default, the other test process would slow workers down
         }
-        if num_gpus:  # Ray refuses to declare hidden GPUs
+        if num_gpus and not environment.get("CUDA_VISIBLE_DEVICES"):  # Ray refuses to declare hidden GPUs
             environment.pop("CUDA_VISIBLE_DEVICES", None)
         options = ["--head", f"--port={port}", f"--dashboard-port={dashboard_port}"]
         options += [f"--ray-client-server-port={free_port()}", f"--num-cpus={num_cpus}", f"--num-gpus={num_gpus}"]

@@ -69,6 +69,7 @@ def reference(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) ->
     return get
 
 
+FAST = pytest.mark.fast
 SLOW = pytest.mark.slow
 FSDP = ["training.strategy=fsdp"]
 DDP = ["training.strategy=ddp"]
@@ -121,9 +122,9 @@ OFFLOADED = ["offload_optimizer=true", "offload_param=true"]
 @pytest.mark.parametrize(
     ("world_size", "options", "method"),
     [
-        (2, _zero("stage=3"), "full"),
+        pytest.param(2, _zero("stage=3"), "full", marks=FAST),
         (2, [*_zero("stage=3"), "training.gradient_checkpointing=true"], "lora"),  # the default on GPUs
-        (2, _zero("stage=3"), "lisa"),
+        pytest.param(2, _zero("stage=3"), "lisa", marks=FAST),
         (2, _zero("stage=2"), "full"),
         pytest.param(1, _zero("stage=3"), "full", marks=SLOW),
         pytest.param(3, _zero("stage=3"), "full", marks=SLOW),
@@ -281,7 +282,7 @@ INTERVALS = ["lisa", "lisa.num_active_layers=1", "lisa.interval_steps=4"]
     ("strategy", "method"),
     [
         (FSDP, DROPOUT),
-        (_zero("stage=3"), INTERVALS),
+        pytest.param(_zero("stage=3"), INTERVALS, marks=FAST),
         pytest.param(FSDP, INTERVALS, marks=SLOW),
         pytest.param(_zero("stage=3"), DROPOUT, marks=SLOW),
         pytest.param(_zero("stage=2"), DROPOUT, marks=SLOW),
