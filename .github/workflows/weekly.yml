@@ -12,7 +12,7 @@ permissions:
 jobs:
   slow:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     env:
       RAYLM_TEST_REQUIRE_VLLM: "1"
     steps:
@@ -20,7 +20,9 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - run: make test-slow
+      - run: make setup-dev
+      - name: Run the suite as root, which the multi-host tests need
+        run: sudo --preserve-env --set-home env RAYLM_TEST_REQUIRE_HOSTS=1 "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" make test-slow
 
   newest-python:
     runs-on: ubuntu-24.04
@@ -40,7 +42,7 @@ jobs:
   # Without the cache, because the GPU packages would push everything else out of it.
   newest-packages:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v7
         with:
