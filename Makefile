@@ -74,19 +74,18 @@ test-cuda-build:
 	$(MAKE) setup-dev VENV=$(CUDA_VENV) DEVICE=gpu
 	env -u PYTHONDONTWRITEBYTECODE $(CUDA_VENV)/bin/python -m pytest -m cuda_build tests/cuda_build $(ARGS)
 
-# The tests that use vLLM's code without an engine. Its CUDA build can run them too.
+# The fast tests that use vLLM's code without an engine. Its CUDA build can run them too.
 VLLM_TESTS := tests/engines tests/serving tests/repository/test_private_interfaces.py tests/config/test_speculative.py \
 	tests/data/templates/test_chat.py tests/inference/test_generate_stage.py tests/models/lora/test_files.py \
 	tests/models/test_rope.py tests/rollouts/agents/test_server.py tests/rollouts/test_weight_sync.py
-NEWEST_TESTS := test $(NEWEST) SUITE='fast or integration or lint'
 test-newest:
-	$(MAKE) $(NEWEST_TESTS) VENV=$(NEWEST_VENV)
+	$(MAKE) test $(NEWEST) SUITE='fast or integration or lint' VENV=$(NEWEST_VENV)
 	$(MAKE) test-cuda-build $(NEWEST) CUDA_VENV=$(NEWEST_CUDA_VENV)
-	$(MAKE) $(NEWEST_TESTS) VENV=$(NEWEST_CUDA_VENV) DEVICE=gpu ARGS='$(VLLM_TESTS)'
+	$(MAKE) test $(NEWEST) SUITE='fast or lint' VENV=$(NEWEST_CUDA_VENV) DEVICE=gpu ARGS='$(VLLM_TESTS)'
 
 # Each Ray is installed in its own folder, which PYTHONPATH puts ahead of the locked version.
 RAY_TESTS := tests/repository/test_ray_versions.py \
-	'tests/e2e/test_chain.py::test_a_server_generates_what_zero_3_has_trained[cluster]' \
+	'tests/e2e/test_chain.py::test_a_server_generates_what_zero_3_has_trained[local]' \
 	tests/tuning/test_sweep.py::test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model \
 	tests/serving/test_upgrades.py::test_an_upgrade_under_load_loses_no_request
 test-ray-versions: setup-dev $(RAY_VERSIONS:%=$(RAY_DIR)/%/.ready)
@@ -133,5 +132,5 @@ lock:
 	@PATH="$(abspath $(BIN)):$$PATH" bash requirements/lock.sh
 
 clean:
-	rm -rf $(VENV) $(CUDA_VENV) $(NEWEST_VENV) $(NEWEST_CUDA_VENV) $(RAY_DIR) $(DOCS_VENV)
+	rm -rf $(VENV) .venv-cpu $(CUDA_VENV) $(NEWEST_VENV) $(NEWEST_CUDA_VENV) $(RAY_DIR) $(DOCS_VENV)
 	rm -rf .pytest_cache .ruff_cache .mypy_cache website/build website/.cache

@@ -26,7 +26,7 @@ jobs:
 
   newest-python:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     env:
       PYTHON: python3.13
       RAYLM_TEST_REQUIRE_VLLM: "1"

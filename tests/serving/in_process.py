@@ -22,7 +22,6 @@ from starlette.testclient import TestClient
 from raylm.cluster.placement import Node
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.engines.vllm_engine import is_cpu_platform
 from raylm.serving.application import build_application
 from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.middleware.access_log import open_access_log
@@ -85,8 +84,6 @@ def record_engines() -> Iterator[list[EngineProcess]]:
     """Gives each new AsyncLLM an EngineProcess. Afterward, restores the variables that starting an engine sets."""
     from vllm.v1.engine.core_client import EngineCoreClient
 
-    if not is_cpu_platform():
-        pytest.skip("needs vLLM's CPU build, because this suite sees no GPU")
     engines: list[EngineProcess] = []
 
     def start(vllm_config: Any, **_: Any) -> EngineProcess:

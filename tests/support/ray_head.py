@@ -42,8 +42,9 @@ class HeadNode:
         command = [str(BIN / "ray"), "job", "submit", "--address", self.dashboard_url, "--working-dir", "."]
         command += ["--runtime-env-json", json.dumps({"env_vars": variables})] if variables else []
         command += ["--", *entrypoint]
+        environment = self.environment | {"no_proxy": "127.0.0.1"}
         return subprocess.run(
-            command, cwd=working_dir, env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            command, cwd=working_dir, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
 
 

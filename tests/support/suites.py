@@ -121,6 +121,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.stash[_PROCESSES] = SharedProcesses()
     if WHY_NO_VLLM and os.environ.get("RAYLM_TEST_REQUIRE_VLLM"):
         raise pytest.UsageError(f"RAYLM_TEST_REQUIRE_VLLM is set, but {_SKIP_REASON}")
+    if config.option.markexpr in ("integration", "slow") and has_cuda_vllm():
+        raise pytest.UsageError("This suite needs vLLM's CPU build. Pass VENV=.venv-cpu DEVICE=cpu to make.")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -157,8 +159,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         needs_vllm = item.get_closest_marker("needs_vllm") or _fixtures(item) & set(STARTS_VLLM)
         if needs_vllm and WHY_NO_VLLM:
             item.add_marker(pytest.mark.skip(_SKIP_REASON))
-        elif needs_vllm and suite_of(item) in ("integration", "slow") and has_cuda_vllm():
-            item.add_marker(pytest.mark.skip("runs vLLM on the CPU: pass VENV=.venv-cpu DEVICE=cpu to make"))
     order = sorted(groups, key=lambda name: (name in SHARED, sum(map(_timeout_s, groups[name]))), reverse=True)
     items[:] = [item for name in order for item in groups[name]]
 
@@ -229,7 +229,7 @@ def _find_missing_requirement(suite: str) -> str:
     if suite == "gpu":
         import torch
 
-        return "" if torch.cuda.is_available() else "a GPU: run `make test-gpu` on a machine with one"
+        return "" if torch.cuda.is_available() else "a GPU, and `-m gpu` or `make test-gpu` to make it visible"
     if suite == "cuda_build" and not has_cuda_vllm():
         return "the GPU packages: run `make test-cuda-build`"
     if suite == "slurm":

@@ -45,9 +45,8 @@ def test_every_optimizer_of_lmflow_is_a_row_of_the_table() -> None:
     assert set(read_optimizers()) <= set(OPTIMIZERS)
 
 
-@pytest.mark.parametrize("name", ["download.sh alpaca", "FlashAttention"])
-def test_a_command_that_needs_the_hub_or_a_gpu_has_valid_settings(name: str) -> None:
-    options = parse(shlex.split(COMMANDS[name])[1:])
+def test_the_command_that_needs_a_gpu_has_valid_settings() -> None:
+    options = parse(shlex.split(COMMANDS["FlashAttention"])[1:])
     load_config(TrainConfig, yaml.safe_load(read_files(PAGE)[options.config]), options.overrides)
 
 

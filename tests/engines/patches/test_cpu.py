@@ -65,7 +65,6 @@ print({"aten::cos", "aten::sin"} <= {event.name for event in profile.events()})
 """
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="needs the CPU engine: install with `make setup-dev DEVICE=cpu`")
 def test_the_rope_table_is_never_mkls_first_call(vllm: VllmPrograms, tmp_path: Path) -> None:
     """The race itself hits only about one start in 300."""
     assert "True" in vllm.run(WARM_UP, tmp_path).splitlines()
@@ -85,7 +84,6 @@ def test_a_system_that_refuses_amx_is_reported_with_the_remedy() -> None:
     assert "refused to enable AMX: set dtype=float32" in done.stderr
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="needs the CPU engine: install with `make setup-dev DEVICE=cpu`")
 def test_settings_of_a_request_are_repeated_for_each_of_its_tokens(vllm: VllmPrograms, tmp_path: Path) -> None:
     """Tokens are sampled at the requested temperature."""
     *expanded, needed = vllm.run(CODE, tmp_path).splitlines()[-3:]
@@ -125,7 +123,6 @@ for apply in (rejection_sampler.apply_top_k_top_p, apply_top_k_top_p):
 """
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="needs the CPU engine: install with `make setup-dev DEVICE=cpu`")
 def test_top_k_works_in_a_step_without_drafted_tokens(vllm: VllmPrograms, tmp_path: Path) -> None:
     """The last line shows that vLLM still needs the fix."""
     assert vllm.run(NO_DRAFTS, tmp_path).splitlines()[-3:] == ["[[-inf, 3.0, 2.0]]", "[]", "fails"]

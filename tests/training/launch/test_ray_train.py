@@ -71,16 +71,12 @@ def test_gpu_workers_get_gloo_only_if_they_need_it(settings: dict[str, object], 
     assert _select_backend(config, Resources(2, 1, use_gpu=True)) == backend
 
 
-NEEDS_NO_GPU = pytest.mark.skipif(torch.cuda.is_available(), reason="hide the GPU: set CUDA_VISIBLE_DEVICES=''")
-
-
-@NEEDS_NO_GPU
 def test_a_local_ray_has_no_gpu_that_pytorch_cannot_use(ray_cluster: Any) -> None:
     """The fixture makes Ray detect one."""
     assert "GPU" not in ray_cluster.cluster_resources()
 
 
-@NEEDS_NO_GPU
+@pytest.mark.skipif(torch.version.cuda is not None, reason="this PyTorch could use a real GPU")
 @pytest.mark.slow
 def test_a_gpu_of_a_cluster_that_pytorch_cannot_use_is_named_before_nccl_starts(
     tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path

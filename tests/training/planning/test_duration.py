@@ -31,7 +31,6 @@ def test_without_a_measurement_the_plan_shows_a_range_and_how_to_measure(model: 
     assert "--tokens-per-second" in str(plan)
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="a real GPU's peak is measured: set CUDA_VISIBLE_DEVICES=''")
 @pytest.mark.parametrize(("precision", "max_s", "peak"), [("bf16", 1, "1,250"), ("fp32", 16, "78")])
 def test_without_a_gpu_each_worker_is_an_a100(precision: str, max_s: float, peak: str) -> None:
     duration = estimate_duration(312e12, torch.device("cuda"), precision=precision, workers=4)

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-import torch
 
 import raylm
 from raylm.training.planning import estimate
@@ -72,7 +71,6 @@ def test_memory_is_planned_for_an_example_above_the_micro_batch_size(make_plan: 
     assert plan.chosen == make_plan("training.micro_batch_tokens=200").chosen
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="a real GPU's peak is measured: set CUDA_VISIBLE_DEVICES=''")
 def test_the_time_includes_idling(make_plan: MakePlan, caplog: pytest.LogCaptureFixture) -> None:
     busy = make_plan("cluster.num_workers=2", "training.global_batch_size=2")
     assert "will be idle" not in caplog.text

@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-import torch
 
 from raylm.cluster.hardware import Hardware
 from raylm.cluster.placement import Node
@@ -41,7 +40,6 @@ def test_cpu_workers_share_their_own_nodes_memory() -> None:
     assert machines.compute_limit(4) == 256 * GIB - PROCESS_BYTES
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="a real GPU's size is known: set CUDA_VISIBLE_DEVICES=''")
 @pytest.mark.parametrize("setting", ["use_gpu=true", "accelerator_type=H100"])
 def test_unknown_memory_is_asked_for(setting: str) -> None:
     config = make_config(Path("m"), Path("r"), setting)

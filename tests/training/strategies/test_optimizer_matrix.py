@@ -1,6 +1,6 @@
 """Every optimizer with ZeRO-3, and with LISA on FSDP: the same losses as in one process, or an error at startup.
 
-With `--optimizers=lamb,soap`, only these are tested.
+With `-m slow --optimizers=lamb,soap`, only these are tested.
 """
 
 from collections.abc import Callable
