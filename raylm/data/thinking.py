@@ -29,7 +29,7 @@ from raylm.data.templates.thinking_switch import (
     render_trial_prompt,
 )
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
-from raylm.models.template_defaults import TemplateValue, read_default_variables
+from raylm.models.template_defaults import TemplateValue
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -62,19 +62,14 @@ def resolve_thinking(
     switch = find_switch(template)
     if switch is None or _SWITCH_NAMES & list_variables(template) & data.chat_template_kwargs.keys():
         return config
-    if config.objective.is_online:
-        value = read_default_variables(config.lora.adapter).get(switch.name) if config.lora.adapter else None
-        reason = "lora.adapter was trained that way"
-    elif not _affects_first_rows(switch, data, files, source, tokenizer):
+    if config.objective.is_online or not _affects_first_rows(switch, data, files, source, tokenizer):
         return config
-    elif where := _find_reasoning(data, files, find_reasoning_markers(AUTO, tokenizer, source.name)):
+    if where := _find_reasoning(data, files, find_reasoning_markers(AUTO, tokenizer, source.name)):
         value = switch.on
         reason = f"{where} has reasoning"
     else:
         value = switch.off
         reason = "no reasoning was found in data.train"
-    if value is None:
-        return config
     state = "off" if value == switch.off else "on"
     logger.info("thinking is %s because %s (to override, set data.chat_template_kwargs.%s)", state, reason, switch.name)
     if value == find_switch_default(template, switch):

@@ -7,12 +7,10 @@ A server on GPUs only gets a warning, because float32 doubles the memory of the 
 
 import logging
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
-from raylm.models.files.download import peek_model
-from raylm.models.files.export_record import MIN_KEPT_RATIO, ExportRecord, read_record
+from raylm.models.files.export_record import MIN_KEPT_RATIO, find_record
 from raylm.models.files.folder import read_config_json, resolve_model_folder
 from raylm.utils.formatting import format_percent
 
@@ -25,15 +23,9 @@ SHORT_NAMES = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
 """vLLM dtype names -> `export.dtype` names."""
 
 
-def find_record(model: str, revision: str | None = None) -> ExportRecord | None:
-    """Returns the record for a folder, or for a Hub model uploaded by `raylm export --push`."""
-    return read_record(Path(peek_model(model, revision)))
-
-
 def needs_more_than_bf16(model: str) -> bool:
     """Returns whether running a model (folder or Hub ID) in bf16 would lose an update that its files preserve."""
-    record = find_record(model)
-    return record is not None and record.loses_change_in("bf16")
+    return find_record(model).loses_change_in("bf16")
 
 
 def choose_inference_precision(
@@ -55,7 +47,7 @@ def choose_inference_precision(
             is_usable["fp16"] = False
         record = find_record(folder, config.revision)
         for precision in ("bf16", "fp16"):
-            if keep_update and record and record.loses_change_in(precision):
+            if keep_update and record.loses_change_in(precision):
                 is_usable[precision] = False
     return next(precision for precision in is_usable if is_usable[precision])
 
@@ -82,11 +74,11 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
         dtype: The user's setting, which can be `auto`.
     """
     record = find_record(model)
-    if record and record.kept_ratio is not None and record.kept_ratio < MIN_KEPT_RATIO:
+    if record.kept_ratio is not None and record.kept_ratio < MIN_KEPT_RATIO:
         kept = format_percent(record.kept_ratio)
         message = "%s keeps only %s of the fine-tuning update. Export it again with export.dtype=auto."
         logger.warning(message, model, kept)
-    if record is None or (dtype == "auto" and not use_gpu):
+    if dtype == "auto" and not use_gpu:
         return
     if dtype == "auto":  # vLLM keeps float16, and casts float32 to bfloat16
         dtype = "float16" if read_config_json(model).get("dtype") == "float16" else "bfloat16"

@@ -21,11 +21,10 @@ from raylm.inference.backends.protocol import Refusal, Request
 from raylm.inference.backends.server_backend import ServerBackend
 from raylm.inference.lengths import choose_max_tokens
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, complete_plans, locate_engine
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
-from raylm.models.template_defaults import read_default_system, read_default_variables
 from raylm.runs.parents import PARENT_FOLDERS
 from raylm.runs.resolve import resolve_starting_model
-from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.filesystem import format_path
 from raylm.utils.display import warn_once
 
@@ -96,7 +95,7 @@ def share_prompts(config: EvaluateConfig, explicit: EvaluateConfig, candidates: 
     """
     *others, new = candidates
     shared = [replace(old, plan=_share_prompt(config, explicit, old, new)) for old in others]
-    return [*shared, replace(new, plan=_use_prompt(new.plan, config))]
+    return [*shared, replace(new, plan=new.plan.use_prompt(config))]
 
 
 def limit_answers(config: EvaluateConfig, job: Job, candidates: Sequence[Candidate]) -> Job:
@@ -148,13 +147,13 @@ def check_image_support(candidate: Candidate, jobs: Sequence[Job], sampling: Sam
 
 def _locate_starting_model(config: EvaluateConfig, new: EnginePlan) -> EnginePlan | None:
     if config.adapter and not config.is_server:
-        return locate_engine(config.model_copy(update={"adapter": None}))
+        return locate_engine(config.model_copy(update={"adapter": None, "rope": new.config.rope}))
     if new.model is None or not (new.model.run or new.model.base):
         return None
     try:
         start = resolve_starting_model(new.model)
         changes = {"model": start.base, "adapter": start.adapter, "revision": start.base_revision}
-        old = locate_engine(config.model_copy(update={**changes, "rope": config.rope or new.model.rope}))
+        old = locate_engine(config.model_copy(update={**changes, "rope": config.rope or new.record.rope}))
         return old if _is_reward_model(old.config) == _is_reward_model(new.config) else None
     except RaylmError as error:
         warn_once(logger, f"No comparison, unless you set against. {error.where}: {error.problem}")
@@ -163,11 +162,11 @@ def _locate_starting_model(config: EvaluateConfig, new: EnginePlan) -> EnginePla
 
 def _share_image_options(old: EnginePlan, new: EnginePlan) -> EnginePlan:
     """Shows a run's base the same pixels as the run. Any other model keeps its own options, which are made for it."""
-    if not (new.model and new.model.image_processor and new.model.base):
+    if not (new.model and new.record.image_processor and new.model.base):
         return old
     if old.config.adapter or old.config.model not in (new.model.base, new.config.model):
         return old
-    options = new.model.image_processor | new.config.image_processor
+    options = new.record.image_processor | new.config.image_processor
     logger.info("both models get image_processor=%s", options)
     return replace(old, config=old.config.model_copy(update={"image_processor": options}))
 
@@ -176,27 +175,21 @@ def _is_reward_model(config: InferenceConfig) -> bool:
     return has_score_head(read_config_json(resolve_model_folder(config.model), config.revision).get("architectures"))
 
 
-def _use_prompt(plan: EnginePlan, config: EvaluateConfig) -> EnginePlan:
-    settings = config.model_dump(include={"system", "chat_template_kwargs"})
-    settings["template"] = make_yaml_absolute(config.template)
-    return replace(plan, config=plan.config.model_copy(update=settings))
-
-
 def _share_prompt(config: EvaluateConfig, explicit: EvaluateConfig, old: Candidate, new: Candidate) -> EnginePlan:
     """Gives the old model the new one's system prompt and template variables, so that both think or neither does.
 
     It keeps its own chat template if it has one, since it would look worse than it is in another.
     """
     folder = old.tokenizer_folder
-    if folder and read_default_system(folder) not in (None, config.system):
+    if folder and find_record(folder).system not in (None, config.system):
         logger.warning("%s was trained with a different system prompt, which can skew the comparison.", old.name)
-    exported = read_default_variables(new.tokenizer_folder) if new.tokenizer_folder else {}
+    exported = find_record(new.tokenizer_folder).chat_template_kwargs if new.tokenizer_folder else {}
     variables = exported | config.chat_template_kwargs
     changes = {
         "template": config.template if folder and lacks_chat_template(folder, {}) else explicit.template,
         "chat_template_kwargs": variables if old.accepts_template_variables else explicit.chat_template_kwargs,
     }
-    return _use_prompt(old.plan, config.model_copy(update=changes))
+    return old.plan.use_prompt(config.model_copy(update=changes))
 
 
 def _check_settings(config: EvaluateConfig, candidates: Sequence[Candidate], *, generates: bool) -> None:

@@ -128,7 +128,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
         raise ConfigError("judge", "needs a model to compare with.", "Add --against MODEL.")
     names = [str(plan.model or strip_url_secrets(plan.config.model)) for plan in reversed(plans)]
     logger.info("preparing to evaluate %s", " against ".join(names))
-    config = add_run_defaults(resolve_models(explicit), plans[-1].model)
+    config = add_run_defaults(resolve_models(explicit), plans[-1])
 
     # Read all rows. A dataset's prompts depend on the new model's chat template and system prompt.
     jobs = read_task_jobs(config)

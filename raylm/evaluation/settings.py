@@ -4,12 +4,9 @@ system prompt."""
 import json
 import logging
 import shlex
-from collections.abc import Mapping
 from functools import partial
-from typing import Any
 
 from raylm.cluster.ray_jobs import warn_about_job_files
-from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.rollout import RewardSources
 from raylm.config.train import TrainConfig
@@ -17,16 +14,18 @@ from raylm.data.schema import MESSAGE_LISTS
 from raylm.data.sources.resolve import list_files
 from raylm.data.sources.rows import iterate_file
 from raylm.errors import ConfigError, DataError
-from raylm.inference.reading import read_like_run, read_run_config
+from raylm.inference.plan import EnginePlan
+from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import has_vision_tower
-from raylm.models.resolved import ResolvedModel
-from raylm.models.template_defaults import read_default_system
+from raylm.runs.run_dir import CONFIG_FILE
+from raylm.runs.storage import open_existing_run
 from raylm.user_code.imports import is_object_name
 
 logger = logging.getLogger(__name__)
 
 
-def add_run_defaults(config: EvaluateConfig, model: ResolvedModel | None) -> EvaluateConfig:
+def add_run_defaults(config: EvaluateConfig, plan: EnginePlan) -> EvaluateConfig:
     """Adds the run's data settings, and its validation set if there's nothing else to evaluate.
 
     Its rewards are never added, because a run directory may come from anyone and they can name any code.
@@ -36,29 +35,28 @@ def add_run_defaults(config: EvaluateConfig, model: ResolvedModel | None) -> Eva
     """
     if not config.data and (config.tasks or config.suite):
         return config
-    run = read_run_config(model, is_needed=not config.data)
+    run = None
+    if plan.model and plan.model.run and (plan.record.is_online or not config.data):  # for its files and rewards
+        with open_existing_run(plan.model.run, [CONFIG_FILE]) as run_dir:
+            run = run_dir.read_config()
     if run and run.objective.is_online:
         config = _add_online_settings(config, run)
     if not config.data:
         return _add_validation_set(config, run)
-    return read_like_run(config, model, as_prompts=bool(config.rewards) and not (config.tasks or config.suite))
+    return read_like_run(config, plan.record, as_prompts=bool(config.rewards) and not (config.tasks or config.suite))
 
 
 def add_exported_system(config: EvaluateConfig, tokenizer_folder: str | None) -> EvaluateConfig:
     """Makes the new model's exported system prompt the default, so that both models get the same prompts."""
     if config.system or not tokenizer_folder:  # an empty one wouldn't stop the export's template from adding its own
         return config
-    return config.model_copy(update={"system": read_default_system(tokenizer_folder)})
+    return config.model_copy(update={"system": find_record(tokenizer_folder).system})
 
 
-def get_row_settings(data_config: DataConfig) -> dict[str, Any]:
-    """Returns the EvaluateConfig settings that render rows the way a run does."""
-    settings = data_config.model_dump(include={"template", "role_map", "system", "loss_on", "allow_special_tokens"})
-    return {**settings, "chat_template_kwargs": data_config.template_options}
-
-
-def _add_defaults(config: EvaluateConfig, defaults: Mapping[str, object]) -> EvaluateConfig:
-    return config.model_copy(update={key: defaults[key] for key in defaults.keys() - config.model_fields_set})
+def _add_row_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateConfig:
+    defaults = run.data.model_dump(include={"template", "loss_on", *INHERITED_SETTINGS} - config.model_fields_set)
+    variables = run.data.template_options | config.chat_template_kwargs
+    return config.model_copy(update={**defaults, "chat_template_kwargs": variables})
 
 
 def _add_online_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateConfig:
@@ -67,7 +65,7 @@ def _add_online_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateCo
         raise ConfigError("rewards", "must be set to evaluate an online run.", _suggest_rewards(run.rollout.rewards))
     if run.rollout.is_multi_turn:
         logger.warning("Evaluating single replies, without the run's agent or environment.")
-    return _add_defaults(config, get_row_settings(run.data))
+    return _add_row_settings(config, run)
 
 
 def _suggest_rewards(sources: RewardSources) -> str:
@@ -87,7 +85,7 @@ def _add_validation_set(config: EvaluateConfig, run: TrainConfig | None) -> Eval
     warn_about_job_files(source.path for source in run.data.eval)
     if not run.data.allow_image_paths:
         _refuse_image_paths(run)
-    return _add_defaults(config, {"data": run.data.eval, **get_row_settings(run.data)})
+    return _add_row_settings(config.model_copy(update={"data": run.data.eval}), run)
 
 
 def _refuse_image_paths(run: TrainConfig) -> None:

@@ -7,9 +7,10 @@ through training/launch/export_task.py.
 
 import logging
 import shutil
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
+from itertools import repeat
 from typing import TYPE_CHECKING
 
 import torch
@@ -30,7 +31,7 @@ from raylm.exporting.read_back import (
 from raylm.exporting.save import export_adapter, resolve_export_dtype
 from raylm.exporting.shards import iterate_merged_tensors, iterate_unique_tensors
 from raylm.exporting.weight_change import sample_tensors
-from raylm.models.files.export_record import ExportRecord, read_record
+from raylm.models.files.export_record import DatasetLayout, ExportRecord, read_record
 from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_for_sharding, read_stored_dtype
 from raylm.models.prepare import prepare_model
@@ -93,6 +94,21 @@ def prepare_export_tokenizer(
         template = load_chat_template(data.template, tokenizer, model_config.path, data.chat_template_kwargs)
         tokenizer.chat_template = template.export(data.system)
     return tokenizer, find_end_tokens(tokenizer, model_config.path)
+
+
+def record_settings(config: TrainConfig, aliases: Sequence[Mapping[str, str]]) -> ExportRecord:
+    """Returns a record with the settings that a run's model needs, given `Attempt.aliases`."""
+    datasets = zip(config.data.train, aliases or repeat({}), strict=False)
+    return ExportRecord(
+        **config.data.model_dump(include={"date", "role_map", "allow_special_tokens"}),
+        template_setting=config.data.template,
+        layouts=tuple(DatasetLayout(source.format, source.columns, dict(guessed)) for source, guessed in datasets),
+        is_online=config.objective.is_online,
+        has_rewards=bool(config.objective.is_online and config.rollout and config.rollout.reward_names),
+        max_tokens=config.rollout.completion_tokens if config.rollout else None,
+        rope=config.model.rope,
+        image_processor=config.model.image_processor,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,13 +293,8 @@ def _export_model(
                 config, run, model, num_in_experts * read_stored_dtype(config.model).itemsize, step=meta.step
             )
         base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
-    record = ExportRecord(
-        run=run.path.name,
-        started=read_start_time(run.path),
-        step=meta.step,
-        last_step=last_step,
-        image_processor=config.model.image_processor,
-    )
+    record = record_settings(config, meta.attempts[-1].aliases if meta.attempts else [])
+    record = replace(record, run=run.path.name, started=read_start_time(run.path), step=meta.step, last_step=last_step)
     trained = TrainedModel(
         unwrap_model(model),
         weights=partial(_iterate_trained_weights, config, model, state, _Progress(run)),

@@ -10,7 +10,7 @@ from raylm.errors import ModelError
 from raylm.exporting.gguf_tokenizer import NeedsConverterError
 from raylm.exporting.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
 from raylm.exporting.source import resolve_dequantized_folder
-from raylm.models.files.export_record import read_record
+from raylm.models.files.export_record import find_record
 from raylm.runs.resolve import resolve_model
 from raylm.utils.display import ReadableResult
 
@@ -57,8 +57,8 @@ def run_gguf_export(model: str, file: Path, gguf_type: str) -> GgufResult:
 
 def _list_safe_types(folder: Path) -> list[str]:
     """Returns the floating-point types, except any that's known to lose the model's fine-tuning update."""
-    record = read_record(folder)
-    return [name for name, dtype in _FLOAT_TYPES.items() if not (record and record.loses_change_in(dtype))]
+    record = find_record(folder)
+    return [name for name, dtype in _FLOAT_TYPES.items() if not record.loses_change_in(dtype)]
 
 
 def _suggest_check(model: str, file: Path, gguf_type: str) -> str:

@@ -20,7 +20,7 @@ from raylm.exporting.save import check_output_folder, check_savable, resolve_exp
 from raylm.exporting.shards import iterate_merged_tensors
 from raylm.exporting.weight_change import sample_tensors
 from raylm.models.files.download import fetch_adapter
-from raylm.models.files.export_record import ExportRecord, read_record
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.files.weight_files import find_original_files
@@ -86,7 +86,8 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
         raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")
     revision = peft_config.revision if base == peft_config.base_model_name_or_path else None
     revision = resolve_commit(base, revision)
-    base_config = ModelConfig(path=base, revision=revision)
+    record = find_record(adapter)
+    base_config = record.configure_base(ModelConfig(path=base, revision=revision))
     if getattr(load_model_config(base_config), "quantization_config", None) is not None:
         raise ModelError(
             base, "is quantized, so an adapter cannot be merged into it.", "Pass the original model with --base."
@@ -106,7 +107,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     peft_model = attach_adapter(model, adapter, tokenizer if has_tokenizer else None)
     load_exact_weights(peft_model, adapter)
     untie_adapted(model)
-    record = (read_record(adapter) or ExportRecord()).add_template(tokenizer)
+    record = record.add_template(tokenizer)
     written = export_and_read_back(
         TrainedModel(model, partial(_iterate_weights, peft_model, adapter), base_samples, record),
         tokenizer,

@@ -18,6 +18,7 @@ from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import SHORT_NAMES, choose_inference_precision, has_4bit_weights
 from raylm.engines.tensor_parallel import has_own_layout, plan_split
 from raylm.errors import ModelError
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.models.resolved import ResolvedModel
 from raylm.utils.cores import read_free_host_bytes
@@ -181,8 +182,7 @@ def _as_trained(model: ResolvedModel, config: InferenceConfig) -> InferenceConfi
     ):
         return config
     files = {"model": model.base, "adapter": model.adapter, "revision": model.base_revision}
-    image_options = model.image_processor | config.image_processor
-    return config.model_copy(update={**files, "rope": config.rope or model.rope, "image_processor": image_options})
+    return find_record(model.adapter).configure_base(config.model_copy(update=files))
 
 
 def _set_precision(

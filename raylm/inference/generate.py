@@ -57,11 +57,10 @@ from raylm.inference.plan import (
     locate_engine,
 )
 from raylm.inference.progress import ProgressLogger
-from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
+from raylm.inference.reading import INHERITED_SETTINGS, check_files_exist, read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import has_vision_tower, resolve_model_folder
 from raylm.models.rope import check_lengths
-from raylm.runs.resolve import resolve_model
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import parse_path, to_location
 from raylm.utils.display import ReadableResult
@@ -153,15 +152,15 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     """
     check_output(config.output)
     check_settings_apply(config)
-    model = None if config.is_server else resolve_model(config.model)
-    accepts_images = partial(has_vision_tower, (model.weights or model.base) if model else None, config.revision)
-    if not config.is_server:
-        config = read_like_run(config, resolve_model(config.adapter or config.model), as_prompts=True)
+    check_files_exist(config.data)
+    located = locate_engine(config)
+    accepts_images = partial(has_vision_tower, located.config.model if located.model else None, located.config.revision)
+    config = read_like_run(config, located.record, as_prompts=True)
     files = list_files(config.data, "the data setting", for_training=False, by_line=True, accepts_images=accepts_images)
     _check_output_is_no_input(config, files)
     log_layouts(files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)
-    located = locate_engine(config)
+    located = located.use_prompt(config)
     max_tokens = choose_max_tokens(config.max_tokens, [located], is_dataset=bool(config.data))
     load = _measure_load(config, files, max_tokens)
     (plan,) = complete_plans([located], load)

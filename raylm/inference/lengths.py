@@ -2,15 +2,12 @@
 
 from collections.abc import Sequence
 
-from raylm.config.inference import InferenceConfig
 from raylm.config.rollout import AUTO_MAX_TOKENS, THINKING_MAX_TOKENS
 from raylm.data.templates.resolve import PLAIN
 from raylm.data.thinking import template_thinks
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.inference.plan import EnginePlan
-from raylm.inference.reading import read_run_config
-from raylm.models.template_defaults import read_default_variables
 
 
 def choose_max_tokens(
@@ -33,21 +30,19 @@ def choose_max_tokens(
     if requested:
         return requested
     new = plans[-1]
-    run = read_run_config(new.model) if is_dataset else None
-    run_limit = run.rollout.completion_tokens if run and run.rollout else None
+    run_limit = new.record.max_tokens if is_dataset else None
     limit = task_limit or run_limit or AUTO_MAX_TOKENS
-    if not is_chat or (run_limit and _may_think(new.config)):
+    if not is_chat or (run_limit and _may_think(new)):
         return limit
-    return max(limit, THINKING_MAX_TOKENS) if any(_may_think(plan.config) for plan in plans) else limit
+    return max(limit, THINKING_MAX_TOKENS) if any(_may_think(plan) for plan in plans) else limit
 
 
-def _may_think(config: InferenceConfig) -> bool:
+def _may_think(plan: EnginePlan) -> bool:
+    config = plan.record.configure_prompt(plan.config)
     if config.template == PLAIN:
         return False
     if config.is_server:  # its template is unknown, and some APIs hide the thinking
         return True
-    files = locate_tokenizer_files(config)
-    tokenizer = load_engine_tokenizer(files, config.engine_arguments)
-    variables = read_default_variables(files) | config.chat_template_kwargs
-    variables.pop("strftime_now", None)  # a run's date, which isn't a plain variable
+    tokenizer = load_engine_tokenizer(locate_tokenizer_files(config), config.engine_arguments)
+    variables = {name: value for name, value in config.chat_template_kwargs.items() if name != "strftime_now"}
     return template_thinks(config.template, tokenizer, config.model, variables)

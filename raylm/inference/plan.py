@@ -18,12 +18,12 @@ from raylm.errors import ConfigError, ModelError
 from raylm.inference.backends.server_backend import select_body_options
 from raylm.inference.checks import check_engine, check_vllm_adapter
 from raylm.inference.fit import explain_need_for_vllm, fit_models, fit_to_vllm
+from raylm.models.files.export_record import ExportRecord, find_record
 from raylm.models.files.folder import locate_model, read_config_json, resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.image_options import check_image_options
 from raylm.models.lora.files import locate_adapter
 from raylm.models.resolved import ResolvedModel
-from raylm.models.template_defaults import read_default_system, read_default_variables
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.remote_path import to_location
@@ -76,6 +76,18 @@ class EnginePlan:
     config: InferenceConfig
     in_process: bool = True
     backend_reason: str = ""
+
+    @property
+    def record(self) -> ExportRecord:
+        """The adapter's record, or else the model's. It's empty for a server."""
+        files = self.config.adapter or self.config.model
+        return find_record(files, self.config.revision) if self.model else ExportRecord()
+
+    def use_prompt(self, config: InferenceConfig) -> "EnginePlan":
+        """Returns the plan with another config's system prompt, template and variables."""
+        settings = config.model_dump(include={"system", "chat_template_kwargs"})
+        settings["template"] = make_yaml_absolute(config.template)
+        return replace(self, config=self.config.model_copy(update=settings))
 
 
 def plan_engines(configs: Sequence[InferenceConfig], load: GenerationLoad) -> list[EnginePlan]:
@@ -138,7 +150,9 @@ def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> l
     in_process = not (needs_scheduling or needs_actors)
     plans = []
     for model, config in zip(models, fitted, strict=True):
-        planned = _add_trained_prompt(config.model_copy(update={"backend": backend}))
+        planned = config.model_copy(update={"backend": backend})
+        if config.template != PLAIN:  # a replaced template wouldn't know the trained prompt
+            planned = EnginePlan(model, config).record.configure_prompt(planned)
         check_image_options(planned.source, "image_processor")
         check_engine(planned, generates=load.num_requests > 0, is_here=is_here)
         plans.append(EnginePlan(model, planned, in_process, reason))
@@ -176,23 +190,12 @@ def locate_engine(config: InferenceConfig) -> EnginePlan:
         "model": locate_model(path).path,
         "adapter": None if model.weights else to_location(locate_adapter(str(model.adapter))),
         "revision": resolve_commit(path, revision),
-        "rope": config.rope if model.weights else config.rope or model.rope,
-        "image_processor": ({} if model.weights else model.image_processor) | config.image_processor,
         "template": make_yaml_absolute(config.template),
         "engine": make_engine_paths_absolute(config.engine),
         "speculation": config.speculation and make_draft_path_absolute(resolve_models(config.speculation)),
     }
-    return EnginePlan(model, config.model_copy(update=changes))
-
-
-def _add_trained_prompt(config: InferenceConfig) -> InferenceConfig:
-    """Adds the exported system prompt and template variables, which a replaced template wouldn't know."""
-    if config.template == PLAIN:
-        return config
-    files = config.adapter or config.model
-    system = read_default_system(files) if config.system is None else config.system
-    variables = read_default_variables(files) | config.chat_template_kwargs
-    return config.model_copy(update={"system": system, "chat_template_kwargs": variables})
+    config = config.model_copy(update=changes)
+    return EnginePlan(model, find_record(config.adapter).configure_base(config) if config.adapter else config)
 
 
 def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad, *, is_here: bool) -> tuple[str, str]:

@@ -1,11 +1,7 @@
-"""How a run reads a file, so that generate, score and evaluate give its model the prompts it was trained on.
-
-The chat template comes with the export, which stays right even if the template's file is later edited or deleted.
-"""
+"""Reads a file as a model's run did, so that generate, score and evaluate give it the prompts it was trained on."""
 
 import logging
-import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from contextlib import suppress
 from itertools import islice
 from typing import TypeVar
@@ -14,14 +10,12 @@ from raylm.config.data import SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.score import ScoreConfig
-from raylm.config.train import TrainConfig
 from raylm.data.formats.parse import FORMATS, LINES, ParsedRow
 from raylm.data.formats.parse_prompts import OPTIONAL_KEYS
 from raylm.data.formats.renaming import (
     IMAGE_KEYS,
     MESSAGE_COLUMNS,
     PROMPT_SOURCE_KEYS,
-    Aliases,
     fold_name,
     get_mapped_columns,
     respell_columns,
@@ -30,15 +24,10 @@ from raylm.data.prompts import PromptParser, is_trained_bare
 from raylm.data.schema import parse_if_json
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files, read_sample
+from raylm.data.sources.selection import select_files
 from raylm.data.templates.resolve import AUTO, PLAIN
-from raylm.engines.tool_parsers import lacks_chat_template
-from raylm.errors import ConfigError, RaylmError
-from raylm.models.resolved import ResolvedModel
-from raylm.runs.attempts import read_attempts
-from raylm.runs.run_dir import CONFIG_FILE
-from raylm.runs.storage import open_existing_run
-from raylm.storage.remote_path import parse_path
-from raylm.utils.display import warn_once
+from raylm.errors import ConfigError
+from raylm.models.files.export_record import DatasetLayout, ExportRecord
 from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)
@@ -47,25 +36,13 @@ CommandT = TypeVar("CommandT", GenerateConfig, ScoreConfig, EvaluateConfig)
 INHERITED_SETTINGS = {"system", "role_map", "allow_special_tokens"}
 
 
-def read_run_config(model: ResolvedModel | None, *, is_needed: bool = False) -> TrainConfig | None:
-    """Returns the settings that a model's run used, or None if it has no run.
-
-    Raises:
-        RaylmError: They can't be read, and `is_needed` is set.
-    """
-    if model is None or model.run is None:
-        return None
-    try:
-        with open_existing_run(model.run, [CONFIG_FILE]) as run:
-            return run.read_config()
-    except RaylmError as error:
-        if is_needed:
-            raise
-        warn_once(logger, f"Continuing without the run's data settings. {error}")  # the model is still usable
-        return None
+def check_files_exist(sources: Collection[SourceConfig]) -> None:
+    """Raises DataError for a missing dataset, so that a typo doesn't wait for the model's record to download."""
+    for source in sources:
+        select_files(source, "the data setting", for_training=False, by_line=True)
 
 
-def read_like_run(config: CommandT, model: ResolvedModel | None, *, as_prompts: bool = False) -> CommandT:
+def read_like_run(config: CommandT, record: ExportRecord, *, as_prompts: bool = False) -> CommandT:
     """Returns a command's settings with the run's columns, system prompt and template variables. The user's own win.
 
     Args:
@@ -74,21 +51,19 @@ def read_like_run(config: CommandT, model: ResolvedModel | None, *, as_prompts: 
     Raises:
         RaylmError: A file can't be read, or only some of the prompts need the chat template.
     """
-    run = read_run_config(model) if config.data else None
-    if model is None or run is None:
+    if not (config.data and record.layouts):
         return config
     unset = type(config).model_fields.keys() - config.model_fields_set
-    settings = run.data.model_dump(include=unset & INHERITED_SETTINGS)
-    settings["chat_template_kwargs"] = run.data.template_options | config.chat_template_kwargs
-    attempts = read_attempts(parse_path(str(model.run)))
-    aliases = attempts[-1].aliases if attempts else []
-    sources = [_add_image_folder(source, run) for source in config.data]
-    sources = [_add_columns(source, run, aliases, as_prompts=as_prompts) for source in sources]
-    if as_prompts and _has_rewards(run):
-        sources = [_prefer_prompt_column(source, run) for source in sources]
+    settings = {name: getattr(record, name) for name in unset & INHERITED_SETTINGS}
+    date = {"strftime_now": record.date.isoformat()} if record.date else {}
+    settings["chat_template_kwargs"] = record.chat_template_kwargs | date | config.chat_template_kwargs
+    if "template" in unset and not isinstance(config, ScoreConfig):  # scoring would lose the exported system prompt
+        settings["template"] = record.template_setting or AUTO
+    sources = [_add_columns(source, record, as_prompts=as_prompts) for source in config.data]
+    if as_prompts and record.has_rewards:
+        sources = [_prefer_prompt_column(source, record) for source in sources]
     if as_prompts and {"template", "system"} <= unset:
-        has_template = not lacks_chat_template(model.weights or str(model.adapter), {})
-        bare = [source for source in sources if _is_bare(source, run, has_template=has_template)]
+        bare = [source for source in sources if _is_bare(source, record)]
         if 0 < len(bare) < len(sources):
             problem = "mixes rows that the run reads with and without the chat template."
             raise ConfigError("data", problem, "Pass one dataset at a time, or set template to auto or none.")
@@ -98,18 +73,7 @@ def read_like_run(config: CommandT, model: ResolvedModel | None, *, as_prompts: 
     return config.model_copy(update={**settings, "data": tuple(sources)})
 
 
-def _add_image_folder(source: SourceConfig, run: TrainConfig) -> SourceConfig:
-    """Gives a dataset the `image_folder` of the training files next to it, if they agree."""
-    parent = os.path.dirname(os.path.abspath(os.path.expanduser(source.path)))
-    folders = {data.image_folder for data in run.data.train if os.path.dirname(os.path.abspath(data.path)) == parent}
-    if source.image_folder or len(folders) != 1 or source in run.data.eval:
-        return source
-    return source.model_copy(update={"image_folder": folders.pop()})
-
-
-def _add_columns(
-    source: SourceConfig, run: TrainConfig, aliases: Sequence[Aliases], *, as_prompts: bool
-) -> SourceConfig:
+def _add_columns(source: SourceConfig, record: ExportRecord, *, as_prompts: bool) -> SourceConfig:
     """Gives a dataset the most specific training layout that fits it, unless the user has chosen its prompt."""
     if source.format != "auto" or source.columns.keys() & PROMPT_SOURCE_KEYS:
         return source
@@ -118,16 +82,19 @@ def _add_columns(
     names = {name for row in rows if isinstance(row, dict) for name in row}
     if {"row", "prompt_tokens"} <= names:  # raylm generate has already mapped its output's columns
         return source
-    trained = list(run.data.train)
-    for dataset, guessed in zip(run.data.train, aliases, strict=False):
-        is_plain_text = not as_prompts and "text" in guessed and not guessed.keys() <= names  # for perplexity
-        if guessed != file.aliases and not is_plain_text:
-            trained.append(_pin_roles(dataset, guessed, keeps_answer_name=as_prompts and _has_rewards(run)))
-    if as_prompts and not run.objective.is_online:  # plain text has no prompt, and may include the answer
+    trained = list(record.layouts)
+    for dataset in record.layouts:
+        is_plain_text = not as_prompts and "text" in dataset.guessed and dataset.guessed.keys() - names  # perplexity
+        if dataset.guessed != file.aliases and not is_plain_text:
+            roles = {key: name for name, key in dataset.guessed.items() if key != fold_name(name)}
+            if as_prompts and record.has_rewards:  # rewards ask for the column by its own name
+                roles.pop("response", None)
+            trained.append(DatasetLayout(dataset.format, {**roles, **dataset.columns}))
+    if as_prompts and not record.is_online:  # plain text has no prompt, and may include the answer
         trained = [dataset for dataset in trained if "text" not in dataset.columns and dataset.format != "text"]
     layouts = [layout for candidate in trained if (layout := _fit_layout(candidate, names))]
-    best = max(layouts, key=lambda layout: len(layout.columns), default=source)
-    ignores_images = all(() in map(dataset.columns.get, IMAGE_KEYS) for dataset in run.data.train)
+    best = max(layouts, key=lambda layout: len(layout.columns), default=DatasetLayout())
+    ignores_images = all(() in map(dataset.columns.get, IMAGE_KEYS) for dataset in record.layouts)
     inherited = {key: name for key, name in best.columns.items() if name or ignores_images}
     if columns := inherited | source.columns:
         mapping = (
@@ -137,15 +104,7 @@ def _add_columns(
     return source.model_copy(update={"columns": columns, "format": best.format})
 
 
-def _pin_roles(trained: SourceConfig, guessed: Aliases, *, keeps_answer_name: bool) -> SourceConfig:
-    """Adds the roles that training guessed to a dataset's `columns`."""
-    roles = {key: name for name, key in guessed.items() if key != fold_name(name)}
-    if keeps_answer_name:  # rewards ask for the column by its own name
-        roles.pop("response", None)
-    return trained.model_copy(update={"columns": {**roles, **trained.columns}})
-
-
-def _fit_layout(trained: SourceConfig, names: Collection[str]) -> SourceConfig | None:
+def _fit_layout(trained: DatasetLayout, names: Collection[str]) -> DatasetLayout | None:
     """Returns a training dataset's layout for a file with these columns, or None. The file may lack the answers."""
     keys = FORMATS[trained.format].keys if trained.format in FORMATS else ()
     needed = respell_columns({**{key: key for key in keys}, **trained.columns}, names)
@@ -156,38 +115,33 @@ def _fit_layout(trained: SourceConfig, names: Collection[str]) -> SourceConfig |
     own_prompts = {*columns, *MESSAGE_COLUMNS}.intersection(names) - get_mapped_columns(needed)
     if own_prompts or missing.intersection(PROMPT_SOURCE_KEYS):
         return None
-    format_name = trained.format if trained.format in OPTIONAL_KEYS else "auto"
-    return trained.model_copy(update={"columns": columns, "format": format_name})
+    return DatasetLayout(trained.format if trained.format in OPTIONAL_KEYS else "auto", columns)
 
 
-def _prefer_prompt_column(source: SourceConfig, run: TrainConfig) -> SourceConfig:
+def _prefer_prompt_column(source: SourceConfig, record: ExportRecord) -> SourceConfig:
     """With rewards, `prompt` is the prompt, even next to columns such as `question` and `answer`."""
-    row, _ = _read_first_prompt(source, run)
+    row, _ = _read_first_prompt(source, record)
     if source.format == "auto" and row and "prompt" in map(str.lower, row.ignored_columns):
         return source.model_copy(update={"format": "prompt_response"})
     return source
 
 
-def _is_bare(source: SourceConfig, run: TrainConfig, *, has_template: bool) -> bool:
-    row, declared_format = _read_first_prompt(source, run)
+def _is_bare(source: SourceConfig, record: ExportRecord) -> bool:
+    row, declared_format = _read_first_prompt(source, record)
     if row is None:
         return False
-    if not run.objective.is_online:
-        if has_template:
+    if not record.is_online:
+        if record.has_template:
             return is_trained_bare(row, has_template=True)
         return row.kind == "text" or bool(row.find_prompt_and_completion())  # a run on chats exports a template
-    wants_chat = run.data.template != AUTO or run.data.system or LINES in (source.format, declared_format)
-    return row.kind == "text" and _has_rewards(run) and not wants_chat
+    wants_chat = record.template_setting != AUTO or record.system or LINES in (source.format, declared_format)
+    return row.kind == "text" and record.has_rewards and not wants_chat
 
 
-def _has_rewards(run: TrainConfig) -> bool:
-    return bool(run.objective.is_online and run.rollout and run.rollout.reward_names)
-
-
-def _read_first_prompt(source: SourceConfig, run: TrainConfig) -> tuple[ParsedRow | None, str]:
+def _read_first_prompt(source: SourceConfig, record: ExportRecord) -> tuple[ParsedRow | None, str]:
     """Returns a dataset's first usable row, and the format that its file declares."""
     file = _find_first_file(source)
-    parser = PromptParser(file.format, file.columns, AUTO, run.data.role_map, None, "last", file=file)
+    parser = PromptParser(file.format, file.columns, AUTO, record.role_map, None, "last", file=file)
     for raw in islice(read_rows(file.path, file.options), NUM_FIRST_ROWS):
         with suppress(Exception):  # the problem is reported when the row is used
             return parser.parse(parser.load(raw.text or ""), raw.format), raw.format

@@ -40,11 +40,12 @@ from raylm.inference.batches import (
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
-from raylm.inference.reading import read_like_run
+from raylm.inference.reading import check_files_exist, read_like_run
 from raylm.inference.result_log import ResultBatch, ResultLog
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
-from raylm.runs.resolve import resolve_model, resolve_models
+from raylm.runs.resolve import resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
@@ -91,11 +92,12 @@ def check_scoring(config: ScoreConfig) -> None:
 def run_scoring(config: ScoreConfig) -> ScoreResult:
     """Scores all rows. Raises RaylmError, before loading a model where possible."""
     check_output(config.output)
-    config = read_like_run(config, resolve_model(config.model))
-    files = list_files(config.data, "the data setting", for_training=False, by_line=True)
+    check_files_exist(config.data)
     config = resolve_models(config)
     folder = resolve_model_folder(config.model)
     use = _check_model(config)
+    config = read_like_run(config, find_record(folder, use.config.revision))
+    files = list_files(config.data, "the data setting", for_training=False, by_line=True)
     use = replace(use, config=use.config.model_copy(update={"path": folder}))
     with ResultLog(
         config.output, fingerprint_inference(config, [folder], files), overwrite=config.overwrite

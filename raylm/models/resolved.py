@@ -1,10 +1,8 @@
 """What a model's name stands for. `resolve_model` in runs/resolve.py builds these values."""
 
 import shlex
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass
 
-from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError
 from raylm.storage.filesystem import format_path, get_scheme
 
@@ -38,10 +36,6 @@ class ResolvedModel:
     """The model that training started from. None if it's unknown, deleted or known to have been replaced."""
     base_revision: str | None = None
     """The commit of `base` on the Hub."""
-    rope: RopeConfig | None = None
-    """The scaling that training applied to `base`. `weights` already have it."""
-    image_processor: dict[str, Any] = field(default_factory=dict)
-    """The image processor options that training applied to `base`. `weights` already have them."""
     is_qlora: bool = False
     """Whether `base` was in 4 bits during training."""
     run: str | None = None

@@ -7,10 +7,7 @@ syntax that llama.cpp's Jinja engine also supports.
 import json
 import re
 
-from raylm.storage.remote_path import parse_path
-
 TemplateValue = bool | int | float | str
-TEMPLATE_FILE = "chat_template.jinja"
 
 # Not json.dumps: llama.cpp has no \u escapes, and Jinja doesn't join surrogate pairs.
 _ESCAPES = {"\\": r"\\", '"': r"\"", "'": r"\'", "\n": r"\n", "\r": r"\r"}
@@ -66,23 +63,6 @@ def find_default_system(template: str) -> str | None:
     """Returns the system prompt that `set_default_system` put into a template, if any."""
     match = _SYSTEM_LINE.search(template)
     return _unescape(match[1]) if match else None
-
-
-def read_default_system(path: str) -> str | None:
-    """Returns the system prompt exported with a model or adapter. None for a Hub model."""
-    return find_default_system(_read_template(path))
-
-
-def read_default_variables(path: str) -> dict[str, TemplateValue]:
-    """Returns the template variables exported with a model or adapter. Empty for a Hub model."""
-    return find_default_variables(_read_template(path))
-
-
-def _read_template(path: str) -> str:
-    try:
-        return (parse_path(path) / TEMPLATE_FILE).read_bytes().decode(errors="replace")
-    except OSError:
-        return ""
 
 
 def _unescape(text: str) -> str:

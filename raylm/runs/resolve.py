@@ -13,7 +13,6 @@ from urllib.parse import urlsplit
 
 from raylm.config.base import ConfigT, Mark
 from raylm.config.names import map_marked
-from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError, NotExportedError, RaylmError, RunDirError, StorageError
 from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
 from raylm.models.files.export_record import ExportRecord, read_record
@@ -132,8 +131,6 @@ def _read_model(name: str, folder: AnyPath, location: str) -> ResolvedModel:
             base = None
         model = ResolvedModel(name, None, location, base, peft_config.get("revision"))
     record = read_record(folder)
-    if record:
-        model = replace(model, image_processor=record.image_processor)
     run = folder.parent
     started = _identify_run(run)
     if started is not None and (record is None or record.started == started):
@@ -154,7 +151,6 @@ def _add_run(model: ResolvedModel, folder: AnyPath, record: ExportRecord | None,
             model,
             base=_find_parent(run, attempt, "model.path", fingerprint_model),
             base_revision=source["revision"],
-            rope=source["rope"] and RopeConfig.model_validate(source["rope"]),
             is_qlora=attempt.settings["training"]["method"] == "qlora",
         )
     if record is None:

@@ -13,11 +13,11 @@ from raylm.cluster.placement import Demand, Node, find_shortage, raise_or_wait
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs
 from raylm.engines.footprint import BITSANDBYTES, read_footprint
-from raylm.engines.precision import find_record
 from raylm.engines.tensor_parallel import Split
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, ModelError, ServingError
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import read_config_json
 from raylm.runs.resolve import resolve_model
 from raylm.serving.templates import describe_template_mismatch
@@ -73,9 +73,7 @@ def _suggest_smaller_form(args: ModelArgs, room: float, *, has_bf16: bool) -> st
     path = args.model
     adapter = args.adapter
     revision = args.engine.get("revision")
-    rope = args.rope
     if model.adapter and model.base and not adapter:
-        rope = rope or model.rope
         path = model.base
         adapter = model.adapter
         revision = model.base_revision
@@ -87,7 +85,7 @@ def _suggest_smaller_form(args: ModelArgs, room: float, *, has_bf16: bool) -> st
             "adapter": adapter,
             "engine.revision": revision,
             "engine.quantization": quantization,
-            "rope": rope and rope.model_dump_json(exclude_defaults=True),
+            "rope": args.rope and args.rope.model_dump_json(exclude_defaults=True),
         }
         command = shlex.join(["raylm", "serve", path, *(f"{key}={value}" for key, value in settings.items() if value)])
         if quantization and not find_spec("vllm_bnb_plugin"):

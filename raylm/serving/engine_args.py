@@ -1,6 +1,7 @@
 """Converts our configuration to `vllm serve` arguments, so that vLLM's own parser validates them."""
 
 import json
+import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,12 +14,15 @@ from raylm.engines.speculative import make_speculation_options
 from raylm.engines.tool_parsers import make_tool_options
 from raylm.engines.vllm_engine import add_image_options, choose_engine_dtype, load_engine_tokenizer
 from raylm.models.files.download import peek_model
+from raylm.models.files.export_record import ExportRecord, find_record
 from raylm.models.files.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
 from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.models.image_options import check_image_options
-from raylm.runs.resolve import resolve_model
 from raylm.serving.lora.checks import make_lora_options
 from raylm.serving.thinking import make_thinking_options
+from raylm.storage.remote_path import parse_path
+
+logger = logging.getLogger(__name__)
 
 RESERVED = {
     "model": "model",
@@ -52,15 +56,18 @@ def get_served_name(args: ModelArgs) -> str:
     return args.name or derive_model_name(args.model)
 
 
-def add_adapter_image_options(args: ModelArgs) -> ModelArgs:
-    """Adds the image processor options that `adapter` was trained with. Raises ConfigError if they don't fit."""
-    options = resolve_model(args.adapter).image_processor if args.adapter else {}
+def add_adapter_settings(args: ModelArgs) -> ModelArgs:
+    """Adds the RoPE scaling and image options that `adapter` was trained with. Raises ConfigError if they don't fit."""
+    record = find_record(parse_path(args.adapter)) if args.adapter else ExportRecord()
+    if record.rope and not args.rope:
+        logger.info("%s gets its adapter's RoPE scaling, also in requests without the adapter", args.model)
+    options = record.image_processor
     source = {name: args.engine[name] for name in ("revision", "trust_remote_code") if name in args.engine}
     if options:
         check_image_options(
             ModelConfig(path=args.model, image_processor=options, **source), "adapter's image_processor"
         )
-    return args.model_copy(update={"engine": add_image_options(args.engine, options)})
+    return args.model_copy(update={"engine": add_image_options(args.engine, options), "rope": args.rope or record.rope})
 
 
 def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:

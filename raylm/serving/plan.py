@@ -47,7 +47,7 @@ from raylm.serving.checks import (
 )
 from raylm.serving.engine_args import (
     RESERVED,
-    add_adapter_image_options,
+    add_adapter_settings,
     build_vllm_argv,
     get_served_name,
     resolve_template,
@@ -268,11 +268,11 @@ def _plan_model(
     """Checks and plans one model. Its replicas enforce `admission`, which is None if they're behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
     folder = resolve_model_folder(entry.model)
-    args = _pin_commits(entry)
+    args = add_adapter_settings(_pin_commits(entry))
     check_hub_weights(folder, args.engine)
-    rope_overrides = load_rope_overrides(folder, entry.rope, args.engine)
+    rope_overrides = load_rope_overrides(folder, args.rope, args.engine)
     check_lengths(folder, entry.max_model_len, entry.engine, rope_overrides)
-    args = add_adapter_image_options(resolve_template(args, folder))
+    args = resolve_template(args, folder)
     args = args.model_copy(update={"engine": add_hf_overrides(args.engine, rope_overrides)})
     warn_about_model(args, folder)
     engine_gpus = count_engine_gpus(entry.engine)

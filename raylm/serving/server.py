@@ -15,8 +15,8 @@ from raylm.config.serving import DEFAULT_APP_NAME, ModelArgs, ServeConfig
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_vllm
 from raylm.errors import ServingError, join_names
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
-from raylm.models.template_defaults import read_default_system
 from raylm.runs.progress import show_phases
 from raylm.serving.application import build_application
 from raylm.serving.checks import check_port
@@ -178,7 +178,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
         path = "v1/completions"
         body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
     else:
-        if system_prompt := read_default_system(args.adapter or args.model):
+        if system_prompt := find_record(args.adapter or args.model, args.engine.get("revision")).system:
             messages.insert(0, {"role": "system", "content": system_prompt})
         path = "v1/chat/completions"
         body = {"model": model, "messages": messages, "max_tokens": 64}

@@ -4,9 +4,8 @@ import json
 import shlex
 
 from raylm.config.serving import ModelArgs
-from raylm.engines.precision import find_record
 from raylm.engines.tool_parsers import find_tokenizer_folder, read_chat_template
-from raylm.models.files.export_record import ExportRecord, digest_template
+from raylm.models.files.export_record import ExportRecord, digest_template, find_record
 from raylm.models.files.folder import read_config_json, resolve_model_folder
 from raylm.models.template_defaults import find_default_system
 
@@ -38,7 +37,7 @@ def describe_image_mismatch(args: ModelArgs, record: ExportRecord | None, where:
     """Returns a warning if the server lacks an adapter's image options. An engine has only one image processor."""
     if not (record and record.image_processor):
         return None
-    base = find_record(resolve_model_folder(args.model), args.engine.get("revision")) or ExportRecord()
+    base = find_record(resolve_model_folder(args.model), args.engine.get("revision"))
     served = base.image_processor | (args.engine.get("mm_processor_kwargs") or {})
     if record.image_processor.items() <= served.items():
         return None

@@ -22,7 +22,9 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_first_rows
+from raylm.data.templates.thinking_switch import SWITCHES
 from raylm.errors import ConfigError, suggest_name
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import (
     locate_model,
     read_config_json,
@@ -41,6 +43,7 @@ from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
 from raylm.storage.filesystem import get_scheme
+from raylm.storage.remote_path import parse_path
 from raylm.training.callbacks.load import load_callback
 from raylm.training.resume.fingerprint import digest_code
 from raylm.training.resume.pins import HubPins
@@ -219,13 +222,7 @@ def make_paths_absolute(config: TrainConfig) -> TrainConfig:
 def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with absolute paths of the files that a run reads, and the settings that it inherits
     from its model and `lora.adapter`. For callers that do not use the run directory."""
-    config = resolve_models(config)
-    if config.lora.adapter:
-        config = config.model_copy(update={"lora": adopt_adapter_settings(config.lora)})
-    inherited = resolve_model(config.lora.adapter or config.model.path).image_processor
-    if inherited:
-        options = inherited | config.model.image_processor
-        config = config.model_copy(update={"model": config.model.model_copy(update={"image_processor": options})})
+    config = _inherit_settings(resolve_models(config))
     config = map_marked(config, Mark.MODEL | Mark.PATH | Mark.CODE, make_path_absolute)
     config = map_marked(config, Mark.YAML, make_yaml_absolute)
     config = map_marked(config, Mark.DATASET, _make_dataset_absolute)
@@ -253,6 +250,23 @@ def check_settings(config: TrainConfig) -> None:
         from raylm.training.callbacks.tasks import TaskScores
 
         TaskScores().check(config)
+
+
+def _inherit_settings(config: TrainConfig) -> TrainConfig:
+    """Adds the settings that `lora.adapter` was trained with. A complete model has them in its own files."""
+    record = find_record(parse_path(config.lora.adapter or config.model.path))
+    if not config.lora.adapter:  # the next record must still list the image options
+        return config.model_copy(update={"model": replace(record, rope=None).configure_base(config.model)})
+    template = config.data.template if "template" in config.data.model_fields_set else record.template_setting
+    if template is None:
+        raise ConfigError("lora.adapter", "was trained with a template file.", "Set data.template to that file.")
+    if not (config.objective.is_online or config.objective.spec.scores):  # the new rows decide whether it thinks
+        switches = {switch.name for switch in SWITCHES}
+        variables = {name: value for name, value in record.chat_template_kwargs.items() if name not in switches}
+        record = replace(record, chat_template_kwargs=variables)
+    data = record.configure_prompt(config.data.model_copy(update={"template": template}))
+    model = record.configure_base(config.model)
+    return config.model_copy(update={"model": model, "data": data, "lora": adopt_adapter_settings(config.lora)})
 
 
 def _read_context(path: str, revision: str | None) -> int:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
 from raylm.models.files.download import MODEL_CONFIGS
-from raylm.models.files.export_record import RECORD_FILE, parse_record
+from raylm.models.files.export_record import RECORD_FILE, read_record
 from raylm.models.files.folder import has_score_head, read_json
 from raylm.reports.outcome import describe_outcome
 from raylm.reports.run_report import sum_phase_seconds, write_run_report
@@ -193,7 +193,7 @@ def _read_result(run: RunDir) -> TrainResult:
     assert end is not None
     export = _find_model(run, run.export.name) if end["model"] else None
     adapter = _find_model(run, run.adapter.name) if end["model"] else None
-    record = parse_record((export / RECORD_FILE).read_bytes()) if export else None
+    record = read_record(export) if export else None
     lines = read_metrics(run.path)
     attempts = read_attempts(run.path)
     exported_step = record.step if record else None

@@ -90,6 +90,7 @@ def test_every_command_agrees(model: Path, tmp_path: Path, capsys: pytest.Captur
     assert choose(run / "export", tmp_path, [REASONED]) == ON
     online = ["objective.name=grpo", f"rollout.rewards={model}", "training.method=lora", f"lora.adapter={run}/adapter"]
     assert choose(model, tmp_path, [PLAIN], *online) == OFF
+    assert choose(model, tmp_path, [REASONED], *online[2:]) == {}  # the base thinks by default
     generation = [f"model={model}", f"adapter={run}/adapter", f"data={data}", f"output={tmp_path}/out.jsonl"]
     checked = check_generation(load_config(GenerateConfig, {"max_tokens": 8}, generation))
     assert checked.config.chat_template_kwargs.items() >= OFF.items()

@@ -1,5 +1,6 @@
 """Test files without a task definition: generated answers, preference pairs and the run's column mapping."""
 
+import datetime
 import json
 import shutil
 from contextlib import nullcontext
@@ -22,8 +23,8 @@ from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.report import build_results_table, summarize_results
 from raylm.evaluation.settings import add_run_defaults
 from raylm.evaluation.tasks import Question, read_questions
-from raylm.inference.plan import EnginePlan
-from raylm.runs.resolve import resolve_model
+from raylm.inference.plan import EnginePlan, locate_engine
+from raylm.models.files.export_record import DatasetLayout, ExportRecord
 from raylm.runs.run_dir import MARKER
 from tests.evaluation.support import make_completion
 from tests.support.tiny_model import build_tiny_model
@@ -53,6 +54,8 @@ def run(tiny_model_dir: Path, tmp_path: Path) -> str:
     data = "{train: [general.json, {path: t.json, columns: {prompt: q, response: a}}], system: Be short.}"
     (tmp_path / "run" / MARKER).touch()
     (tmp_path / "run/config.yaml").write_text(f"model: {{path: m}}\ndata: {data}")
+    layouts = (DatasetLayout(), DatasetLayout(columns={"prompt": "q", "response": "a"}))
+    ExportRecord(layouts=layouts, system="Be short.", has_template=True).write(tmp_path / "run/export")
     return str(tmp_path / "run")
 
 
@@ -152,14 +155,15 @@ def test_other_columns_and_explicit_settings_are_kept(run: str, tmp_path: Path) 
     swapped = {"path": write_rows(tmp_path / "t.jsonl", [{"q": "?", "a": "!"}]), "columns": {"text": "a"}}
     config = EvaluateConfig(model=run, data=[other, swapped], system="Mine.")
     dated = {"chat_template_kwargs"}
-    assert add_run_defaults(config, resolve_model(run)).model_dump(exclude=dated) == config.model_dump(exclude=dated)
+    assert add_run_defaults(config, locate_engine(config)).model_dump(exclude=dated) == config.model_dump(exclude=dated)
 
 
 def test_the_base_model_gets_the_runs_template_variables(run: str, tmp_path: Path) -> None:
-    data = "{train: t.json, date: 2020-02-03, chat_template_kwargs: {enable_thinking: false}}"
-    Path(run, "config.yaml").write_text(f"model: {{path: m}}\ndata: {data}")
+    variables = {"enable_thinking": False}
+    record = ExportRecord(layouts=(DatasetLayout(),), date=datetime.date(2020, 2, 3), chat_template_kwargs=variables)
+    record.write(Path(run, "export"))
     config = EvaluateConfig(model=run, data=write_rows(tmp_path / "test.jsonl", [{"question": "?", "answer": "yes"}]))
-    assert add_run_defaults(config, resolve_model(run)).chat_template_kwargs == {
+    assert add_run_defaults(config, locate_engine(config)).chat_template_kwargs == {
         "enable_thinking": False,
         "strftime_now": "2020-02-03",
     }

@@ -2,6 +2,7 @@
 
 import shlex
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,10 @@ from raylm.errors import ConfigError
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.settings import add_run_defaults
+from raylm.exporting.checkpoint import record_settings
 from raylm.inference.backends.codec import TextCodec
-from raylm.runs.resolve import resolve_model
+from raylm.inference.plan import locate_engine
+from raylm.runs.metrics import read_start_time
 from raylm.runs.run_dir import MARKER
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve
@@ -39,12 +42,13 @@ def run(tiny_model_dir: Path, tmp_path: Path) -> TrainConfig:
     settings = {"model": str(tiny_model_dir), "objective": "grpo", "data": data, "rollout": rollout}
     config = load_config(TrainConfig, settings)
     (tmp_path / "config.yaml").write_text(dump_yaml(config))
+    record_settings(config, []).write(tmp_path / "export")
     return config
 
 
 def configure(folder: Path, *settings: str) -> EvaluateConfig:
     config = load_config(EvaluateConfig, {"model": str(folder / "export")}, settings)
-    return add_run_defaults(config, resolve_model(str(folder)))
+    return add_run_defaults(config, locate_engine(config))
 
 
 def test_the_runs_rewards_are_suggested_but_not_used(run: TrainConfig, tmp_path: Path) -> None:
@@ -65,6 +69,7 @@ def test_held_out_prompts_match_training(run: TrainConfig, tmp_path: Path, syste
     run = run.model_copy(update={"data": run.data.model_copy(update={"system": system})})
     (tmp_path / "config.yaml").write_text(dump_yaml(run))
     trained = prepare_data(resolve(run), tmp_path, tmp_path).prompts.stored
+    replace(record_settings(run, []), started=read_start_time(tmp_path)).write(tmp_path / "export")
     assert set(trained["file"].to_pylist()) == {0, 1, 2}
     config = configure(tmp_path, "rewards=score.py:one")
     (job,) = read_dataset_jobs(config)

@@ -1,7 +1,6 @@
 """How long an answer may be."""
 
 import shutil
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +10,13 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.inference import InferenceConfig
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
+from raylm.exporting.checkpoint import record_settings
 from raylm.inference.generate import check_generation
 from raylm.inference.lengths import choose_max_tokens
 from raylm.inference.plan import EnginePlan, locate_engine
+from raylm.models.files.export_record import ExportRecord
 from raylm.runs.attempts import Attempt, append_attempt
-from raylm.runs.run_dir import MARKER
+from raylm.runs.run_dir import MARKER, RunDir
 from tests.data.support import write_rows
 
 THINKING_TEMPLATE = (
@@ -33,14 +34,11 @@ def plans(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> dic
         "thinker": InferenceConfig(model=thinker),
         "switched_off": InferenceConfig(model=thinker, chat_template_kwargs={"enable_thinking": False}),
     }
-    plans = {name: locate_engine(config) for name, config in configs.items()}
-    run = tmp_path_factory.mktemp("run")
-    (run / MARKER).touch()
-    config = load_config(TrainConfig, "m", ["objective=grpo", "data=a.csv", "rewards=a.py:b", "rollout.max_tokens=300"])
-    (run / "config.yaml").write_text(dump_yaml(config))
-    return plans | {
-        f"{name}_run": replace(plan, model=replace(plan.model, run=str(run))) for name, plan in plans.items()
-    }
+    for name in ("plain", "thinker"):
+        export = shutil.copytree(configs[name].model, thinker.with_name(f"{name}_run"))
+        ExportRecord(max_tokens=300).write(export)
+        configs[export.name] = InferenceConfig(model=export)
+    return {name: locate_engine(config) for name, config in configs.items()}
 
 
 @pytest.mark.parametrize(
@@ -73,6 +71,7 @@ def test_a_runs_data_gets_the_limit_that_auto_stood_for(tiny_model_dir: Path, tm
     (run / "config.yaml").write_text(dump_yaml(config))
     used = load_config(TrainConfig, config, ["rollout.max_tokens=4096"])
     append_attempt(run, Attempt(0, 0, 1, used.model_dump(mode="json"), {}))
+    record_settings(RunDir(run).read_config(), []).write(run / "export")
     settings = {"model": run, "output": tmp_path / "out.jsonl"}
     assert check_generation(GenerateConfig(data=data, **settings)).config.max_tokens == 4096
     assert check_generation(GenerateConfig(prompts=["hi"], **settings)).config.max_tokens == 1024

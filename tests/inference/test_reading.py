@@ -4,7 +4,7 @@ import json
 import shutil
 from collections.abc import Callable
 from contextlib import nullcontext
-from itertools import takewhile
+from itertools import product, takewhile
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,15 +16,15 @@ from raylm.cli import main
 from raylm.config.load import dump_yaml, load_config
 from raylm.data.sources.rows import iterate_rows
 from raylm.errors import ConfigError, DataError, RunDirError
-from raylm.exporting.checkpoint import prepare_export_tokenizer
+from raylm.exporting.checkpoint import prepare_export_tokenizer, record_settings
 from raylm.inference.backends.codec import TextCodec
 from raylm.inference.backends.protocol import Request
 from raylm.inference.plan import EnginePlan
-from raylm.inference.reading import read_like_run, read_run_config
+from raylm.inference.reading import read_like_run
+from raylm.models.files.export_record import find_record
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.attempts import Attempt, append_attempt
-from raylm.runs.resolve import resolve_model
-from raylm.runs.run_dir import HELD_OUT_FILE, MARKER
+from raylm.runs.run_dir import HELD_OUT_FILE, MARKER, RunDir
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.data.support import bot, user
@@ -80,7 +80,9 @@ def train(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         config = resolved.config
         run = tmp_path / "run"
         shutil.copytree("base", run / "export")
-        prepare_export_tokenizer(config)[0].save_pretrained(run / "export")
+        exported, _ = prepare_export_tokenizer(config)
+        exported.save_pretrained(run / "export")
+        record_settings(config, resolved.aliases).add_template(exported).write(run / "export")
         (run / MARKER).touch()
         (run / "config.yaml").write_text(dump_yaml(config.restore_auto(resolved.requested)))
         append_attempt(run, Attempt(0, 0, 1, config.model_dump(mode="json"), {}, aliases=resolved.aliases))
@@ -137,9 +139,10 @@ def test_all_commands_give_the_trained_prompt(
     commands += [["evaluate", f"data={name}", "against=null", REWARDS] for name in files]
     if settings != GRPO:
         commands.append(["evaluate", f"data={file}", "against=null", "metrics=exact_match"])
-    for command, *options in commands:
+    shutil.copytree("run/export", "copy")
+    for model, (command, *options) in product(["run", "copy"] if settings == GRPO else ["copy"], commands):
         with pytest.raises(Encoded) as encoded:
-            main([command, "run", "max_tokens=1", *options])
+            main([command, model, "max_tokens=1", *options])
         assert encoded.value.args[0] == trained, options
 
 
@@ -195,8 +198,8 @@ def test_guessed_columns_leave_rewards_their_answer_and_perplexity_its_text(trai
     Path("b.csv").write_text("text,label,product\nGood,positive,Pan\n")
     Path("c.csv").write_text("text\nGood\n")
     config = raylm.EvaluateConfig(model="run", data=["b.csv", "c.csv"])
-    assert read_like_run(config, resolve_model("run"), as_prompts=True).data[0].columns == {"prompt": "text"}
-    sources = read_like_run(config, resolve_model("run")).data
+    assert read_like_run(config, find_record("run/export"), as_prompts=True).data[0].columns == {"prompt": "text"}
+    sources = read_like_run(config, find_record("run/export")).data
     assert [source.columns for source in sources] == [{"prompt": "text", "response": "label"}, {}]
 
 
@@ -216,7 +219,7 @@ def test_scoring_gets_the_runs_columns(train: Train) -> None:
     Path("a.csv").write_text("q,good,bad\nwho?,yes,no\n")
     Path("b.csv").write_text("q,prompt,response\n1,who?,yes\n")
     train("data=a.csv", "objective=dpo", "columns={prompt: q, chosen: good, rejected: bad}")
-    config = read_like_run(raylm.ScoreConfig(model="run", data=["a.csv", "b.csv"]), resolve_model("run"))
+    config = read_like_run(raylm.ScoreConfig(model="run", data=["a.csv", "b.csv"]), find_record("run/export"))
     assert [source.columns for source in config.data] == [{"prompt": "q", "chosen": "good", "rejected": "bad"}, {}]
 
 
@@ -226,7 +229,7 @@ def test_a_runs_settings_have_the_defaults_that_it_chose(train: Train) -> None:
     attempt = json.loads(Path("run/attempts.jsonl").read_text())
     attempt["settings"]["rollout"]["max_tokens"] = 4096
     append_attempt(Path("run"), Attempt.from_json(attempt))
-    assert read_run_config(resolve_model("run")).rollout.max_tokens == 4096
+    assert RunDir(Path("run").absolute()).read_config().rollout.max_tokens == 4096
 
 
 def test_choices_stay_text() -> None:
@@ -241,17 +244,15 @@ def test_choices_stay_text() -> None:
 
 def test_image_settings_follow_the_run(train: Train) -> None:
     Path("other").mkdir()
-    for name in ("a.csv", "b.csv", "other/c.csv"):
+    for name in ("a.csv", "b.csv"):
         Path(name).write_text("question,answer,photo\nwho?,yes,0.png\n")
     train("data={path: a.csv, image_folder: other, columns: {images: []}}", *GRPO)
-    config = load_config(raylm.EvaluateConfig, "run", ["data=[b.csv, other/c.csv]"])
-    beside, elsewhere = read_like_run(config, resolve_model("run")).data
+    config = load_config(raylm.EvaluateConfig, "run", ["data=b.csv"])
+    (beside,) = read_like_run(config, find_record("run/export")).data
     assert beside.columns == {"images": ()}
-    assert beside.image_folder == str(Path("other").absolute())
-    assert elsewhere.image_folder is None
+    assert beside.image_folder is None
     Path("run", HELD_OUT_FILE).touch()
-    run = read_run_config(resolve_model("run"))
-    assert run
+    run = RunDir(Path("run").absolute()).read_config()
     assert run.data.eval[0].columns == {"images": ()}
 
 

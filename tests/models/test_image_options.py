@@ -20,7 +20,7 @@ from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.image_options import check_image_options
 from raylm.models.tokenizer import read_image_settings
 from raylm.models.vision import write_image_options
-from raylm.serving.engine_args import add_adapter_image_options
+from raylm.serving.engine_args import add_adapter_settings
 from raylm.serving.templates import describe_image_mismatch
 from raylm.training.checks.models import check_models
 from raylm.training.data.datasets import prepare_data
@@ -110,4 +110,4 @@ def test_options_follow_the_model(vision_model_dir: Path, tmp_path: Path, caplog
 
     server = ModelArgs(model=str(base), adapter=str(adapter))
     assert describe_image_mismatch(server, read_record(adapter), "adapter")
-    assert describe_image_mismatch(add_adapter_image_options(server), read_record(adapter), "adapter") is None
+    assert describe_image_mismatch(add_adapter_settings(server), read_record(adapter), "adapter") is None

@@ -16,8 +16,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.templates.resolve import load_chat_template
 from raylm.exporting.checkpoint import prepare_export_tokenizer
 from raylm.exporting.save import encode_sample_chat
-from raylm.models.files.export_record import ExportRecord
-from raylm.models.template_defaults import read_default_system, read_default_variables
+from raylm.models.files.export_record import ExportRecord, find_record
 from raylm.rollouts.agents.server import resolve_template_and_parser
 from raylm.serving.templates import describe_template_mismatch
 from tests.support.tiny_model import AWKWARD_TEXT, CHATML, THINKING_CHATML, build_tiny_model, build_tokenizer
@@ -39,17 +38,22 @@ def export(template: str | dict[str, str] | None, /, **data: Any) -> Any:
     return prepare_export_tokenizer(load_config(TrainConfig, settings), tokenizer)[0]
 
 
+def save(tokenizer: Any, folder: Path) -> None:
+    tokenizer.save_pretrained(folder)
+    ExportRecord().add_template(tokenizer).write(folder)
+
+
 def render(tokenizer: Any, *messages: dict[str, Any], **options: Any) -> str:
     return str(tokenizer.apply_chat_template(list(messages), tokenize=False, **options))
 
 
 def test_any_text_survives_saving_and_loading(tmp_path: Path) -> None:
     template = "\n {{ note }}|" + PLAIN
-    export(template, system=AWKWARD_TEXT, chat_template_kwargs={"note": AWKWARD_TEXT}).save_pretrained(tmp_path)
+    save(export(template, system=AWKWARD_TEXT, chat_template_kwargs={"note": AWKWARD_TEXT}), tmp_path)
     loaded = AutoTokenizer.from_pretrained(tmp_path)
     assert render(loaded, QUESTION) == f"\n {AWKWARD_TEXT}|system: {AWKWARD_TEXT};user: Hi;"
-    assert read_default_system(str(tmp_path)) == AWKWARD_TEXT
-    assert read_default_variables(str(tmp_path)) == {"note": AWKWARD_TEXT}
+    assert find_record(tmp_path).system == AWKWARD_TEXT
+    assert find_record(tmp_path).chat_template_kwargs == {"note": AWKWARD_TEXT}
 
 
 @pytest.mark.parametrize(("role", "content"), [("system", "Mine"), ("developer", "Mine"), ("system", "")])
@@ -105,7 +109,7 @@ def test_agents_train_with_the_prompt_that_the_export_will_add() -> None:
 def tuned(tiny_model_dir: Path, tmp_path: Path) -> Path:
     """The tiny model with a default system prompt. Only that prompt can make their results differ."""
     folder = Path(shutil.copytree(tiny_model_dir, tmp_path / "tuned"))
-    export(CHATML, system="Trained").save_pretrained(folder)
+    save(export(CHATML, system="Trained"), folder)
     return folder
 
 
@@ -132,8 +136,8 @@ def test_the_base_is_evaluated_with_the_same_prompt(
 
 def test_the_base_is_evaluated_with_the_same_variables(tuned: Path, tmp_path: Path) -> None:
     base = Path(shutil.copytree(tuned, tmp_path / "base"))
-    export(THINKING_CHATML).save_pretrained(base)
-    export(THINKING_CHATML, chat_template_kwargs={"enable_thinking": False}).save_pretrained(tuned)
+    save(export(THINKING_CHATML), base)
+    save(export(THINKING_CHATML, chat_template_kwargs={"enable_thinking": False}), tuned)
     assert have_equal_results(tuned, base, tmp_path / "default")
     assert not have_equal_results(base, tuned, tmp_path / "reversed")
 
@@ -146,7 +150,7 @@ def test_results_that_no_system_prompt_affects_are_reused(tiny_model_dir: Path, 
 @pytest.mark.parametrize(("model_type", "warns"), [("llama", False), ("gpt_oss", True)])
 def test_the_server_warns_if_vllm_ignores_the_template(model_type: str, warns: bool, tmp_path: Path) -> None:
     folder = build_tiny_model(tmp_path)
-    export(CHATML, system="Trained").save_pretrained(folder)
+    save(export(CHATML, system="Trained"), folder)
     (folder / "config.json").write_text(json.dumps({"model_type": model_type}))
     warning = describe_template_mismatch(ModelArgs(model=str(folder)), ExportRecord(system="Trained"), "model")
     assert bool(warning) == warns

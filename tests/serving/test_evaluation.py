@@ -15,6 +15,7 @@ from raylm.errors import ConfigError, ServingError
 from raylm.evaluation.cache import CacheEntry
 from raylm.evaluation.results import read_results
 from raylm.inference.backends.client import ApiClient
+from raylm.models.files.export_record import ExportRecord
 from raylm.models.template_defaults import set_default_system
 from tests.serving.servers import KEY, Running
 from tests.support.tiny_model import CHATML
@@ -107,6 +108,7 @@ def test_a_local_model_gets_the_system_prompt_of_the_served_one(
     settings: dict[str, Any], served_model_dir: Path, tokenizer_dir: Path, tmp_path: Path
 ) -> None:
     (tokenizer_dir / "chat_template.jinja").write_text(set_default_system(CHATML, "Be brief."))
+    ExportRecord(system="Be brief.").write(tokenizer_dir)
     against = str(shutil.copytree(served_model_dir, tmp_path / "local"))
     settings |= {"tokenizer": str(tokenizer_dir), "against": against, "max_rows": 1, "precision": "fp32"}
     local, served = raylm.evaluate(settings).rows_dataframe["nats"]

@@ -10,9 +10,8 @@ import pytest
 from safetensors.torch import save_file
 
 from raylm.config.serving import ServeArgs
-from raylm.models.template_defaults import set_default_system
+from raylm.models.files.export_record import ExportRecord
 from raylm.serving.server import make_curl_command
-from tests.support.tiny_model import CHATML
 
 URL = "http://127.0.0.1:8000"
 
@@ -71,7 +70,7 @@ def test_of_a_reward_model_it_asks_for_a_score(tmp_path: Path) -> None:
 
 
 def test_the_example_has_an_adapters_system_prompt(tiny_model_dir: Path, tmp_path: Path) -> None:
-    (tmp_path / "chat_template.jinja").write_text(set_default_system(CHATML, "Be short."))
+    ExportRecord(system="Be short.").write(tmp_path)
     assert '{"role": "system", "content": "Be short."}' in make_curl_command(
         ServeArgs(model=str(tiny_model_dir), adapter=str(tmp_path)), None, URL, "m"
     )

@@ -2,7 +2,7 @@
 (models/vocabulary.py)."""
 
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raylm.cluster.ray_jobs import exclude_from_uploads
@@ -110,6 +110,6 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
         exclude_from_uploads(scratch)
         copy_base_files(model, scratch, tokenizer=None)
         if record := read_record(Path(folder)):
-            record.keep_origin().write(scratch)
+            replace(record, kept_ratio=None, dtype_ratios={}).write(scratch)
     report_differences(model, output)
     return VocabularyResult(str(output), num_listed, num_learned, extension.first_id, old_vocab_size, vocab_size)

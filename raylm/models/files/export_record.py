@@ -1,19 +1,27 @@
-"""An exported model's or adapter's record: its run and step, its chat template, and how much of the update it keeps.
+"""An exported model's or adapter's record: its run and step, and the settings that it needs in order to run as trained.
 
-The record is uploaded with the model, so it contains no paths or training data.
+The record is uploaded with the model, so it has no paths or rows. Since anyone may have written it, no field may name
+a file, a server or code.
 """
 
+import datetime
 import hashlib
 import json
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import PositiveInt, TypeAdapter, ValidationError
 
-from raylm.models.template_defaults import find_default_system, remove_defaults
+from raylm.config.data import ColumnNames, DataConfig
+from raylm.config.inference import InferenceConfig
+from raylm.config.shared import ModelConfig, RopeConfig
+from raylm.errors import ModelError
+from raylm.models.files.download import fetch_model
+from raylm.models.files.hub_snapshot import is_hub_id
+from raylm.models.template_defaults import TemplateValue, find_default_system, find_default_variables, remove_defaults
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.remote_path import AnyPath, parse_path
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -21,11 +29,22 @@ if TYPE_CHECKING:
 RECORD_FILE = "raylm_export.json"
 MIN_KEPT_RATIO = 0.9
 """Fraction of the fine-tuning update below which a model does not count as the trained one."""
+_LoadingT = TypeVar("_LoadingT", ModelConfig, InferenceConfig)
+_PromptingT = TypeVar("_PromptingT", DataConfig, InferenceConfig)
+
+
+@dataclass(frozen=True, slots=True)
+class DatasetLayout:
+    """A training dataset's `format` and `columns`, and the `SourceFile.aliases` that raylm guessed for it."""
+
+    format: str = "auto"
+    columns: ColumnNames = field(default_factory=dict)
+    guessed: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class ExportRecord:
-    """The content of RECORD_FILE."""
+    """The content of RECORD_FILE. Fields without a description are the run's settings."""
 
     run: str = ""
     """Name of the run directory."""
@@ -40,27 +59,52 @@ class ExportRecord:
     """Fraction that remains if the weights are cast to `bf16` or `fp16`. 0 if the model can't run in that type."""
     template: str = ""
     """`digest_template` of the chat template used in training."""
+    has_template: bool = False
+    """Whether the model has a chat template. Several named ones have no digest."""
     system: str | None = None
     """The default system prompt that the export added to this template."""
+    chat_template_kwargs: dict[str, TemplateValue] = field(default_factory=dict)
+    template_setting: str | None = "auto"
+    """The run's `data.template`, or None if that's a file."""
+    date: datetime.date | None = None
+    role_map: dict[str, str] = field(default_factory=dict)
+    allow_special_tokens: bool = False
+    layouts: tuple[DatasetLayout, ...] = ()
+    is_online: bool = False
+    has_rewards: bool = False
+    """Whether it trained online, with rewards."""
+    max_tokens: PositiveInt | None = None
+    rope: RopeConfig | None = None
     image_processor: dict[str, Any] = field(default_factory=dict)
-    """The run's `model.image_processor`, which its base model needs in order to see the same images."""
+
+    def __post_init__(self) -> None:
+        if str(self.template_setting).endswith((".yaml", ".yml")):  # a path is neither published nor followed
+            object.__setattr__(self, "template_setting", None)
 
     def write(self, folder: Path) -> None:
         """Writes the file into the folder of a model or adapter."""
-        write_atomically(folder / RECORD_FILE, json.dumps(asdict(self)))
+        write_atomically(folder / RECORD_FILE, json.dumps(_SCHEMA.dump_python(self, mode="json")))
 
     def is_outdated(self, newest_step: int) -> bool:
         """Returns whether training went on after the export, given the step of the run's newest checkpoint."""
         return newest_step > self.last_step
 
-    def keep_origin(self) -> "ExportRecord":
-        """Returns a record that only names the run and the step, for a changed copy of the model."""
-        return ExportRecord(run=self.run, started=self.started, step=self.step, last_step=self.last_step)
+    def configure_base(self, config: _LoadingT) -> _LoadingT:
+        """Returns a base model's settings with those that training gave it. The user's own win."""
+        options = self.image_processor | config.image_processor
+        return config.model_copy(update={"rope": config.rope or self.rope, "image_processor": options})
+
+    def configure_prompt(self, config: _PromptingT) -> _PromptingT:
+        """Returns the settings with the trained system prompt and template variables. The user's own win."""
+        system = self.system if config.system is None else config.system
+        variables = self.chat_template_kwargs | config.chat_template_kwargs
+        return config.model_copy(update={"system": system, "chat_template_kwargs": variables})
 
     def add_template(self, tokenizer: "PreTrainedTokenizerBase") -> "ExportRecord":
-        """Returns the record with a tokenizer's chat template and default system prompt."""
-        system = find_default_system(tokenizer.get_chat_template()) if tokenizer.chat_template else None
-        return replace(self, template=digest_template(tokenizer.chat_template), system=system)
+        """Returns the record with a tokenizer's chat template, and that template's defaults."""
+        text = tokenizer.get_chat_template() if tokenizer.chat_template else ""
+        record = replace(self, template=digest_template(tokenizer.chat_template), has_template=bool(text))
+        return replace(record, system=find_default_system(text), chat_template_kwargs=find_default_variables(text))
 
     def loses_change_in(self, dtype: str) -> bool:
         """Returns whether an engine that casts the weights to `dtype` (bf16, fp16, fp32) loses too much of a change
@@ -68,17 +112,26 @@ class ExportRecord:
         return self.dtype_ratios.get(dtype, 1.0) < MIN_KEPT_RATIO <= (self.kept_ratio or 0.0)
 
 
-def read_record(folder: AnyPath) -> ExportRecord | None:
-    """Returns the record in the folder of a model or adapter, or None if it has none."""
-    file = folder / RECORD_FILE
-    return parse_record(file.read_bytes()) if file.is_file() else None
+_SCHEMA = TypeAdapter(ExportRecord)
 
 
-def parse_record(content: bytes) -> ExportRecord:
-    """Parses a record's file. Returns an empty record if it's damaged."""
+def find_record(model: str | AnyPath, revision: str | None = None, *, where: str = "") -> ExportRecord:
+    """Returns the record for a folder, URI or Hub ID, or an empty one. Raises ModelError if it's damaged."""
+    if isinstance(model, str):
+        model = parse_path(fetch_model(model, revision, weights=False) if is_hub_id(model) else model)
+    file = model / RECORD_FILE
     try:
-        return TypeAdapter(ExportRecord).validate_json(content)
+        return _SCHEMA.validate_json(file.read_bytes()) if file.is_file() else ExportRecord()
     except ValidationError:
+        remedy = "Export it again, or delete that file and set rope, columns and template as in training."
+        raise ModelError(where or str(model), f"has an invalid {RECORD_FILE}.", remedy) from None
+
+
+def read_record(folder: AnyPath) -> ExportRecord | None:
+    """Like `find_record`, for callers that only identify a model: None if it has none, and empty if it's damaged."""
+    try:
+        return find_record(folder) if (folder / RECORD_FILE).is_file() else None
+    except ModelError:
         return ExportRecord()
 
 

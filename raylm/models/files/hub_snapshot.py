@@ -39,6 +39,7 @@ _ESSENTIAL = (
     "chat_template.*",
     "generation_config.json",
     "modules.json",
+    "raylm_export.json",
     "*/*",
 )
 """Settings that would silently be replaced by defaults. Others may be missing from a cache that Transformers filled."""

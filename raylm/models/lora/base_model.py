@@ -4,11 +4,11 @@ Values match if rounding to 16 bits explains their difference, so a copy may hav
 fails this test, because weights near zero have almost no rounding error.
 """
 
-from contextlib import suppress
 from dataclasses import dataclass
 
 from raylm.errors import ModelError
 from raylm.models.files.download import peek_model
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import read_json, resolve_model_folder
 from raylm.models.files.weight_sample import sample_weights
 from raylm.storage.filesystem import get_scheme
@@ -39,12 +39,13 @@ def sample_base(model: str, revision: str | None = None) -> BaseSample:
     folder = parse_path(location if get_scheme(location) else peek_model(location, revision))
     # Quantizers also rescale the weights that they leave in floating point, so none can be compared.
     rows = {} if get_quantization(read_json(folder / "config.json")) else sample_weights(folder)
-    return BaseSample(model, {name: row.decode(_NUM_VALUES) for name, row in rows.items()}, _read_run_start(folder))
+    started = find_record(folder).started
+    return BaseSample(model, {name: row.decode(_NUM_VALUES) for name, row in rows.items()}, started)
 
 
 def check_adapter_base(adapter: AnyPath, base: BaseSample, where: str) -> None:
     """Raises ModelError if the adapter in a folder is known to belong on another model."""
-    if base.run_started and base.run_started == _read_run_start(adapter):
+    if base.run_started and base.run_started == find_record(adapter).started:
         remedy = "Use that model alone, or the adapter with the run's base model."
         raise ModelError(where, f"is already merged into {base.model}.", remedy)
     for name, recorded in read_json(adapter / BASE_FILE).items():
@@ -54,9 +55,3 @@ def check_adapter_base(adapter: AnyPath, base: BaseSample, where: str) -> None:
             problem = f"was trained on a model other than {base.model}: {name} differs."
             remedy = f"Use {original} as it was during training. To apply it anyway, delete the adapter's {BASE_FILE}."
             raise ModelError(where, problem, remedy)
-
-
-def _read_run_start(folder: AnyPath) -> float | None:
-    with suppress(ModelError, AttributeError):  # the file is damaged
-        return read_json(folder / "raylm_export.json").get("started")
-    return None

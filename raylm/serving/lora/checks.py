@@ -58,9 +58,9 @@ def open_adapter_store(args: ModelArgs) -> AdapterStore | None:
         ServingError: The URI scheme isn't supported, or a single adapter's folder name has invalid characters.
     """
     if args.adapter is not None:
-        return AdapterStore(args.adapter, is_single=True)
+        return AdapterStore(args.adapter, is_single=True, rope=args.rope)
     if args.adapters is not None:
-        return AdapterStore(args.adapters)
+        return AdapterStore(args.adapters, rope=args.rope)
     return None
 
 

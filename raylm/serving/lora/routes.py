@@ -21,11 +21,10 @@ from raylm.engines.openai_app import ServedModels
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.errors import ModelError, RaylmError, ServingError, StorageError
 from raylm.models.files.download import peek_model
-from raylm.models.files.export_record import ExportRecord, identify_export, read_record
+from raylm.models.files.export_record import ExportRecord, find_record, identify_export, read_record
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import BaseSample, sample_base
 from raylm.models.lora.files import read_linear_shapes
-from raylm.models.template_defaults import read_default_variables
 from raylm.serving.lora.checks import DEFAULT_RANK, open_adapter_store
 from raylm.serving.lora.generation import AdapterSampling
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
@@ -113,7 +112,7 @@ class AdapterResolver:
         self._sampling = sampling
         self._pool = pool
         self._models = ServedModels(vllm_models, self._list_adapters)
-        self._read_variables = lru_cache(maxsize=1024)(read_default_variables)  # each version has its own folder
+        self._find_record = lru_cache(maxsize=1024)(find_record)  # each version has its own folder
 
     async def resolve(self, body: dict[str, JsonValue]) -> None:
         """Loads the adapter named by a request's `model`, adds it to vLLM's table, and applies its defaults.
@@ -128,7 +127,7 @@ class AdapterResolver:
         try:
             adapter = await self._pool.get(self._remove_base_name(model))
             self._models.set_adapter(model, adapter)
-            add_adapter_variables(body, self._read_variables(adapter.lora_path))
+            add_adapter_variables(body, self._find_record(adapter.lora_path).chat_template_kwargs)
             self._sampling.add_defaults(body, adapter.lora_path)
         except UnknownAdapterError:
             self._models.remove_adapter(model)

@@ -10,8 +10,9 @@ import re
 from functools import cached_property
 from pathlib import Path
 
+from raylm.config.shared import RopeConfig
 from raylm.errors import ModelError, ServingError, StorageError
-from raylm.models.files.export_record import RECORD_FILE, ExportRecord, parse_record
+from raylm.models.files.export_record import RECORD_FILE, ExportRecord, find_record, read_record
 from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.lora.base_model import BASE_FILE, BaseSample, check_adapter_base
 from raylm.models.lora.files import (
@@ -23,7 +24,6 @@ from raylm.models.lora.files import (
     read_adapter_config,
     read_shapes,
 )
-from raylm.models.template_defaults import TEMPLATE_FILE
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     format_path,
@@ -40,12 +40,14 @@ _VERSION_DIGITS = 16
 class AdapterStore:
     """The adapters at a path or URI, by name. Methods raise OSError or StorageError if they can't be read."""
 
-    def __init__(self, location: str, *, is_single: bool = False) -> None:
+    def __init__(self, location: str, *, is_single: bool = False, rope: RopeConfig | None = None) -> None:
         """Raises ServingError if the location is not supported.
 
         Args:
             is_single: Whether the location is a single adapter, named after the last path component.
+            rope: The server's scaling, which all of its adapters share.
         """
+        self._rope = rope
         scheme = get_scheme(location)
         if scheme and scheme not in ARROW_SCHEMES:
             problem = "adapters can only be read from folders and object storage."
@@ -114,6 +116,11 @@ class AdapterStore:
             check_not_pickled(weights_path.parent, where)
             remedy = "Save it with PEFT's save_pretrained, in safetensors format."
             raise ModelError(where, f"is missing {CONFIG_FILE} or {WEIGHTS_FILE}.", remedy) from None
+        file = self._get_path(name, RECORD_FILE)
+        if file.is_file() and (rope := find_record(file.parent, where=where).rope) != self._rope:
+            setting = f"with 'rope={rope.model_dump_json(exclude_defaults=True)}'" if rope else "without rope"
+            remedy = f"Serve it {setting}, or merge it with `raylm adapter merge`."
+            raise ModelError(where, "was trained with different RoPE scaling from the server's.", remedy)
         return check_servable(config, shapes, where, linear=linear, max_rank=max_rank)
 
     def check_base(self, name: str, base: BaseSample) -> None:
@@ -123,13 +130,13 @@ class AdapterStore:
     def read_record(self, name: str) -> ExportRecord | None:
         """Returns an adapter's record, or None if it's missing or unreadable."""
         try:
-            return parse_record(self._get_path(name, RECORD_FILE).read_bytes())
+            return read_record(self._get_path(name, RECORD_FILE).parent)
         except (OSError, StorageError, ModelError):
             return None
 
     def copy(self, name: str, folder: Path) -> None:
         """Copies an adapter's files into a local folder."""
-        for file in (*_FILES, RECORD_FILE, TEMPLATE_FILE, GENERATION_FILE):
+        for file in (*_FILES, RECORD_FILE, GENERATION_FILE):
             source = self._get_path(name, file)
             if file in _FILES or source.is_file():
                 copy_file(source, folder / file)

@@ -62,9 +62,9 @@ def _plan_comparison(spec: CommandSpec, config: InferenceConfig, run: EnginePlan
     if spec.base is None:
         raise ModelError(spec.run_name, "its base isn't on this machine or the Hugging Face Hub.")
     settings = run.config.model_dump(include={"system", "chat_template_kwargs"})
-    settings |= {"model": spec.base, "revision": spec.base_revision, "rope": run.model and run.model.rope}
-    settings["image_processor"] = run.model.image_processor if run.model else {}
-    base, tuned = plan_engines([config.model_copy(update=settings), config], GenerationLoad())
+    settings |= {"model": spec.base, "revision": spec.base_revision}
+    base_config = run.record.configure_base(config.model_copy(update=settings))
+    base, tuned = plan_engines([base_config, config], GenerationLoad())
     return {spec.run_name: tuned, f"{derive_model_name(spec.base)} (base)": base}
 
 

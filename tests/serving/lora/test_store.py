@@ -78,7 +78,6 @@ def test_a_pickle_is_never_read(adapter_root: Path, served_model_dir: Path, tmp_
     assert sorted(file.name for file in Path(adapter.lora_path).iterdir()) == [
         "adapter_config.json",
         "adapter_model.safetensors",
-        "chat_template.jinja",
     ]
     only_pickle(adapter_root / "two")
     with pytest.raises(ModelError, match="adapter two: has weights in pickle format only"):

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,9 @@ from playwright.sync_api import Page
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.ui import UiConfig
+from raylm.models.files.export_record import find_record
 from raylm.models.template_defaults import set_default_system
+from raylm.runs.metrics import read_start_time
 from raylm.ui.app import create_app
 from tests.support.tiny_model import build_thinking_model, memorize, set_default_sampling
 from tests.support.waiting import wait_until
@@ -59,6 +62,7 @@ def write_models(folder: Path) -> None:
     (set_default_sampling(export) / "chat_template.jinja").write_text(
         set_default_system(tokenizer.chat_template, SYSTEM)
     )
+    replace(find_record(export), system=SYSTEM, started=read_start_time(export.parent)).write(export)
 
 
 def send(page: Page, text: str) -> list[Any]:
