@@ -24,13 +24,14 @@ os.environ.setdefault(
 )
 # Otherwise, never the user's own caches. Hugging Face's libraries read this when they're imported.
 os.environ["HF_HOME"] = tempfile.mkdtemp(prefix="raylm-test-cache-")
+os.environ.pop("HF_HUB_CACHE", None)
 
 import pytest
 
 from raylm.cluster.connection import connect_to_ray
 from raylm.storage.remote_path import AnyPath, RemotePath
 from tests.support.conversations import WriteDataset, write_conversations
-from tests.support.fake_hub import FakeHub, serve_hub
+from tests.support.fake_hub import FakeHub, cache_placeholders, serve_hub
 from tests.support.processes import hide_gpus, long_temp_dir
 from tests.support.suites import SharedProcesses, suite_of
 from tests.support.tiny_model import build_tiny_model, build_tokenizer, set_default_sampling
@@ -55,6 +56,7 @@ _LD_PRELOAD = os.environ.get("LD_PRELOAD", "")
 def pytest_configure(config: pytest.Config) -> None:
     """Prepares the environment of the test process and its children."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
+    cache_placeholders(Path(os.environ["HF_HOME"], "hub"))
     os.environ["OMP_NUM_THREADS"] = "1"  # tiny models are no faster on several cores, and idle threads spin
     if config.option.markexpr.partition(" ")[0] not in ("gpu", "cuda_build"):
         hide_gpus()

@@ -55,7 +55,7 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
         defaults["gdn_prefill_backend"] = "triton"  # linear attention, as in Qwen 3.5
         if arguments.get("gpu_memory_utilization") is None:
             defaults["gpu_memory_utilization"] = fit_gpu_share(VLLM_GPU_SHARE, arguments)
-        if arguments.get("max_num_seqs") is None and _has_recurrent_state(folder):
+        if arguments.get("max_num_seqs") is None and _has_recurrent_state(folder, arguments.get("revision")):
             # With full CUDA graphs, vLLM refuses to start unless it has room for the states of `max_num_seqs`
             # sequences, which is 256 or more by default: 12 GiB for Qwen3.5-27B (vllm-project/vllm#34094).
             defaults["compilation_config"] = {"cudagraph_mode": "PIECEWISE"}
@@ -95,7 +95,7 @@ def _drafts_faster_on_v1(speculation: Mapping[str, Any] | str) -> bool:
         return False
     if speculation.get("method") != "draft_model" or not speculation.get("model"):
         return False
-    draft = read_config_json(speculation["model"])
+    draft = read_config_json(speculation["model"], speculation.get("revision"))
     mixes_layers = len(set(draft.get("layer_types") or ())) > 1 or draft.get("cache_implementation") == "hybrid"
     return not (mixes_layers or "vision_config" in draft)
 
@@ -123,7 +123,7 @@ def _measure_free_shares(num_gpus: int) -> list[float]:
     return [math.floor(100 * (memory.free - CUDA_BYTES) / memory.total) / 100 for memory in memories]
 
 
-def _has_recurrent_state(folder: str) -> bool:
+def _has_recurrent_state(folder: str, revision: str | None) -> bool:
     """Returns whether a model has Mamba or linear-attention layers. They all have a setting for their convolution."""
-    config = read_config_json(folder)
+    config = read_config_json(folder, revision)
     return any("conv" in key.split("_") for key in config.get("text_config") or config)

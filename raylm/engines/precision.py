@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.export_record import MIN_KEPT_RATIO, ExportRecord, read_record
 from raylm.models.files.folder import read_config_json, resolve_model_folder
 from raylm.utils.formatting import format_percent
@@ -27,7 +27,7 @@ SHORT_NAMES = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
 
 def find_record(model: str, revision: str | None = None) -> ExportRecord | None:
     """Returns the record for a folder, or for a Hub model uploaded by `raylm export --push`."""
-    return read_record(Path(peek_model(model, revision)))
+    return read_record(Path(fetch_model(model, revision, weights=False)))
 
 
 def needs_more_than_bf16(model: str) -> bool:
@@ -75,13 +75,13 @@ def has_4bit_weights(config_json: Mapping[str, Any]) -> bool:
     return quantization.get("format") == "pack-quantized" or quantization.get("quant_method") in ("awq", "gptq")
 
 
-def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
+def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool, revision: str | None = None) -> None:
     """Warns if a model's files have lost the fine-tuning update, or if an engine will lose it by casting them.
 
     Args:
         dtype: The user's setting, which can be `auto`.
     """
-    record = find_record(model)
+    record = find_record(model, revision)
     if record and record.kept_ratio is not None and record.kept_ratio < MIN_KEPT_RATIO:
         kept = format_percent(record.kept_ratio)
         message = "%s keeps only %s of the fine-tuning update. Export it again with export.dtype=auto."
@@ -89,7 +89,7 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     if record is None or (dtype == "auto" and not use_gpu):
         return
     if dtype == "auto":  # vLLM keeps float16, and casts float32 to bfloat16
-        dtype = "float16" if read_config_json(model).get("dtype") == "float16" else "bfloat16"
+        dtype = "float16" if read_config_json(model, revision).get("dtype") == "float16" else "bfloat16"
     if not record.loses_change_in(SHORT_NAMES[dtype]):
         return
     remedy = "dtype=float32, which needs twice the memory" if record.loses_change_in("fp16") else "dtype=float16"

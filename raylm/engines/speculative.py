@@ -12,7 +12,7 @@ from typing import Any
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.versions import supports_unequal_vocabularies
 from raylm.errors import ConfigError, ModelError
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import is_adapter, locate_model, read_config_json, resolve_model_folder
 from raylm.models.files.hub_snapshot import is_snapshot, resolve_commit
 from raylm.models.mtp import MTP_KEYS
@@ -103,12 +103,12 @@ def make_speculative_config(
         return config.build_speculative_config(use_gpu=use_gpu)
     draft = config.model if is_snapshot(Path(config.model)) else resolve_model_folder(config.model)
     settings = config.build_speculative_config(draft, use_gpu=use_gpu)
-    if is_adapter(peek_model(draft)):
+    if is_adapter(fetch_model(draft, weights=False)):
         raise ModelError(
             _WHERE, f"{config.model} is a LoRA adapter, not a full model.", "Merge it: raylm adapter merge"
         )
     draft_config = read_config_json(draft)
-    if not target_config or not draft_config:  # vLLM reports why they cannot be downloaded
+    if not target_config or not draft_config:  # Mistral's own format has no config.json
         return settings
     if config.method == "draft_model":
         _check_draft_is_standalone(config.model, draft_config, target_config)
@@ -238,7 +238,7 @@ def _check_hidden_size(
 
 def _read_vocabulary(model: str) -> dict[int, str] | None:
     """Returns the text of each token id, including added tokens, or None without a tokenizer.json."""
-    file = Path(peek_model(model)) / "tokenizer.json"
+    file = Path(fetch_model(model, weights=False)) / "tokenizer.json"
     if not file.is_file():
         return None
     from tokenizers import Tokenizer

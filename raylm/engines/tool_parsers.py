@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_json
 from raylm.models.template_defaults import remove_default_system
 
@@ -96,22 +96,14 @@ def supports_auto_tool_choice(parser: str, engine: Mapping[str, Any], folder: st
 
 
 def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
-    """Returns the folder with a model's tokenizer and chat template.
-
-    Args:
-        model: Folder or Hub ID, see `peek_model`.
-    """
+    """Returns the folder with the tokenizer and chat template of a model (folder or Hub ID)."""
     revision = engine.get("tokenizer_revision") or engine.get("revision")
-    return peek_model(str(engine.get("tokenizer") or model), revision)
+    return fetch_model(str(engine.get("tokenizer") or model), revision, weights=False)
 
 
 def lacks_chat_template(model: str, engine: Mapping[str, Any]) -> bool:
-    """Returns whether a model (folder or Hub ID) would be served without a chat template.
-
-    Returns False if the tokenizer files aren't available to check.
-    """
-    folder = find_tokenizer_folder(model, engine)
-    return Path(folder).is_dir() and not read_chat_template(engine, folder)
+    """Returns whether a model (folder or Hub ID) would be served without a chat template."""
+    return not read_chat_template(engine, find_tokenizer_folder(model, engine))
 
 
 def read_chat_template(engine: Mapping[str, Any], folder: str) -> str:

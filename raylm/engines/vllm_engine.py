@@ -18,9 +18,9 @@ from raylm.engines.precision import describe_model_type, has_4bit_weights, needs
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_errors import find_start_error
 from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
-from raylm.models.files.download import ONLY_PICKLE
+from raylm.models.files.download import ONLY_PICKLE, fetch_model
 from raylm.models.files.folder import read_config_json
-from raylm.models.files.hub_snapshot import fetch_snapshot, has_only_pickles, is_hub_id, list_snapshot
+from raylm.models.files.hub_snapshot import has_only_pickles, is_hub_id, list_snapshot
 from raylm.models.lora.files import check_cpu_lora_support, round_up_lora_rank
 from raylm.models.rope import build_rope_overrides
 from raylm.models.tokenizer import load_tokenizer
@@ -136,14 +136,8 @@ def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
         model: A folder or URI is not checked again (`locate_model`).
         engine: The options under vLLM's names.
     """
-    if not is_hub_id(model):
-        return
-    try:
-        folder = fetch_snapshot(model, engine.get("revision"), "nothing")
-    except ModelError as error:  # the engine's node may have the model, or access to it
-        logger.warning("skipping the model's checks: %s", error)
-        return
-    if has_only_pickles(list_snapshot(model, folder)):
+    folder = Path(fetch_model(model, engine.get("revision"), weights=False))
+    if is_hub_id(model) and has_only_pickles(list_snapshot(model, folder)):
         raise ModelError(model, *ONLY_PICKLE)
 
 
@@ -249,23 +243,24 @@ def load_engine(
         ConfigError: An option is unknown.
         ModelError: vLLM is not installed or cannot load the model.
     """
-    check_vllm(folder)
+    options = options or {}
+    revision = options.get("revision")
+    check_vllm(folder, revision)
+    files = fetch_model(folder, revision, weights=False)
     if not use_gpu:
-        check_cpu_kernels(folder, folder)
-        if options and options.get("enable_lora"):
-            check_cpu_lora_support(folder)
+        check_cpu_kernels(folder, files)
+        if options.get("enable_lora"):
+            check_cpu_lora_support(folder, revision)
     shorten_socket_paths()
 
     from vllm import LLM, AsyncEngineArgs, AsyncLLMEngine, EngineArgs
 
     known_keys = [field.name for field in dataclasses.fields(EngineArgs)]
-    for key in options or {}:
+    for key in options:
         if key not in known_keys:
             raise ConfigError(f"engine.{key}", "is not a vLLM engine argument.", suggest_name(key, known_keys))
     has_bf16 = has_engine_bf16(on_gpu=use_gpu)
-    dtype = choose_engine_dtype(
-        dtype, folder, on_gpu=use_gpu, has_bf16=has_bf16, quantize=(options or {}).get("quantization")
-    )
+    dtype = choose_engine_dtype(dtype, files, on_gpu=use_gpu, has_bf16=has_bf16, quantize=options.get("quantization"))
     if not asynchronous and (dtype == "float16" or (dtype == "auto" and not has_bf16)):
         os.environ.setdefault("VLLM_RAISE_ON_LOGIT_NANS", "1")  # otherwise, vLLM samples arbitrary tokens
     engine_args: dict[str, Any] = {
@@ -275,7 +270,7 @@ def load_engine(
         "seed": seed,
         "enforce_eager": not use_gpu,
         "disable_log_stats": True,
-        **(options or {}),
+        **options,
     }
     if engine_args.get("tokenizer"):
         engine_args["tokenizer"] = find_tokenizer_folder(folder, engine_args)
@@ -285,7 +280,7 @@ def load_engine(
             return AsyncLLMEngine.from_engine_args(AsyncEngineArgs(**engine_args))
         return LLM(**engine_args)
     except (ValueError, RuntimeError, OSError) as error:
-        unknown = explain_unknown_type(folder, read_config_json(folder), error)
+        unknown = explain_unknown_type(folder, read_config_json(files), error)
         reason = (asynchronous and find_start_error()) or _extract_reason(error)
         raise unknown or ModelError(folder, f"vLLM cannot load it: {reason}") from None
 

@@ -21,7 +21,7 @@ from raylm.inference.backends.protocol import Refusal, Request
 from raylm.inference.backends.server_backend import ServerBackend
 from raylm.inference.lengths import choose_max_tokens
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, complete_plans, locate_engine
-from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
+from raylm.models.files.folder import has_score_head, locate_model, read_config_json, resolve_model_folder
 from raylm.models.template_defaults import read_default_system, read_default_variables
 from raylm.runs.parents import PARENT_FOLDERS
 from raylm.runs.resolve import resolve_starting_model
@@ -153,12 +153,13 @@ def _locate_starting_model(config: EvaluateConfig, new: EnginePlan) -> EnginePla
         return None
     try:
         start = resolve_starting_model(new.model)
-        changes = {"model": start.base, "adapter": start.adapter, "revision": start.base_revision}
-        old = locate_engine(config.model_copy(update={**changes, "rope": config.rope or new.model.rope}))
-        return old if _is_reward_model(old.config) == _is_reward_model(new.config) else None
+        locate_model(str(start.base))
     except RaylmError as error:
         warn_once(logger, f"No comparison, unless you set against. {error.where}: {error.problem}")
         return None
+    changes = {"model": start.base, "adapter": start.adapter, "revision": start.base_revision}
+    old = locate_engine(config.model_copy(update={**changes, "rope": config.rope or new.model.rope}))
+    return old if _is_reward_model(old.config) == _is_reward_model(new.config) else None
 
 
 def _share_image_options(old: EnginePlan, new: EnginePlan) -> EnginePlan:

@@ -136,10 +136,9 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     candidates = [inspect_model(config, plan, is_scored=is_scored) for plan in plans]
     tokenizer_folders = [candidate.tokenizer_folder for candidate in candidates]
     config = add_exported_system(config, tokenizer_folders[-1])
-    new_model = plans[-1].model
-    jobs += read_dataset_jobs(
-        config, tokenizer_folders[-1], (new_model.weights or new_model.base) if new_model else None
-    )
+    new_config = plans[-1].config
+    pinned = config.model_copy(update={"revision": new_config.revision})
+    jobs += read_dataset_jobs(pinned, tokenizer_folders[-1], None if config.is_server else new_config.model)
     check_jobs(config, jobs)
     jobs = [add_digests(config, job, tokenizer_folders) for job in jobs]
 

@@ -18,7 +18,7 @@ from raylm.engines.vllm_engine import (
 )
 from raylm.errors import ModelError
 from raylm.inference.backends.codec import locate_tokenizer_files
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import has_score_head, is_embedding_model, read_config_json, resolve_model_folder
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import (
@@ -39,9 +39,9 @@ def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> 
         is_here: Whether it runs on this machine, whose packages and CPU then count.
     """
     folder = resolve_model_folder(config.model)
-    if is_embedding_model(peek_model(folder, config.revision)):
+    if is_embedding_model(fetch_model(folder, config.revision, weights=False)):
         raise ModelError(config.model, "is an embedding model, which predicts no tokens.", "Use it with raylm serve.")
-    warn_if_change_is_lost(folder, config.dtype, use_gpu=bool(config.use_gpu))
+    warn_if_change_is_lost(folder, config.dtype, use_gpu=bool(config.use_gpu), revision=config.revision)
     if config.adapter:
         read_adapter(locate_adapter(config.adapter), config.adapter)
         check_adapter_base(locate_adapter(config.adapter), sample_base(folder, config.revision), config.adapter)
@@ -60,10 +60,10 @@ def check_vllm_adapter(config: InferenceConfig) -> None:
     """Raises ModelError if there's an adapter that vLLM can't apply, such as DoRA."""
     if config.adapter:
         folder = resolve_model_folder(config.model)
-        check_vllm_lora_support(folder, config.engine)
+        check_vllm_lora_support(folder, config.engine_arguments)
         if not config.use_gpu:
-            check_cpu_lora_support(folder)
-        check_adapter_folder(config.adapter, folder)
+            check_cpu_lora_support(folder, config.revision)
+        check_adapter_folder(config.adapter, fetch_model(folder, config.revision, weights=False))
 
 
 def check_template(config: InferenceConfig) -> None:
@@ -87,11 +87,12 @@ def _check_4bit(config: InferenceConfig, *, is_here: bool) -> None:
 
 def _check_for_vllm(config: InferenceConfig, folder: str, *, is_here: bool) -> None:
     arguments = config.engine_arguments
+    files = fetch_model(folder, config.revision, weights=False)
     check_hub_weights(folder, arguments)
     check_vllm_adapter(config)
     check_lengths(folder, config.max_model_len, arguments, load_rope_overrides(folder, config.rope, arguments))
-    make_speculation_options(config.speculation, folder, use_gpu=bool(config.use_gpu), engine=config.engine)
+    make_speculation_options(config.speculation, files, use_gpu=bool(config.use_gpu), engine=config.engine)
     if is_here:
-        check_vllm(folder)
+        check_vllm(folder, config.revision)
         if not config.use_gpu:
-            check_cpu_kernels(config.model, folder)
+            check_cpu_kernels(config.model, files)

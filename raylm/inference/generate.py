@@ -154,7 +154,8 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     check_output(config.output)
     check_settings_apply(config)
     model = None if config.is_server else resolve_model(config.model)
-    accepts_images = partial(has_vision_tower, (model.weights or model.base) if model else None, config.revision)
+    revision = config.revision or (model.base_revision if model else None)
+    accepts_images = partial(has_vision_tower, (model.weights or model.base) if model else None, revision)
     if not config.is_server:
         config = read_like_run(config, resolve_model(config.adapter or config.model), as_prompts=True)
     files = list_files(config.data, "the data setting", for_training=False, by_line=True, accepts_images=accepts_images)
@@ -170,8 +171,9 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
         config = config.model_copy(update={"batch_size": 1})
     else:
         folder = resolve_model_folder(config.model)
-        rope_overrides = load_rope_overrides(folder, config.rope, config.engine_arguments)
-        check_lengths(folder, config.max_model_len, config.engine, rope_overrides, max_tokens=config.max_tokens or 0)
+        arguments = config.engine_arguments
+        rope_overrides = load_rope_overrides(folder, config.rope, arguments)
+        check_lengths(folder, config.max_model_len, arguments, rope_overrides, max_tokens=config.max_tokens or 0)
     config = config.model_copy(update={"max_tokens": max_tokens})
     return CheckedGeneration(config, plan, files, uses_ray_data=not (config.is_server or load.is_small))
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from raylm.cluster.ray_jobs import suggest_upload
 from raylm.config.shared import ModelConfig
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
@@ -67,11 +66,7 @@ def load_model_config(config: ModelConfig, *, setting: str = "model.path") -> "P
     """
     from transformers import AutoConfig
 
-    folder = resolve_model_folder(config.path, needs_weights=False)
-    try:
-        folder = fetch_model(folder, config.revision, weights=False)
-    except ModelError as error:
-        raise ModelError(error.where, error.problem, f"{_suggest_fix(config.path, setting)} {error.remedy}") from None
+    folder = fetch_model(resolve_model_folder(config.path, needs_weights=False), config.revision, weights=False)
     if is_adapter(folder):  # Transformers would load the base that it names, even a local path
         raise ModelError(config.path, "is an adapter, not a model.", "Use the model that it was trained on.")
     try:
@@ -420,16 +415,7 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
 
 
 def _make_load_error(path: str, error: Exception, setting: str = "model.path") -> ModelError:
-    return ModelError(path, f"cannot be loaded: {first_line(error)}", _suggest_fix(path, setting))
-
-
-def _suggest_fix(path: str, setting: str) -> str:
-    remedy = f"Check {setting}."
-    if "/" not in path:
-        remedy = f"Names on the Hub have the form ORGANIZATION/NAME: check {setting}."
-    if not os.path.exists(path) and (advice := suggest_upload(path)):
-        remedy += f" If it's a folder: {advice}"
-    return remedy
+    return ModelError(path, f"cannot be loaded: {first_line(error)}", f"Check {setting}.")
 
 
 def _from_pretrained(

@@ -116,10 +116,11 @@ def check_lengths(
     Args:
         model: Folder or Hub ID.
         max_model_len: Limit of prompt and completion together, by default the model's.
-        engine: vLLM's arguments as set by the user.
+        engine: vLLM's arguments as set by the user, with the model's revision.
         rope_overrides: From `build_rope_overrides`; empty if the model keeps its own scaling.
     """
-    limit = None if "hf_overrides" in engine else get_max_positions(rope_overrides or read_config_json(model))
+    config = rope_overrides or read_config_json(model, engine.get("revision"))
+    limit = None if "hf_overrides" in engine else get_max_positions(config)
     if limit and max_model_len and max_model_len > limit:
         problem = f"{max_model_len} is above the model's limit of {limit} tokens."
         raise ConfigError("max_model_len", problem, "Lower it, or extend the context with rope (docs/long-context.md).")

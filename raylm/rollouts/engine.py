@@ -140,7 +140,7 @@ def start_engines(
 
     assert config.rollout is not None
     if uses_local_ray():  # before the workers load the model
-        check_vllm(config.model.path)
+        check_vllm(config.model.path, config.model.revision)
     options = config.rollout.engine
     environment = make_engine_environment(_CPU_CACHE_GIB, options, use_gpu=use_gpu)
     if not use_gpu:  # engines and workers take turns, so both use all cores; waiting threads must release them

@@ -12,7 +12,7 @@ from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.tool_parsers import make_tool_options
 from raylm.engines.vllm_engine import add_image_options, choose_engine_dtype, load_engine_tokenizer
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
 from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.models.image_options import check_image_options
@@ -43,7 +43,7 @@ def is_pooling(args: ModelArgs) -> bool:
     """Returns whether the settings or the model call for embeddings or scores instead of text."""
     if args.engine.get("runner", "auto") != "auto":
         return bool(args.engine["runner"] == "pooling")
-    folder = peek_model(args.model, args.engine.get("revision"))
+    folder = fetch_model(args.model, args.engine.get("revision"), weights=False)
     return is_embedding_model(folder) or has_score_head(read_config_json(folder).get("architectures"))
 
 
@@ -104,8 +104,9 @@ def build_vllm_argv(
         ConfigError: `engine` sets an argument that speculation needs.
     """
     names = [get_served_name(args), *args.aliases]
+    files = fetch_model(folder, args.engine.get("revision"), weights=False)
     dtype = choose_engine_dtype(
-        args.dtype, folder, on_gpu=not on_cpu, has_bf16=native_bf16, quantize=args.engine.get("quantization")
+        args.dtype, files, on_gpu=not on_cpu, has_bf16=native_bf16, quantize=args.engine.get("quantization")
     )
     settings: dict[str, Any] = {"model": folder, "served_model_name": names, "dtype": dtype}
     if args.max_model_len is not None:
@@ -114,7 +115,7 @@ def build_vllm_argv(
         settings["enforce_eager"] = True
         settings["kv_cache_memory_bytes"] = int(args.kv_cache_gib * 2**30)
     settings |= make_speculation_options(
-        args.speculation, folder, use_gpu=not on_cpu, max_model_len=args.max_model_len, engine=args.engine
+        args.speculation, files, use_gpu=not on_cpu, max_model_len=args.max_model_len, engine=args.engine
     )
     settings |= make_lora_options(args, on_cpu=on_cpu)  # its worker extension includes speculation's
     settings |= make_tool_options(args.tool_call_parser, args.engine, tokenizer or folder) | args.engine

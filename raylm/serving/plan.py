@@ -30,6 +30,7 @@ from raylm.engines.tensor_parallel import Split, has_own_layout, plan_split
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, choose_engine_dtype, load_rope_overrides
 from raylm.errors import ConfigError, RaylmError
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import locate_model, resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.lora.files import check_cpu_lora_support
@@ -269,9 +270,11 @@ def _plan_model(
     check_engine_keys(entry.engine, RESERVED)
     folder = resolve_model_folder(entry.model)
     args = _pin_commits(entry)
+    revision = args.engine.get("revision")
+    files = fetch_model(folder, revision, weights=False)
     check_hub_weights(folder, args.engine)
     rope_overrides = load_rope_overrides(folder, entry.rope, args.engine)
-    check_lengths(folder, entry.max_model_len, entry.engine, rope_overrides)
+    check_lengths(files, entry.max_model_len, entry.engine, rope_overrides)
     args = add_adapter_image_options(resolve_template(args, folder))
     args = args.model_copy(update={"engine": add_hf_overrides(args.engine, rope_overrides)})
     warn_about_model(args, folder)
@@ -285,18 +288,18 @@ def _plan_model(
     check_placement_group(entry, num_gpus)
     if is_local(address):
         check_4bit_support(entry)
-    check_quantization(entry.model, folder, use_gpu=num_gpus > 0)
-    warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
+    check_quantization(entry.model, files, use_gpu=num_gpus > 0)
+    warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0, revision=revision)
     if entry.dtype != "auto":  # only for its errors; each replica chooses for its own device
         choose_engine_dtype(
-            entry.dtype, folder, on_gpu=num_gpus > 0, has_bf16=True, quantize=entry.engine.get("quantization")
+            entry.dtype, files, on_gpu=num_gpus > 0, has_bf16=True, quantize=entry.engine.get("quantization")
         )
     if num_gpus == 0 and (entry.adapter or entry.adapters):
-        check_cpu_lora_support(folder)
+        check_cpu_lora_support(folder, revision)
     check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
     if entry.speculation:
         max_model_len = entry.max_model_len or get_max_positions(rope_overrides)
-        make_speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=max_model_len)
+        make_speculative_config(entry.speculation, files, use_gpu=num_gpus > 0, max_model_len=max_model_len)
     split = None
     if num_gpus and not has_own_layout(entry.engine):
         split = _plan_replica_split(args, folder, address, running)

@@ -121,7 +121,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
             early_plan = plan_server(config)
     if has_own_ray or uses_local_ray():  # on a cluster, only the replicas' nodes need vLLM
         for entry in split_models(config):
-            check_vllm(entry.model)
+            check_vllm(entry.model, entry.engine.get("revision"))
     startup = ExitStack()
     begin_phase = startup.enter_context(show_phases(describe_connecting(config.cluster_address)))
     with (
@@ -166,7 +166,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
     """
     body: dict[str, Any]
     messages = [{"role": "user", "content": "Who are you?"}]
-    if has_score_head(read_config_json(args.model).get("architectures")):
+    if has_score_head(read_config_json(args.model, args.engine.get("revision")).get("architectures")):
         messages.append({"role": "assistant", "content": "An assistant."})
         path = "classify"
         body = {"model": model, "messages": messages}

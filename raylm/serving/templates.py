@@ -23,7 +23,7 @@ def describe_template_mismatch(args: ModelArgs, record: ExportRecord | None, whe
             "Set template to the run's data.template, or engine.chat_template to its exported chat_template.jinja."
         )
     served_system = find_default_system(served_template)
-    if served_system and read_config_json(folder).get("model_type") == "gpt_oss":
+    if served_system and read_config_json(folder, args.engine.get("revision")).get("model_type") == "gpt_oss":
         served_system = None  # vLLM renders these chats with the Harmony library, not with the template
     if served_system == record.system:
         return None

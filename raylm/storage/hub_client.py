@@ -34,11 +34,8 @@ _outages: dict[str, float] = {}
 """When the Hub last failed to answer, by route. A marker file alone won't do, since the cache may be read-only."""
 
 
-def resolve_revision(repository: str, kind: RepoType, revision: str | None, *, is_needed: bool = True) -> str:
+def resolve_revision(repository: str, kind: RepoType, revision: str | None) -> str:
     """Returns a revision's commit, or the last known one if the Hub is unavailable.
-
-    Args:
-        is_needed: Whether to ask for an unknown revision even during an outage.
 
     Raises:
         ConnectionError: The repository or revision is unknown or inaccessible.
@@ -48,7 +45,7 @@ def resolve_revision(repository: str, kind: RepoType, revision: str | None, *, i
     known = find_cached_commit(repository, kind, revision)
     if known and (known == revision or is_offline_mode()):
         return known
-    ask = partial(ask_for_commit, repository, kind, revision, is_needed=is_needed and not known)
+    ask = partial(ask_for_commit, repository, kind, revision, is_needed=not known)
     with as_connection_error():
         try:
             latest = ask() if known else retry_request(ask)

@@ -2,7 +2,6 @@
 
 import random
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -11,7 +10,7 @@ from pydantic import JsonValue
 from raylm.config.objective import OBJECTIVES
 from raylm.config.search_space import DimensionConfig, build_distribution
 from raylm.config.trainer import METHODS
-from raylm.errors import ConfigError, RaylmError
+from raylm.errors import ConfigError
 from raylm.models.files.folder import read_hidden_size
 from raylm.optim.learning_rate import suggest_learning_rates
 from raylm.runs.resolve import resolve_model
@@ -81,13 +80,11 @@ def find_active_dimension(alternatives: Sequence[DimensionConfig], values: Mappi
 
 
 def _suggest_rates(values: Mapping[str, Any]) -> tuple[float, float]:
-    """Returns the range for unchecked settings. A wrong method, objective or model is reported with its trial."""
+    """Returns the range for unchecked settings. A wrong method or objective is reported with its trial."""
     method = str(values.get(_METHOD_KEY))
     objective = str(values.get(_OBJECTIVE_KEY))
-    width = None
-    if model := values.get(_MODEL_KEY):
-        with suppress(RaylmError):
-            width = _read_width(str(model), values.get("model.revision"))
+    model = values.get(_MODEL_KEY)
+    width = _read_width(str(model), values.get("model.revision")) if model else None
     return suggest_learning_rates(
         method if method in METHODS else "full",
         objective if objective in OBJECTIVES else "sft",

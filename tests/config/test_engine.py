@@ -95,10 +95,10 @@ def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(hub: Fake
 
 
 @pytest.mark.parametrize("is_offline_mode", [True, False])
-def test_a_model_that_cannot_be_checked_for_pickle_files_gets_a_warning(
-    is_offline_mode: bool, hub: FakeHub, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def test_a_model_that_cannot_be_checked_for_pickle_files_is_refused(
+    is_offline_mode: bool, hub: FakeHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", is_offline_mode)
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{free_port()}")
-    check_hub_weights("org/old", {})
-    assert "hf download org/old" in caplog.text
+    with pytest.raises(ModelError, match="hf download org/old"):
+        plan_server(ServeConfig(model="org/old"), [Node({"CPU": 4})])

@@ -79,7 +79,8 @@ def test_vocabularies_of_hub_models_are_compared_too(
     section = SpeculationConfig(method="draft_model", model="org/small")
     assert make_speculative_config(section, "org/large", use_gpu=False)["use_heterogeneous_vocab"] is True
     unknown = SpeculationConfig(method="draft_model", model="org/unknown")
-    assert make_speculative_config(unknown, "org/large", use_gpu=False)["model"] == "org/unknown"
+    with pytest.raises(ModelError, match="hf download org/unknown"):
+        make_speculative_config(unknown, "org/large", use_gpu=False)
 
 
 def test_an_extended_target_keeps_the_draft_of_its_base(tmp_path: Path, target: Path) -> None:

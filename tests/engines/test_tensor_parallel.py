@@ -120,7 +120,8 @@ def test_a_cached_hub_model_is_measured_offline(tmp_path: Path, monkeypatch: pyt
     snapshot = tmp_path / "models--org--m" / "snapshots" / ("a" * 40)
     snapshot.mkdir(parents=True)
     (snapshot / "model.safetensors").write_bytes(bytes(7))
-    (snapshot / "config.json").write_text("{}")
+    for name in ("config.json", "tokenizer.json"):
+        (snapshot / name).write_text("{}")
     assert read_weight_sizes("org/m", snapshot.name) == {snapshot / "model.safetensors": 7}
 
 

@@ -88,6 +88,7 @@ def test_the_template_of_a_hub_id_decides_too(tmp_path: Path, monkeypatch: pytes
     snapshot.mkdir(parents=True)
     (repository / "refs").mkdir()
     (repository / "refs" / "main").write_text("abc")
+    (snapshot / "config.json").write_text("{}")
     (snapshot / "tokenizer_config.json").write_text(json.dumps({"chat_template": MISTRAL}))
     (snapshot / "tokenizer.json").write_text(json.dumps({"added_tokens": ["[TOOL_CALLS]"]}))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
@@ -96,7 +97,6 @@ def test_the_template_of_a_hub_id_decides_too(tmp_path: Path, monkeypatch: pytes
     args = ServeArgs(model="org/model")
     words = build_vllm_argv(args, "org/model", on_cpu=True, native_bf16=False, tokenizer=folder)
     assert words[words.index("--tool-call-parser") + 1] == "mistral"
-    assert find_tokenizer_folder("org/other", {}) == "org/other"
 
 
 def test_two_keys_for_one_thing_are_refused() -> None:

@@ -10,6 +10,7 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.config.evaluation import EvaluateConfig
+from raylm.errors import ModelError
 from raylm.evaluation.candidates import locate_models
 from raylm.models.files.folder import read_json
 from tests.support import in_process
@@ -75,3 +76,6 @@ def test_a_run_is_compared_with_its_own_revision(runs: Path, tmp_path: Path, mon
     file.write_text(json.dumps(attempt) + "\n")
     old, _ = locate_models(EvaluateConfig(model=str(file.parent)))
     assert (old.config.model, old.config.revision) == ("org/base", commit)
+    shutil.rmtree(tmp_path / "models--org--base")
+    with pytest.raises(ModelError, match="hf download org/base"):  # rather than skip the comparison
+        locate_models(EvaluateConfig(model=str(file.parent)))

@@ -237,7 +237,7 @@ def test_teacher_and_reward_model_have_their_own_revisions(
     assert distill(tiny_model_dir, "team/teacher", tmp_path / "run", revision) == pytest.approx(0, abs=1e-5)
     scorer = ModelScorer(RewardConfig(path="team/reward", revision=commit), use_gpu=False)
     assert scorer.score(RolloutGroup(PROMPT, ["yes"]), None)[0].reward == 0
-    with pytest.raises(ModelError, match=r"Check objective\.teacher"):
+    with pytest.raises(ModelError, match="hf download team/teacher"):
         check("teacher", "team/teacher")
     with pytest.raises(ConfigError, match=r"teacher_revision needs objective\.teacher"):
         check("policy", tiny_model_dir, revision)

@@ -15,7 +15,7 @@ from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import RaylmError, first_line
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, add_system_prompt
-from raylm.models.files.download import fetch_model, peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_config_json, read_json, resolve_model_folder
 from raylm.models.files.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids
 
@@ -156,7 +156,7 @@ def locate_tokenizer_files(config: InferenceConfig) -> str:
 def read_generation_defaults(config: InferenceConfig) -> dict[str, Any]:
     """Returns the content of the adapter's generation_config.json, or else the model's."""
     folder = resolve_model_folder(config.model, needs_weights=False)
-    defaults = read_json(Path(peek_model(folder, config.revision), GENERATION_FILE))
+    defaults = read_json(Path(fetch_model(folder, config.revision, weights=False), GENERATION_FILE))
     if not config.adapter:
         return defaults
     own = read_json(Path(fetch_model(config.adapter, weights=False), GENERATION_FILE))

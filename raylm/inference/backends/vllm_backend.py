@@ -20,7 +20,7 @@ from raylm.errors import DataError, ModelError, RaylmError, explain_non_finite, 
 from raylm.inference.backends.codec import EncodedPrompt, TextCodec
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, TokenLogprob
 from raylm.inference.backends.vllm_loop import EngineLoop, Submission
-from raylm.models.files.download import fetch_model, peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
@@ -124,7 +124,7 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
 
     folder = resolve_model_folder(config.model)
     use_gpu = config.use_gpu is True
-    files = peek_model(folder, config.revision)
+    files = fetch_model(folder, config.revision, weights=False)
     speculation = fetch_draft(config.speculation, config.engine)
     options = make_speculation_options(speculation, files, use_gpu=use_gpu, engine=config.engine)
     adapter = None

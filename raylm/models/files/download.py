@@ -78,15 +78,6 @@ def fetch_model(model: str, revision: str | None = None, *, weights: bool) -> st
     return str(folder)
 
 
-def peek_model(model: str, revision: str | None = None) -> str:
-    """Returns a folder with a model's small files for an optional check, or the Hub ID if they aren't available."""
-    if not is_hub_id(model):
-        return fetch_model(model, weights=False)
-    with suppress(ModelError):  # the node that loads the model may have access, and otherwise reports why not
-        return str(fetch_snapshot(model, revision, "nothing"))
-    return model
-
-
 def fetch_adapter(adapter: str) -> Path:
     """Returns the local folder of an adapter, given its folder or URI."""
     return Path(fetch_model(adapter, weights=True) if get_scheme(adapter) else adapter).expanduser()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 from raylm.cluster.ray_jobs import suggest_upload
 from raylm.errors import ModelError, RunDirError
-from raylm.models.files.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri, peek_model
+from raylm.models.files.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri
 from raylm.models.files.hub_snapshot import INDEX_FILE, find_downloaded_commit, is_hub_id
 from raylm.models.files.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.models.files.licenses import copy_licenses, list_copied_licenses, list_licenses
@@ -154,12 +154,11 @@ def has_score_head(architectures: Sequence[str] | None) -> bool:
     return any(name.endswith("ForSequenceClassification") for name in architectures or ())
 
 
-def is_embedding_model(model: str) -> bool:
-    """Returns whether a folder or Hub model has the files of sentence-transformers, or a class without an output
-    layer."""
-    if (Path(peek_model(model)) / "modules.json").is_file():
+def is_embedding_model(folder: str) -> bool:
+    """Returns whether a local folder has the files of sentence-transformers, or a class without an output layer."""
+    if Path(folder, "modules.json").is_file():
         return True
-    names = read_config_json(model).get("architectures") or ()
+    names = read_config_json(folder).get("architectures") or ()
     if not (configs := {name.removesuffix("Model") + "Config" for name in names if name.endswith("Model")}):
         return False
     from transformers.models.auto.auto_mappings import CONFIG_MAPPING_NAMES  # the table of models would import PyTorch
@@ -213,7 +212,7 @@ def copy_model_files(source: Path, target: Path) -> None:
 
 def read_config_json(model: str, revision: str | None = None) -> dict[str, Any]:
     """Returns the content of config.json of a folder or Hub model; empty if there is none."""
-    return read_json(Path(peek_model(model, revision)) / "config.json")
+    return read_json(Path(fetch_model(model, revision, weights=False)) / "config.json")
 
 
 def has_vision_tower(path: str | None, revision: str | None = None) -> bool:

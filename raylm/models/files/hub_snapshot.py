@@ -3,6 +3,8 @@
 Transformers and vLLM get the folder, because with an ID they ask the Hub for every file that a model might have. The
 commit's cached listing tells which files exist, so a complete snapshot needs no request. Only `resolve_commit` checks
 whether a branch has moved. A command calls it once, and passes on the ID and the commit.
+
+If the Hub is unavailable, cached files will do. Anything else that a caller needs is downloaded, or it's an error.
 """
 
 import json
@@ -16,11 +18,12 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from raylm.cluster.ray_jobs import suggest_upload
 from raylm.errors import ModelError
 from raylm.models.files.licenses import LICENSE_FILES
 from raylm.storage import hub_client
 
-Need = Literal["nothing", "settings", "safetensors", "any weights"]
+Need = Literal["settings", "safetensors", "any weights"]
 """What a caller can't do without. Files other than weights are always downloaded if possible."""
 
 INDEX_FILE = "model.safetensors.index.json"
@@ -31,13 +34,12 @@ _TOKENIZER = ("*tokenizer*", "*vocab*", "*.model", "*.tiktoken", "*.spm", "*.cod
 _SETTINGS = ("*.json", "*.jinja", "*merges.txt", "*.py", *_TOKENIZER, *LICENSE_FILES)
 _WEIGHTS = (".safetensors", ".bin", ".pt")
 _ESSENTIAL = (
-    "config.json",
+    "*config.json",
     "tokenizer.json",
-    "tokenizer_config.json",
     "added_tokens.json",
     "special_tokens_map.json",
     "chat_template.*",
-    "generation_config.json",
+    "raylm_export.json",
     "modules.json",
     "*/*",
 )
@@ -56,11 +58,13 @@ def is_snapshot(folder: Path) -> bool:
 
 
 def resolve_commit(model: str, revision: str | None = None) -> str | None:
-    """Returns a Hub model's current commit, or else the result of `find_downloaded_commit`."""
-    if is_hub_id(model):
-        with suppress(ConnectionError):  # loading the model reports it
-            return hub_client.resolve_revision(model, "model", revision, is_needed=False)
-    return find_downloaded_commit(model, revision)
+    """Returns a Hub model's current or last known commit, or raises ModelError. Returns `revision` for other models."""
+    try:
+        return hub_client.resolve_revision(model, "model", revision) if is_hub_id(model) else revision
+    except ConnectionError as error:
+        if commit := hub_client.find_cached_commit(model, "model", revision):  # a cached private model needs no login
+            return commit
+        raise _explain_failure(model, revision, error) from None
 
 
 def find_downloaded_commit(model: str, revision: str | None = None) -> str | None:
@@ -78,14 +82,11 @@ def fetch_snapshot(model: str, revision: str | None, need: Need) -> Path:
     """Returns a Hub model's snapshot. Raises ModelError if what's needed is neither cached nor downloadable."""
     try:
         commit = hub_client.find_cached_commit(model, "model", revision)
-        commit = commit or hub_client.resolve_revision(model, "model", revision, is_needed=need != "nothing")
+        commit = commit or hub_client.resolve_revision(model, "model", revision)
         folder = locate_repository(model) / "snapshots" / commit
         _complete(model, folder, need)
     except ConnectionError as error:
-        is_main = revision in (None, find_downloaded_commit(model))
-        command = f"hf download {model}" if is_main else f"hf download {model} --revision {revision}"
-        remedy = f"If this node is offline, run `{command}` on a node that's online, with the same HF_HOME."
-        raise ModelError(model, f"cannot be loaded: {error}.", remedy) from None
+        raise _explain_failure(model, revision, error) from None
     return folder
 
 
@@ -106,6 +107,15 @@ def is_complete_snapshot(model: str, folder: Path, need: Need) -> bool:
     return bool(names) and not _list_missing(folder, [*_select_settings(names), *_select_weights(names, folder, need)])
 
 
+def _explain_failure(model: str, revision: str | None, error: ConnectionError) -> ModelError:
+    option = "" if revision in (None, find_downloaded_commit(model)) else f" --revision {revision}"
+    remedy = (
+        f"Check the folder or Hub ID (ORG/NAME). If this node is offline, run `hf download {model}{option}` on one "
+        "that's online, with the same HF_HOME. Add `--exclude '*.safetensors'` if only other nodes load the weights."
+    )
+    return ModelError(model, f"cannot be loaded: {error}.", f"{remedy} {suggest_upload(model)}".strip())
+
+
 def _complete(model: str, folder: Path, need: Need) -> None:
     """Downloads the missing files. Raises ConnectionError only if the snapshot is unusable without them."""
     if is_complete_snapshot(model, folder, need):
@@ -122,7 +132,7 @@ def _complete(model: str, folder: Path, need: Need) -> None:
         _download(model, folder, _select_weights(names, folder, need), is_quiet=False)
         _link_unchanged_weights(model, folder, names)
     except ConnectionError:
-        if not folder.is_dir() or not _is_usable(model, folder, need):
+        if not _is_usable(model, folder, need):
             raise
         if not hub_client.find_cached_listing(model, "model", folder.name):
             hub_client.log_once(f"using the cached files of {model}, but can't check whether any are missing")
@@ -140,16 +150,16 @@ def _link_unchanged_weights(model: str, folder: Path, names: Collection[str]) ->
 
 
 def _is_usable(model: str, folder: Path, need: Need) -> bool:
-    if need == "nothing":
-        return True
-    names = list_snapshot(model, folder)
-    if need == "settings":
-        vocabularies = [name for name in names if _matches(name, _TOKENIZER) and not name.endswith("_config.json")]
-        needed = [name for name in vocabularies if (folder / name).exists()]
-    else:
-        needed = _select_weights(names, folder, need)
-    essential = [name for name in _select_settings(names) if _matches(name, _ESSENTIAL)]
-    return bool(needed) and not _list_missing(folder, [*needed, *essential])
+    """Without a listing, assumes that the model has a config and a vocabulary."""
+    listing = hub_client.find_cached_listing(model, "model", folder.name)
+    names = listing or [*list_snapshot(model, folder), "config.json"]
+    weights = _select_weights(names, folder, need)
+    if _list_missing(folder, [*weights, *(name for name in _select_settings(names) if _matches(name, _ESSENTIAL))]):
+        return False
+    if need != "settings":
+        return bool(weights)
+    vocabularies = [name for name in names if _matches(name, _TOKENIZER) and not name.endswith("_config.json")]
+    return any((folder / name).exists() for name in vocabularies) if vocabularies else bool(listing)
 
 
 def _select_settings(names: Collection[str]) -> list[str]:
@@ -159,7 +169,7 @@ def _select_settings(names: Collection[str]) -> list[str]:
 
 def _select_weights(names: Collection[str], folder: Path, need: Need) -> list[str]:
     """Leaves out second copies, such as Mistral's consolidated file."""
-    if need in ("nothing", "settings"):
+    if need == "settings":
         return []
     heads = [name for name in names if name.endswith(_WEIGHTS) and SUBFOLDER.fullmatch(os.path.dirname(name))]
     if "model.safetensors" in names:

@@ -28,7 +28,7 @@ from raylm.models.files.dequantize import (
     get_quantization,
     needs_conversion,
 )
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import (
     read_config_json,
     read_json,
@@ -154,7 +154,8 @@ def resolve_engine_folder(path: str, engine: Mapping[str, Any], *, is_draft: boo
         return resolve_local_model(path)
     if spans_nodes(engine) or engine.keys() & {"download_dir", "load_format", "config_format"}:
         return path
-    if fnmatch.filter(list_snapshot(path, Path(peek_model(path, config.revision))), "consolidated*.safetensors"):
+    snapshot = fetch_snapshot(path, config.revision, "settings")
+    if fnmatch.filter(list_snapshot(path, snapshot), "consolidated*.safetensors"):
         return path  # vLLM prefers Mistral's own weights, config and tokenizer
     if is_draft:  # many EAGLE heads are published only as pickles
         return str(fetch_snapshot(path, config.revision, "any weights"))
@@ -178,9 +179,9 @@ def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
         download: Download them if necessary. Raises ModelError if that fails.
     """
     location = resolve_model_folder(config.path, needs_weights=False)
-    fetch = resolve_local_model if download and not Path(location).is_dir() else peek_model
-    folder = Path(fetch(location, config.revision))
-    files = list_weight_files(folder)
+    if download and not Path(location).is_dir():
+        location = resolve_local_model(location, config.revision)
+    files = list_weight_files(Path(fetch_model(location, config.revision, weights=False)))
     return files if all(file.is_file() for file in files) else []
 
 
@@ -292,7 +293,7 @@ def read_original_config(config: ModelConfig) -> dict[str, Any]:
 def _find_converted_commit(config: ModelConfig) -> Path | None:
     """Returns the bf16 form of a Hub model if it exists, even after its original weights were deleted."""
     location = resolve_model_folder(config.path, needs_weights=False)
-    return find_converted_snapshot(Path(peek_model(location, config.revision)))
+    return find_converted_snapshot(Path(fetch_model(location, config.revision, weights=False)))
 
 
 def _select_exact_keys(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> set[str]:

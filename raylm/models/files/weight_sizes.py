@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from raylm.models.files.download import open_model_uri, peek_model
+from raylm.models.files.download import fetch_model, open_model_uri
 from raylm.models.files.folder import read_json
 from raylm.models.files.hub_snapshot import INDEX_FILE
 from raylm.storage.filesystem import get_scheme
@@ -20,7 +20,7 @@ def read_weight_sizes(model: str, revision: str | None = None) -> dict[Path, int
     """
     from huggingface_hub import get_hf_file_metadata, hf_hub_url
 
-    folder = Path(peek_model(model, revision))
+    folder = Path(fetch_model(model, revision, weights=False))
     names = {"model.safetensors"}
     if not (folder / "model.safetensors").is_file():
         names = set(read_json(folder / INDEX_FILE).get("weight_map", {}).values()) or names

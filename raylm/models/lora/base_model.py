@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from raylm.errors import ModelError
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_json, resolve_model_folder
 from raylm.models.files.weight_sample import sample_weights
 from raylm.storage.filesystem import get_scheme
@@ -36,7 +36,7 @@ def sample_base(model: str, revision: str | None = None) -> BaseSample:
     if not model:  # it was built in memory
         return BaseSample(model, {}, None)
     location = resolve_model_folder(model, needs_weights=False)
-    folder = parse_path(location if get_scheme(location) else peek_model(location, revision))
+    folder = parse_path(location if get_scheme(location) else fetch_model(location, revision, weights=False))
     # Quantizers also rescale the weights that they leave in floating point, so none can be compared.
     rows = {} if get_quantization(read_json(folder / "config.json")) else sample_weights(folder)
     return BaseSample(model, {name: row.decode(_NUM_VALUES) for name, row in rows.items()}, _read_run_start(folder))

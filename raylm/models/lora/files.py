@@ -294,19 +294,19 @@ def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: st
 
 def check_vllm_lora_support(model: str, engine: Mapping[str, Any]) -> None:
     """Raises ModelError if vLLM doesn't support LoRA for a model (folder or Hub ID) with these engine arguments."""
-    for name in read_config_json(model).get("architectures") or ():
+    for name in read_config_json(model, engine.get("revision")).get("architectures") or ():
         if name.startswith(_WITHOUT_LORA) and "model_impl" not in engine:
             raise ModelError(model, f"vLLM cannot use an adapter with a {name}.", _MERGE)
 
 
-def check_cpu_lora_support(model: str) -> None:
+def check_cpu_lora_support(model: str, revision: str | None = None) -> None:
     """Raises ModelError if vLLM doesn't support LoRA on CPUs for a model (folder or Hub ID). With experts, it would
     call a GPU kernel, even for an attention-only adapter."""
-    if has_experts(read_config_json(model)):
+    if has_experts(read_config_json(model, revision)):
         raise ModelError(model, "has experts, so vLLM cannot run it with an adapter on CPUs.", _MERGE)
 
 
-def read_linear_shapes(model: str) -> dict[str, Shape] | None:
+def read_linear_shapes(model: str, revision: str | None = None) -> dict[str, Shape] | None:
     """Returns (out_features, in_features) of the linear modules of a text decoder by name, without the output layer.
 
     Modules whose weights have another name in the model's files have both names: adapters from older versions of
@@ -324,7 +324,7 @@ def read_linear_shapes(model: str) -> dict[str, Shape] | None:
     from raylm.models.vision import build_non_decoder_pattern
 
     try:
-        meta_model = build_meta_model(ModelConfig(path=model))
+        meta_model = build_meta_model(ModelConfig(path=model, revision=revision))
     except (ModelError, OSError, ValueError, ImportError, RuntimeError, KeyError, TypeError, AttributeError):
         return None
     head = meta_model.get_output_embeddings()

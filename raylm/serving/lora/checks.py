@@ -87,7 +87,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     folder = resolve_model_folder(args.model)
     check_vllm_lora_support(folder, args.engine)
     base = sample_base(folder, args.engine.get("revision"))
-    linear_shapes = read_linear_shapes(folder)
+    linear_shapes = read_linear_shapes(folder, args.engine.get("revision"))
     max_rank = round_up_lora_rank(args.max_lora_rank) if args.max_lora_rank else None
 
     def get_rank_or_error(name: str, shapes: dict[str, Shape] | None = linear_shapes) -> int | ModelError:

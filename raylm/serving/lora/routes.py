@@ -20,9 +20,7 @@ from raylm.config.serving import ModelArgs
 from raylm.engines.openai_app import ServedModels
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.errors import ModelError, RaylmError, ServingError, StorageError
-from raylm.models.files.download import peek_model
 from raylm.models.files.export_record import ExportRecord, identify_export, read_record
-from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import BaseSample, sample_base
 from raylm.models.lora.files import read_linear_shapes
 from raylm.models.template_defaults import read_default_variables
@@ -83,8 +81,7 @@ async def serve_adapters(
     base = await asyncio.to_thread(sample_base, args.model, args.engine.get("revision"))
     await asyncio.gather(*(asyncio.to_thread(_check_planned_adapter, store, name, base, planned) for name in planned))
     folder = exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-adapters-", ignore_cleanup_errors=True))
-    base_folder = await asyncio.to_thread(peek_model, resolve_model_folder(args.model), args.engine.get("revision"))
-    linear = await asyncio.to_thread(read_linear_shapes, base_folder)
+    linear = await asyncio.to_thread(read_linear_shapes, args.model, args.engine.get("revision"))
     max_rank = args.max_lora_rank or DEFAULT_RANK
     pool = AdapterPool(
         store,

@@ -17,7 +17,7 @@ from raylm.cluster.placement import list_nodes
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MAX_AUTO_EVALUATIONS
 from raylm.errors import RunDirError, join_names
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import list_model_files
 from raylm.models.files.weight_sizes import read_weight_sizes
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, list_checkpoints, parse_checkpoint_step
@@ -199,7 +199,7 @@ def _list_downloads(config: TrainConfig) -> Iterator[DiskNeed]:
     for model, revision in dict.fromkeys(models):
         if not model or Path(model).exists():
             continue
-        folder = Path(peek_model(model, revision))
+        folder = Path(fetch_model(model, revision, weights=False))
         num_bytes = 0
         with suppress(Exception):  # the download will report it
             num_bytes = sum(size for file, size in read_weight_sizes(model, revision).items() if not file.exists())

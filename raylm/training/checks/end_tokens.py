@@ -20,7 +20,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import read_first_rows
 from raylm.data.templates.resolve import find_end_tokens
 from raylm.data.tokenization.prompts import collect_end_token_ids
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_json, resolve_model_folder
 from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.files.weight_files import find_original_files
@@ -51,7 +51,7 @@ def read_declared_end_ids(
 ) -> set[int]:
     """Returns the end tokens declared in a model's config, generation settings and tokenizer."""
     location = resolve_model_folder(model.path, needs_weights=False)
-    folder = peek_model(location, model.revision)
+    folder = fetch_model(location, model.revision, weights=False)
     entries = (
         read_json(Path(folder) / GENERATION_FILE).get("eos_token_id"),
         getattr(model_config.get_text_config(), "eos_token_id", None),

@@ -3,23 +3,33 @@
 import json
 import logging
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
 from huggingface_hub import snapshot_download
+from PIL import Image
 
 import raylm
 from raylm.cluster.placement import Node
+from raylm.config.inference import InferenceConfig
+from raylm.config.load import load_config
+from raylm.config.search_space import DimensionConfig
 from raylm.config.serving import ServeConfig
 from raylm.config.shared import ModelConfig
+from raylm.config.train import TrainConfig
 from raylm.engines.speculative import fetch_draft, make_speculative_config
 from raylm.errors import ModelError, RunDirError
+from raylm.inference.checks import check_engine
 from raylm.models.files.download import fetch_model
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.files.weight_files import resolve_engine_folder
 from raylm.models.load import build_meta_model, load_as_stored, load_model_config
 from raylm.serving.plan import plan_server
+from raylm.serving.server import make_curl_command
 from raylm.storage import hub_client
+from raylm.training.resolve import resolve
+from raylm.tuning.space import find_active_dimension
 from tests.support.fake_hub import FakeHub
 from tests.support.small_updates import LORA, train_and_export
 
@@ -65,6 +75,73 @@ def test_commands_ask_a_silent_hub_once_and_store_no_cache_path(
     assert [file for file in tmp_path.rglob("*") if file.is_file() and b"models--" in file.read_bytes()] == []
 
 
+def test_a_dropped_connection_stops_a_run_and_does_not_change_the_retry(hub: FakeHub, tmp_path: Path) -> None:
+    commit = hub.commit(SETTINGS | SHARDS | {"config.json": b'{"hidden_size": 1024}'})
+    data = tmp_path / "rows.jsonl"
+    data.write_text('{"text": "hello"}')
+    config = load_config(TrainConfig, {"model": MODEL, "data": str(data), "output": str(tmp_path / "run")})
+    hub.num_drops = 1
+    with pytest.raises(ModelError, match=f"`hf download {MODEL}`"):
+        resolve(config)
+    assert hub.requests.total() == 1
+    resolved = resolve(config).config
+    assert resolved.model.revision == commit
+    assert resolved.optimizer.learning_rate == pytest.approx(8e-4)
+    assert list_names(fetch_model(MODEL, weights=False)) == {*SETTINGS}
+
+
+def test_a_dropped_connection_does_not_turn_captions_into_text(
+    hub: FakeHub, vision_model_dir: Path, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    hub.commit({file.name: file.read_bytes() for file in vision_model_dir.iterdir()})
+    data = tmp_path / "captions"
+    data.mkdir()
+    Image.new("RGB", (8, 8)).save(data / "0.png")
+    (data / "0.txt").write_text("a black square")
+    settings = {"data": str(data), "output": str(tmp_path / "run")}
+    hub.num_drops = 1
+    with pytest.raises(ModelError, match=MODEL):
+        resolve(load_config(TrainConfig, MODEL, settings))
+    by_id, by_folder, text_only = (
+        resolve(load_config(TrainConfig, model, settings)).train_files
+        for model in (MODEL, str(vision_model_dir), str(tiny_model_dir))
+    )
+    assert by_id == by_folder != text_only
+
+
+def test_a_dropped_connection_does_not_move_a_sweep_s_rates(hub: FakeHub) -> None:
+    commit = hub.commit(SETTINGS | {"config.json": b'{"hidden_size": 1024}'})
+    values = {"model.path": MODEL, "model.revision": commit, "optimizer.name": "adamw", "training.method": "lora"}
+    suggest = partial(find_active_dimension, [DimensionConfig(suggested=True)])
+    hub.num_drops = 1
+    with pytest.raises(ModelError, match=MODEL):
+        suggest(values)
+    assert suggest(values) != suggest({**values, "model.path": None})
+
+
+def test_a_driver_needs_only_the_small_files_of_its_own_commit(
+    hub: FakeHub, served_model_dir: Path, two_versions: Path
+) -> None:
+    commit = hub.commit({file.name: file.read_bytes() for file in served_model_dir.iterdir()})
+    snapshot_download(MODEL, revision=commit, ignore_patterns="*.safetensors")  # as the error advises
+    hub.requests.clear()
+    for extra in ({"adapter": str(two_versions / "v1")}, {"speculation": {"method": "ngram"}}):
+        settings = {"model": MODEL, "dtype": "float32", **extra}
+        plan = plan_server(load_config(ServeConfig, settings, {"engine.revision": commit}), [Node({"CPU": 4})])
+        assert f"--model {MODEL} " in plan.summarize()["models"][0]["vllm"]
+        assert "chat/completions" in make_curl_command(plan.models[0].args, None, "http://host", "rows")
+        config = load_config(InferenceConfig, settings, {"revision": commit, "backend": "vllm"})
+        check_engine(config, generates=True, is_here=False)
+    assert not hub.requests
+
+
+def test_a_cached_draft_head_needs_no_tokenizer_and_no_login(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    hub.commit({"config.json": b"{}", "model.safetensors": b"head", "LICENSE": b"free"})
+    folder = snapshot_download(MODEL, ignore_patterns="LICENSE")
+    monkeypatch.setenv("HF_TOKEN", "hf_other")
+    assert resolve_engine_folder(MODEL, {}, is_draft=True) == folder
+
+
 @pytest.mark.parametrize("copy", ["consolidated.safetensors", "other.safetensors"])
 def test_only_what_is_needed_is_downloaded_and_only_once(hub: FakeHub, copy: str) -> None:
     copies = dict.fromkeys([copy, "pytorch_model.bin", "original/config.json"], b"copy")
@@ -108,9 +185,11 @@ def test_an_unwritable_user_cache_is_no_outage(hub: FakeHub, monkeypatch: pytest
     assert resolve_commit(MODEL) == commit
 
 
-@pytest.mark.parametrize("missing", ["modules.json", "1_Pooling/config.json"])
-def test_an_embedding_model_needs_its_pooling_settings(hub: FakeHub, missing: str) -> None:
-    hub.commit(SETTINGS | SHARDS | {missing: b"pooling"})
+@pytest.mark.parametrize(
+    "missing", ["modules.json", "1_Pooling/config.json", "preprocessor_config.json", "raylm_export.json"]
+)
+def test_settings_that_fail_to_download_are_not_replaced_by_defaults(hub: FakeHub, missing: str) -> None:
+    hub.commit(SETTINGS | SHARDS | {missing: b"settings"})
     snapshot_download(MODEL, ignore_patterns=missing)
     hub.is_cdn_down = True
     with pytest.raises(ModelError):
@@ -118,7 +197,7 @@ def test_an_embedding_model_needs_its_pooling_settings(hub: FakeHub, missing: st
 
 
 @pytest.mark.parametrize("has_listing", [True, False])
-@pytest.mark.parametrize("missing", ["b.safetensors", "tokenizer.json"])
+@pytest.mark.parametrize("missing", ["b.safetensors", "tokenizer.json", "config.json"])
 def test_a_partial_snapshot_gets_the_download_command_until_the_hub_is_back(
     hub: FakeHub, monkeypatch: pytest.MonkeyPatch, missing: str, has_listing: bool
 ) -> None:
@@ -154,7 +233,7 @@ def test_a_node_s_processes_share_one_timeout(
 
 def test_misspelled_gated_and_private_models_say_why(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
     hub.commit(SETTINGS)
-    with pytest.raises(ModelError, match=r"org/typo: .*404.*model\.path"):
+    with pytest.raises(ModelError, match=r"org/typo: .*404.*ORG/NAME"):
         load_model_config(ModelConfig(path="org/typo"))
     hub.failures["resolve"] = 403
     with pytest.raises(ModelError, match=r"403.*HF_TOKEN"):

@@ -110,7 +110,7 @@ def test_without_a_list_of_models_only_hub_ids_are_accepted(
     for model in [*local, "", "name", "a/b/c", "a/b\n", "$HOME/m", "s3://a/b", "runs/a", "a/b.gguf", "a/b--c"]:
         with pytest.raises(ConfigError, match="isn't a Hugging Face Hub ID"):
             check_job(config, JobRequest(model=model, training_file=file_id))
-    with pytest.raises(openai.BadRequestError, match=r"no-org/no-model: cannot be loaded.*model\.path is model\."):
+    with pytest.raises(openai.BadRequestError, match="no-org/no-model: cannot be loaded"):
         connect(config).client.fine_tuning.jobs.create(model="no-org/no-model", training_file=file_id)
 
 
