@@ -166,7 +166,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     problems = {result.problem for result in comparison.results}
     problems |= {line.get("error_kind", "") for lines in results[-1].values() for line in lines}
     cache.finish(needs_more_tokens=bool(problems & {MAY_BE_WORSE, MAY_NOT_BE_BETTER, TRUNCATED_JUDGMENT}))
-    if new_model:
+    if new_model := plans[-1].model:
         add_answers_to_run(explicit, new_model, comparison.completions)
     return comparison
 

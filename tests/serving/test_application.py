@@ -59,10 +59,10 @@ def test_serve_holds_no_request_back_and_starts_new_replicas_first() -> None:
 
 def test_the_gateway_routes_to_the_planned_models_but_not_to_removed_ones() -> None:
     plan = make_plan({"models": [{"model": "a", "aliases": ["c"]}, {"model": "b", "num_replicas": [0, 1]}]})
-    removed = make_plan({"model": "old", "gateway": "always"}).models
+    removed = make_plan({"model": "m", "gateway": "always"}).models
     routes, engines, _ = list_deployments(build_application(plan, removed))["gateway"].init_args
     assert [(route.names, route.scales_to_zero) for route in routes] == [(("a", "c"), False), (("b",), True)]
-    assert list(engines) == ["engine-a", "engine-b", "engine-old"]
+    assert list(engines) == ["engine-a", "engine-b", "engine-m"]
 
 
 @pytest.mark.parametrize("gateway", ["auto", "always"])

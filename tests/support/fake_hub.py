@@ -27,7 +27,7 @@ class FakeHub:
     is_silent: bool = False
     """Whether requests get no answer, as behind a firewall."""
     num_drops: int = 0
-    """How many of the next requests lose their connection."""
+    """How many of the next requests for the repository lose their connection."""
     repository: str = "org/rows"
     requests: Counter[str] = field(default_factory=Counter)
     """Requests by kind: revision, tree, resolve or cdn. The real Hub limits all but the last."""
@@ -51,7 +51,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.hub.requests[kind] += 1
         if self.hub.is_silent:
             self.rfile.read()  # until the client gives up
-        elif self.hub.num_drops:
+        elif self.hub.num_drops and "org/rows" in path:
             self.hub.num_drops -= 1
         elif status := self.hub.failures.pop(kind, None):
             self._send(status)
@@ -110,7 +110,7 @@ def cache_placeholders(cache: Path) -> None:
     """Caches a few models' small files, for tests that plan a job but never load its model."""
     commit = "0" * 40
     files = {"config.json": "{}", "vocab.json": "{}", "chat_template.jinja": "{{ messages }}"}
-    for model in ("m", "a", "b", "org/m", "org/n"):
+    for model in ("m", "a", "b", "c", "a/b", "org/m", "org/n"):
         repository = cache / f"models--{model.replace('/', '--')}"
         for folder in ("refs", f"snapshots/{commit}"):
             (repository / folder).mkdir(parents=True, exist_ok=True)

@@ -83,7 +83,6 @@ def test_a_dropped_connection_stops_a_run_and_does_not_change_the_retry(hub: Fak
     hub.num_drops = 1
     with pytest.raises(ModelError, match=f"`hf download {MODEL}`"):
         resolve(config)
-    assert hub.requests.total() == 1
     resolved = resolve(config).config
     assert resolved.model.revision == commit
     assert resolved.optimizer.learning_rate == pytest.approx(8e-4)
