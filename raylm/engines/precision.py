@@ -67,13 +67,13 @@ def has_4bit_weights(config_json: Mapping[str, Any]) -> bool:
     return quantization.get("format") == "pack-quantized" or quantization.get("quant_method") in ("awq", "gptq")
 
 
-def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
+def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool, revision: str | None = None) -> None:
     """Warns if a model's files have lost the fine-tuning update, or if an engine will lose it by casting them.
 
     Args:
         dtype: The user's setting, which can be `auto`.
     """
-    record = find_record(model)
+    record = find_record(model, revision)
     if record.kept_ratio is not None and record.kept_ratio < MIN_KEPT_RATIO:
         kept = format_percent(record.kept_ratio)
         message = "%s keeps only %s of the fine-tuning update. Export it again with export.dtype=auto."
@@ -81,7 +81,7 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     if dtype == "auto" and not use_gpu:
         return
     if dtype == "auto":  # vLLM keeps float16, and casts float32 to bfloat16
-        dtype = "float16" if read_config_json(model).get("dtype") == "float16" else "bfloat16"
+        dtype = "float16" if read_config_json(model, revision).get("dtype") == "float16" else "bfloat16"
     if not record.loses_change_in(SHORT_NAMES[dtype]):
         return
     remedy = "dtype=float32, which needs twice the memory" if record.loses_change_in("fp16") else "dtype=float16"

@@ -169,8 +169,9 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
         config = config.model_copy(update={"batch_size": 1})
     else:
         folder = resolve_model_folder(config.model)
-        rope_overrides = load_rope_overrides(folder, config.rope, config.engine_arguments)
-        check_lengths(folder, config.max_model_len, config.engine, rope_overrides, max_tokens=config.max_tokens or 0)
+        arguments = config.engine_arguments
+        rope_overrides = load_rope_overrides(folder, config.rope, arguments)
+        check_lengths(folder, config.max_model_len, arguments, rope_overrides, max_tokens=config.max_tokens or 0)
     config = config.model_copy(update={"max_tokens": max_tokens})
     return CheckedGeneration(config, plan, files, uses_ray_data=not (config.is_server or load.is_small))
 
