@@ -24,7 +24,7 @@ def add(commands: Commands) -> None:
         commands,
         "export",
         _export,
-        "export a checkpoint to RUN/export, a GGUF file or the Hugging Face Hub",
+        "export a checkpoint to a model folder, a GGUF file or the Hugging Face Hub",
         "runs/mine --gguf mine.gguf type=q8_0",
     )
     export.add_argument("model", metavar="RUN_OR_MODEL", help="run directory, or a model folder with --gguf or --push")
@@ -34,6 +34,9 @@ def add(commands: Commands) -> None:
         metavar="N|best|last",
         help="checkpoint to export; best goes by checkpoint.metric "
         "(default: the exported step, or export.which if training went on)",
+    )
+    export.add_argument(
+        "--output", action=StoreOnce, metavar="DIR", help="new folder for the model (default: replace RUN/export)"
     )
     export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="data type (default: the run's export.dtype)")
     export.add_argument(
@@ -86,9 +89,11 @@ def _export(options: Namespace) -> None:
 
         with suppress(NotExportedError):
             resolve_model(model, for_publishing=True)  # raises if training went on
-            exports = options.dtype is not None
+            exports = options.dtype is not None or options.output is not None
     if exports:
-        exported = raylm.export(model, options.step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
+        exported = raylm.export(
+            model, options.step, output=options.output, dtype=options.dtype, trust_remote_code=options.trust_remote_code
+        )
         result = dataclasses.asdict(exported)
         model = result["export_dir"]  # this very step, even if training goes on
     if options.gguf:

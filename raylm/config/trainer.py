@@ -366,8 +366,8 @@ class CheckpointConfig(BaseConfig):
     """Checkpoints per epoch, instead of `interval_steps`. The last one is at the end of the epoch."""
     interval_minutes: Annotated[float, Field(gt=0)] | None = None
     """Minutes of training between checkpoints, instead of `interval_steps`."""
-    keep_last: int = Field(default=2, ge=1)
-    """Number of recent checkpoints to keep."""
+    keep_last: Annotated[int, Field(ge=1)] | None = 2
+    """Number of recent checkpoints to keep. `null` keeps them all."""
     keep_best: bool = True
     """Also keep the best checkpoint according to `metric`. With a validation set, every evaluation that improves on
     it saves a checkpoint."""

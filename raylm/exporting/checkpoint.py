@@ -10,11 +10,13 @@ import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 
+from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
@@ -27,7 +29,7 @@ from raylm.exporting.read_back import (
     read_back_adapter,
     warn_if_unreadable,
 )
-from raylm.exporting.save import export_adapter, resolve_export_dtype
+from raylm.exporting.save import check_output_folder, export_adapter, resolve_export_dtype
 from raylm.exporting.shards import iterate_merged_tensors, iterate_unique_tensors
 from raylm.exporting.weight_change import sample_tensors
 from raylm.models.files.export_record import ExportRecord, read_record
@@ -108,7 +110,7 @@ class ExportResult(ReadableResult):
     export_dir: str
     """Folder or URI of the model."""
     adapter_dir: str | None
-    """Folder or URI of the adapter. None without LoRA."""
+    """Folder or URI of the adapter. None without LoRA, or with `output`."""
     dtype: str
     """Data type of the weights in `export_dir`: bf16, fp16 or fp32."""
     kept_ratio: float | None
@@ -116,9 +118,16 @@ class ExportResult(ReadableResult):
 
 
 def export_run(
-    run: RunDir, step: int | str | None = None, *, trust_remote_code: bool = False, dtype: str | None = None
+    run: RunDir,
+    step: int | str | None = None,
+    *,
+    output: Path | None = None,
+    trust_remote_code: bool = False,
+    dtype: str | None = None,
 ) -> ExportResult:
-    """Exports one of a run's checkpoints, replacing any earlier export. See `raylm.export` for the settings."""
+    """Exports one of a run's checkpoints. See `raylm.export` for the settings."""
+    if output:
+        check_output_folder(output)
     if step is None:
         step = find_step_to_keep(run)
     config, checkpoint = read_export_source(run, step, trust_remote_code=trust_remote_code)
@@ -128,7 +137,7 @@ def export_run(
         export = load_config(ExportConfig, {**dict(config.export), "dtype": dtype})
         config = config.model_copy(update={"export": export})
     with watch_export(run.path), log_to_events(run.path, rank=0, is_driver=True):
-        return export_checkpoint(config, run, checkpoint)
+        return export_checkpoint(config, run, checkpoint, output)
 
 
 def find_step_to_keep(run: RunDir) -> int | None:
@@ -186,12 +195,19 @@ def _warn_about_unsaved_best(config: TrainConfig, run: RunDir, best: CheckpointM
         )
 
 
-def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: AnyPath) -> ExportResult:
+def export_checkpoint(
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, output: Path | None = None
+) -> ExportResult:
     """Writes the model of a checkpoint, and its adapter if the method has one.
 
     The base model is memory-mapped. Weights are read, merged and written one decoder block at a time, so the full model
     is never in memory. That takes several passes, so weights in object storage are downloaded to the local disk first.
+
+    Args:
+        output: Gets only the model, and the run's own export and adapter stay as they are.
     """
+    work_dir = output.parent if output else run.path
+    work_dir.mkdir(parents=True, exist_ok=True)
     meta = read_meta(checkpoint)
     state = SavedState(checkpoint, meta)
     download_bytes = state.count_download_bytes(WEIGHT_KINDS)
@@ -203,32 +219,37 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: AnyPath) -> 
         precision="fp32",
         scores=config.objective.spec.scores,
         rows=lambda shape: slice(None if needs_experts else 0),
-        experts_folder=run.path if needs_experts else None,
+        experts_folder=work_dir if needs_experts else None,
     )
-    if run.uri or not config.method.adapter:  # a local adapter is written first, and is useful without the merged model
-        _check_disk_space(config, run, base, download_bytes, step=meta.step)
+    # A local adapter is written first, and is useful without the merged model.
+    if output or run.uri or not config.method.adapter:
+        _check_disk_space(config, run, base, download_bytes, step=meta.step, output=output)
     model = prepare_model(base, config)
     _check_unchanged(config, model, checkpoint, meta)
     trainable = LossModule(model).named_trainable_parameters()
     check_weight_shapes({name: parameter.shape for name, parameter in trainable}, state)
-    with work_folder(run.path / "weights") as folder:
+    with work_folder(work_dir / "weights") as folder:
         state.fetch(WEIGHT_KINDS, folder)
         if not config.method.merges:
-            return _export_model(config, run, model, meta, state)
+            return _export_model(config, run, model, meta, state, output)
         for name, parameter in trainable:
             parameter.data = read_trained_weight(state, name, config).to(torch.float32, copy=True)
-    return _export_model(config, run, model, meta, {})
+    return _export_model(config, run, model, meta, {}, output)
 
 
-def _check_disk_space(config: TrainConfig, run: RunDir, model: nn.Module, temporary_bytes: int, *, step: int) -> None:
+def _check_disk_space(
+    config: TrainConfig, run: RunDir, model: nn.Module, temporary_bytes: int, *, step: int, output: Path | None
+) -> None:
     """Raises ModelError if the exported model and temporary files of this size don't fit on the local disk."""
     dtype = resolve_export_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores)
     num_bytes = temporary_bytes + sum(weight.numel() for weight in model.parameters()) * dtype.itemsize
-    free_bytes = shutil.disk_usage(run.path).free
+    free_bytes = shutil.disk_usage(output.parent if output else run.path).free
     if free_bytes < num_bytes:
         problem = f"has {free_bytes / 1e6:,.1f} MB of free space, but the export needs {num_bytes / 1e6:,.1f} MB."
         if temporary_bytes:
             problem += f" That includes {temporary_bytes / 1e6:,.1f} MB of temporary files."
+        if output:
+            raise ModelError(str(output.parent), problem, "Free up disk space, or choose an output on a larger disk.")
         action = "free up disk space or point HF_HOME to a larger disk" if run.uri else "free up disk space"
         remedy = f"The checkpoint is complete: {action}, then run `raylm export {run.store} --step {step}`."
         raise ModelError(str(run.path), problem, remedy)
@@ -263,9 +284,10 @@ class _Progress:
 
 
 def _export_model(
-    config: TrainConfig, run: RunDir, model: nn.Module, meta: CheckpointMeta, state: State
+    config: TrainConfig, run: RunDir, model: nn.Module, meta: CheckpointMeta, state: State, output: Path | None
 ) -> ExportResult:
     """Exports the model with the weights in `state`, along with its adapter if the method trains one."""
+    target = output or run.export
     last_step = find_newest_step(run.checkpoints)
     uses_fallback = any(attempt.uses_fallback_template for attempt in meta.attempts)
     tokenizer, end_tokens = prepare_export_tokenizer(config, uses_fallback=uses_fallback)
@@ -273,10 +295,9 @@ def _export_model(
     with warn_if_unreadable("the exported model"):
         num_in_experts = sum(weight.numel() for weight in model.parameters() if weight.ndim == 3)
         if num_in_experts:  # loading the base copies them to the disk, which must still have room for the export
-            _check_disk_space(
-                config, run, model, num_in_experts * read_stored_dtype(config.model).itemsize, step=meta.step
-            )
-        base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
+            experts_bytes = num_in_experts * read_stored_dtype(config.model).itemsize
+            _check_disk_space(config, run, model, experts_bytes, step=meta.step, output=output)
+        base = load_memory_mapped(config.model, target.parent, scores=config.objective.spec.scores)
     record = ExportRecord(
         run=run.path.name,
         started=read_start_time(run.path),
@@ -292,7 +313,7 @@ def _export_model(
         trust_remote_code=config.model.trust_remote_code,
     )
     adapter_error = None
-    if config.method.adapter:
+    if config.method.adapter and not output:
         try:
             with write_model_folder(run.adapter) as scratch:  # a server must not see it without its record
                 export_adapter(model, tokenizer, scratch, end_tokens)
@@ -306,7 +327,7 @@ def _export_model(
     written = export_and_read_back(
         trained,
         tokenizer,
-        run.export,
+        target,
         dtype=resolve_export_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores),
         may_widen=config.export.dtype == "auto",
         setting="export.dtype=",
@@ -314,7 +335,10 @@ def _export_model(
     )
     if adapter_error:
         raise adapter_error
-    write_model_card(config, run, run.export, meta)
+    write_model_card(config, run, target, meta)
+    if output:
+        exclude_from_uploads(output)
+        return ExportResult(meta.step, str(output), None, written.dtype, written.kept_ratio)
     adapter_dir = store_model(run, run.adapter) if config.method.adapter else None
     return ExportResult(meta.step, store_model(run, run.export), adapter_dir, written.dtype, written.kept_ratio)
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from raylm.sdk.calls import api_function, shows_log
 from raylm.sdk.keywords import DEFAULT, Auto, Data, Model, Reward, Source, drop_defaults
+from raylm.storage.urls import to_local_path
 from raylm.utils.cores import count_cores
 
 if TYPE_CHECKING:
@@ -307,15 +308,17 @@ def export(
     run_dir: Model,
     step: int | str | None = None,
     *,
+    output: str | Path | None = None,
     dtype: str | None = None,
     trust_remote_code: bool = False,
 ) -> ExportResult:
-    """Exports a checkpoint as a model, replacing the run's previous export.
+    """Exports a checkpoint as a model, replacing the run's previous export unless you set `output`.
 
     Args:
         run_dir: The run's folder or URI. The run may still be training.
         step: A number, `last`, or `best` (by `checkpoint.metric`). Default: the step that's already exported. If
             there is none, or training went on, the run's `export.which` decides.
+        output: A new local folder for the model, with any adapter merged in. The run keeps its own export and adapter.
         dtype: Overrides the run's `export.dtype`.
         trust_remote_code: Allows the model's own Python code to run. The run's stored setting isn't enough.
 
@@ -325,7 +328,7 @@ def export(
     Raises:
         RunDirError: The folder is not a run directory.
         CheckpointError: The run has no checkpoint for this step, or its model or settings have changed.
-        ModelError: The model cannot be loaded, or the disk has too little space.
+        ModelError: The model cannot be loaded, `output` isn't empty, or the disk has too little space.
 
     Example:
         print(raylm.export("runs/mine", "best").export_dir)
@@ -334,6 +337,7 @@ def export(
     from raylm.runs.run_dir import check_run_format
     from raylm.runs.storage import open_existing_run
 
+    folder = None if output is None else to_local_path(output).resolve()
     with open_existing_run(os.fspath(run_dir)) as run:
         check_not_checkpoint(run.store)
         # export_run checks this again, but importing it takes seconds, because it imports torch.
@@ -342,7 +346,7 @@ def export(
         logger.info("preparing the export")
         from raylm.exporting.checkpoint import export_run
 
-        return export_run(run, step, trust_remote_code=trust_remote_code, dtype=dtype)
+        return export_run(run, step, output=folder, trust_remote_code=trust_remote_code, dtype=dtype)
 
 
 @shows_log

@@ -1,6 +1,7 @@
 """Which step a run exports, and which of its settings the files get."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -10,7 +11,8 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 import raylm
-from raylm.errors import CheckpointError
+from raylm.cli import main
+from raylm.errors import CheckpointError, ConfigError, ModelError
 from raylm.exporting.checkpoint import find_step_to_keep, prepare_export_tokenizer
 from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.tokenizer import load_tokenizer
@@ -20,7 +22,7 @@ from tests.data.support import user
 from tests.support.in_process import train
 from tests.support.stages import configure_sft
 from tests.support.tiny_model import CHATML
-from tests.training.support import make_config, read_checkpoint
+from tests.training.support import list_saved_steps, make_config, read_checkpoint
 
 
 @pytest.mark.parametrize("folder", ["export", "adapter"])
@@ -119,3 +121,30 @@ def test_each_template_setting_is_exported_on_its_own(
     tokenizer.chat_template = "{{ greeting }}" + CHATML
     exported, _ = prepare_export_tokenizer(make_config(tiny_model_dir, tmp_path, setting), tokenizer)
     assert expected in exported.apply_chat_template([user("a")], tokenize=False, add_generation_prompt=True)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("method", ["lora", "full"])
+def test_every_epoch_can_be_kept_and_exported_next_to_the_final_model(
+    method: str, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    run = RunDir(tmp_path / "run")
+    with pytest.raises(ConfigError) as refused:
+        train(configure_sft(tiny_model_dir, run.path), ["save_strategy=epoch"])
+    advice = re.findall(r"checkpoint\.\w+=\w+", str(refused.value))
+    settings = [f"method={method}", "schedule=constant", "warmup_steps=0", "max_steps=null"]
+    train(configure_sft(tiny_model_dir, run.path), [*settings, *advice, "num_epochs=4"])
+    train(configure_sft(tiny_model_dir, tmp_path / "short"), [*settings, "num_epochs=2"])
+    assert list_saved_steps(run.path) == [2, 4, 6, 8]
+    assert run.read_config().checkpoint.keep_last is None
+    final = {file: file.read_bytes() for folder in (run.export, run.adapter) for file in folder.glob("*")}
+
+    output = tmp_path / "epochs/second"
+    assert main(["export", str(run.path), "--step", "4", "--output", str(output)]) == 0
+    torch.testing.assert_close(read_weights(output), read_weights(tmp_path / "short/export"))
+    assert read_record(output).step == 4
+    for taken in (output, run.export, run.path):
+        with pytest.raises(ModelError) as raised:
+            raylm.export(run.path, 2, output=taken)
+        assert raised.value.where == str(taken)
+    assert {file: file.read_bytes() for file in final} == final

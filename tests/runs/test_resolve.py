@@ -127,7 +127,8 @@ def test_a_checkpoint_gets_the_command_that_exports_it(dpo_copy: Path) -> None:
             command(checkpoint)
         assert raised.value.where == checkpoint
     follow_advice(raised.value)
-    assert resolve_model(str(dpo_copy)).step == 3
+    assert resolve_model(raised.value.remedy.split()[-1].removesuffix(".")).step == 3
+    assert resolve_model(str(dpo_copy)).step == 2
 
 
 def test_a_run_without_an_export_is_exported_by_the_export_command_alone(dpo_copy: Path, tmp_path: Path) -> None:

@@ -120,6 +120,7 @@ def test_another_machine_continues_with_the_history_and_the_best_checkpoint(trai
 
     (store / "export/README.md").write_bytes(b"mine")
     assert raylm.export(URI, "last").export_dir == f"{URI}/export"
+    assert Path(raylm.export(URI, "best", output=tmp_path / "best").export_dir, "model.safetensors").is_file()
     assert json.loads((store / "export/raylm_export.json").read_text())["step"] == 4
 
     with pytest.raises(RunDirError, match=f"{URI}: contains another run"):

@@ -133,7 +133,9 @@ def check_not_checkpoint(path: AnyPath) -> None:
     """Raises ModelError if a checkpoint's folder is given as a model or a run, with the command that exports it."""
     if path.parent.name == "checkpoints" and (meta := _read_if_complete(path)):
         run = path.parent.parent
-        remedy = f"Export it with `{format_export_command(run, meta['step'])}`, then use {shorten_paths(str(run))}."
+        name = f"step-{meta['step']}"
+        output = shlex.quote(f"{run.name}-{name}" if isinstance(run, RemotePath) else shorten_paths(str(run / name)))
+        remedy = f"Export it with `{format_export_command(run, meta['step'])} --output {output}`, then use {output}."
         raise ModelError(str(path), "is a checkpoint, not a model.", remedy)
 
 

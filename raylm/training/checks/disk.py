@@ -125,7 +125,7 @@ def plan_checkpoints(
     config: TrainConfig,
     root: Path,
     num_bytes: int,
-    keep_last: int,
+    keep_last: int | None,
     num_steps: int | None,
     *,
     only_certain: bool = False,
@@ -137,15 +137,17 @@ def plan_checkpoints(
     first_step = max(map(parse_checkpoint_step, resumed), default=0)
     last_step = num_steps or config.training.max_steps
     steps_left = max(0, last_step - first_step) if last_step else math.inf
+    num_kept = keep_last or math.inf  # the best checkpoint may be among them
     if only_certain:
         num_saves = _count_certain_saves(config, first_step, last_step)
-        num_kept = keep_last  # the best checkpoint may be among them
     else:
         num_improvements = _count_improvements(config, first_step, last_step)
         interval = (checkpoint.interval_steps, checkpoint.saves_per_epoch)
         num_saves = _count_intervals(config, *interval, first_step, last_step) + num_improvements
         has_scores = num_improvements or any(interval)
-        num_kept = keep_last + bool(checkpoint.keep_best and has_scores)
+        num_kept += bool(checkpoint.keep_best and has_scores)
+    if min(steps_left, num_saves, num_kept) == math.inf:  # no upper bound is known
+        num_saves = _count_certain_saves(config, first_step, last_step)
     num_written = len(resumed) + min(steps_left, num_saves)
     peak = int(min(num_written, max(num_kept, len(resumed)) + 1))
     final = min(peak, num_kept) if peak > len(resumed) else peak

@@ -24,6 +24,7 @@ class Scores(Callback):
     ("setting", "kept"),
     [
         ("keep_last=3", [1, 3, 4, 5]),
+        ("keep_last=null", [1, 2, 3, 4, 5]),
         ("keep_best=false", [5]),
         ("mode=max", [2, 5]),
         ("metric=eval/accuracy", [3, 5]),

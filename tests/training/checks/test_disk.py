@@ -54,6 +54,9 @@ def assert_needs(config: TrainConfig, num_bytes: int, export_bytes: int = 200, u
         ("checkpoint.interval_steps=5", 200, 4000),
         ("checkpoint.interval_steps=5 keep_best=false", 200, 3000),
         ("checkpoint.interval_steps=5 max_steps=21 keep_last=99", 200, 5200),
+        ("saves_per_epoch=2 keep_last=null", 200, 4200),
+        ("max_steps=6 keep_last=null", 200, 6200),
+        ("keep_last=null", 200, 1200),
         ("saves_per_epoch=2 keep_last=99", 200, 4200),
         ("eval_ratio=0.1 evals_per_epoch=auto", 200, 4000),
         ("eval_ratio=0.1 evals_per_epoch=auto num_epochs=1", 200, 3000),
@@ -82,6 +85,7 @@ def test_a_new_run_needs_its_peak(settings: str, export_bytes: int, expected: in
             1200,
         ),
         ("saves_per_epoch=2 num_epochs=1.5 keep_last=99", 3200),
+        ("saves_per_epoch=1 num_epochs=4 keep_last=null", 4200),
         ("saves_per_epoch=2 max_steps=9", 1200),
     ],
 )
