@@ -195,9 +195,9 @@ class DataConfig(BaseConfig):
     split_seed: int = Field(default=0, ge=0, lt=2**31)
     """Seed that picks the rows for `data.sample`, `data.train_ratio` and each window. It's separate from `run.seed`, so
     runs with different seeds see the same rows."""
-    template: Annotated[str, Mark.YAML] = "auto"
+    template: Annotated[str, Mark.YAML, Mark.NEWLINES] = "auto"
     """Chat template: `auto` (the tokenizer's own, or a plain-text one if it has none), a preset (`raylm data templates`
-    lists them), a YAML file, or one line with {input_text}."""
+    lists them), a YAML file, or one line with {input_text}, which also applies to `text2text` rows."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Chat template variables, such as {enable_thinking: false}. A column with this name overrides them per row. They
     become the exported template's defaults, so servers use them too."""

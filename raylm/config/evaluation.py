@@ -115,7 +115,11 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
         config = raylm.EvaluateConfig(model="runs/mine", tasks=("arc_easy",), max_rows=200)
     """
 
-    HINTS = {"limit": "Did you mean max_rows?", "overwrite": "Remove it: an evaluation never replaces results."}
+    HINTS = {
+        **BatchSamplingConfig.HINTS,
+        "limit": "Did you mean max_rows?",
+        "overwrite": "Remove it: an evaluation never replaces results.",
+    }
 
     against: Annotated[Location, Field(min_length=1)] | None = "auto"
     """Model to compare with on the same questions, or null for none. `auto` is the model that a run started from. It

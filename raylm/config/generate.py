@@ -20,6 +20,7 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
     """
 
     HINTS = {
+        **BatchSamplingConfig.HINTS,
         **BATCH_HINTS,
         "overrides": "Pass them as keywords: **overrides.",
     }

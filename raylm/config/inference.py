@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import BaseConfig, Location, Mark
 from raylm.config.data import StopStrings
 from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
@@ -19,6 +19,8 @@ _Seed = Annotated[int, Field(ge=0, lt=2**63)]
 class SamplingConfig(BaseConfig):
     """How tokens are sampled. For settings that are left out, a chat and a server use the model's
     generation_config.json. Otherwise, they're off."""
+
+    HINTS = {"end_string": "Did you mean stop?"}
 
     max_tokens: _Count | None = None
     """Maximum tokens per completion, including any thinking. Default: the rest of the context."""
@@ -75,7 +77,7 @@ class InferenceConfig(ActorPlacementConfig):
     """Run Python code from the model's repository. Enable it only for authors you trust."""
     system: str | None = None
     """System prompt for conversations that have none. Default: the `data.system` exported with the model or adapter."""
-    template: str = "auto"
+    template: Annotated[str, Mark.NEWLINES] = "auto"
     """Chat template; see `data.template`. `none` continues plain text without a template."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Chat template variables, such as {enable_thinking: false}. A column with this name overrides them per row."""

@@ -285,7 +285,8 @@ def _parse_override(item: str, config_class: type[BaseConfig]) -> tuple[str, Any
         value = text if re.fullmatch(r"\[/?[A-Z_\d]+\]", text) else value  # a marker such as [INST]
     elif _takes_list(field) and _COMMA_LIST.fullmatch(text) and not os.path.exists(text):
         value = _parse_value(f"[{text}]")
-    if Mark.NEWLINES in field.metadata and not re.search(r"""(^|[\[,])\s*['"]""", text):
+    is_quoted = value != text and re.search(r"""(^|[\[,])\s*['"]""", text)
+    if Mark.NEWLINES in field.metadata and not is_quoted:
         value = map_texts(value, lambda item: item.replace(r"\n", "\n"))
     return name, value
 

@@ -33,7 +33,7 @@ class ScoreConfig(ActorPlacementConfig):
     output: Location = "scores.jsonl"
     """Output file (.jsonl or .jsonl.gz). Each input row gains `score`, `scores` if it has several completions, or
     `error` if it can't be scored."""
-    template: str = "auto"
+    template: Annotated[str, Mark.NEWLINES] = "auto"
     """Chat template; see `data.template`."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Chat template variables, such as {enable_thinking: false}."""

@@ -94,7 +94,7 @@ class ModelArgs(ActorPlacementConfig):
     """Context length in tokens (prompt plus completion). Default: the model's own, or as much as fits in memory."""
     rope: RopeConfig | None = None
     """Extends the context length with RoPE scaling; see `model.rope`. Default: the model's own scaling."""
-    template: str = "auto"
+    template: Annotated[str, Mark.NEWLINES] = "auto"
     """Chat template, which also sets the tokens that end a reply: a preset, a YAML file or one line, as in
     `data.template`. `auto` keeps the model's own. For a Jinja file, set `engine.chat_template` instead."""
     dtype: EngineDtype = "auto"

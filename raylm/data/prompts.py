@@ -204,11 +204,12 @@ def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str
         logger.warning("%s", error)
 
 
-def is_trained_bare(row: ParsedRow, *, has_template: bool) -> bool:
+def is_trained_bare(row: ParsedRow, *, has_template: bool, wraps_text2text: bool) -> bool:
     """Returns whether a row is a text pair that training doesn't put through the model's chat template."""
     if row.kind != "text2text":
         return False
-    return not (has_template and row.may_be_chat) or starts_with_markup(row.text_pair[0])
+    is_chat = wraps_text2text or (has_template and row.may_be_chat)
+    return not is_chat or starts_with_markup(row.text_pair[0])
 
 
 def get_row_id(row: Mapping[str, Any]) -> str | int | None:

@@ -114,6 +114,11 @@ def lacks_chat_template(model: str, engine: Mapping[str, Any]) -> bool:
     return Path(folder).is_dir() and not read_chat_template(engine, folder)
 
 
+def read_own_template(model: str) -> str:
+    """Returns the chat template of a model or adapter (folder, URI or Hub ID), or an empty string."""
+    return read_chat_template({}, find_tokenizer_folder(model, {}))
+
+
 def read_chat_template(engine: Mapping[str, Any], folder: str) -> str:
     """Returns `engine.chat_template` (a file or Jinja text), the folder's template if unset, or an empty string."""
     setting = engine.get("chat_template")

@@ -1,5 +1,6 @@
 """Reads an evaluation's tasks and datasets before any model is loaded."""
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -20,8 +21,9 @@ from raylm.data.prompts import is_trained_bare, warn_about_unused_content
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
 from raylm.data.sources.rows import parse_text, read_first_rows
-from raylm.data.templates.resolve import AUTO, PLAIN
-from raylm.engines.tool_parsers import lacks_chat_template
+from raylm.data.templates.resolve import AUTO, PLAIN, applies_to_text2text
+from raylm.data.tokenization.row_renderer import BARE_ROWS
+from raylm.engines.tool_parsers import lacks_chat_template, read_own_template
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.statistics import METRICS, check_metrics
@@ -36,6 +38,9 @@ from raylm.evaluation.tasks import (
 from raylm.models.files.folder import has_vision_tower
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_models
+from raylm.storage.filesystem import format_path
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -137,9 +142,10 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
         log_layouts(files)
         source_rows = read_source_rows(files, config.max_rows)
         first = None if config.rewards else _read_first_row(config, files, is_needed=not has_only_prompts)
+        is_plain = first is not None and _is_bare(first, config.template, folder)
+        if is_plain and config.template not in (AUTO, PLAIN):
+            logger.warning("%s: template isn't used, because %s", format_path(source.path), BARE_ROWS)
         if config.rewards or config.scores_answers or config.judge:
-            has_template = config.template != AUTO or folder is None or not lacks_chat_template(folder, {})
-            is_plain = first is not None and is_trained_bare(first, has_template=has_template)
             answer_config = config.model_copy(update={"template": PLAIN}) if is_plain else config
             job = _build_generative_job(answer_config, source, files, source_rows)
         if config.judge:
@@ -242,6 +248,12 @@ def _check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -
     except ConfigError as error:
         raise ConfigError("rewards", error.problem, error.remedy) from None
     return find_prompt_use(rollout_config)
+
+
+def _is_bare(row: ParsedRow, template: str, folder: str | None) -> bool:
+    has_template = template != AUTO or folder is None or not lacks_chat_template(folder, {})
+    wraps_text2text = applies_to_text2text(template, read_own_template(folder) if folder else "")
+    return is_trained_bare(row, has_template=has_template, wraps_text2text=wraps_text2text)
 
 
 def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile], *, is_needed: bool) -> ParsedRow | None:

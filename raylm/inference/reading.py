@@ -30,8 +30,9 @@ from raylm.data.prompts import PromptParser, is_trained_bare
 from raylm.data.schema import parse_if_json
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files, read_sample
+from raylm.data.templates.presets import wraps_text2text
 from raylm.data.templates.resolve import AUTO, PLAIN
-from raylm.engines.tool_parsers import lacks_chat_template
+from raylm.engines.tool_parsers import read_own_template
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.resolved import ResolvedModel
 from raylm.runs.attempts import read_attempts
@@ -87,8 +88,8 @@ def read_like_run(config: CommandT, model: ResolvedModel | None, *, as_prompts: 
     if as_prompts and _has_rewards(run):
         sources = [_prefer_prompt_column(source, run) for source in sources]
     if as_prompts and {"template", "system"} <= unset:
-        has_template = not lacks_chat_template(model.weights or str(model.adapter), {})
-        bare = [source for source in sources if _is_bare(source, run, has_template=has_template)]
+        template = read_own_template(model.weights or str(model.adapter))
+        bare = [source for source in sources if _is_bare(source, run, template)]
         if 0 < len(bare) < len(sources):
             problem = "mixes rows that the run reads with and without the chat template."
             raise ConfigError("data", problem, "Pass one dataset at a time, or set template to auto or none.")
@@ -168,13 +169,13 @@ def _prefer_prompt_column(source: SourceConfig, run: TrainConfig) -> SourceConfi
     return source
 
 
-def _is_bare(source: SourceConfig, run: TrainConfig, *, has_template: bool) -> bool:
+def _is_bare(source: SourceConfig, run: TrainConfig, template: str) -> bool:
     row, declared_format = _read_first_prompt(source, run)
     if row is None:
         return False
     if not run.objective.is_online:
-        if has_template:
-            return is_trained_bare(row, has_template=True)
+        if template:
+            return is_trained_bare(row, has_template=True, wraps_text2text=wraps_text2text(template))
         return row.kind == "text" or bool(row.find_prompt_and_completion())  # a run on chats exports a template
     wants_chat = run.data.template != AUTO or run.data.system or LINES in (source.format, declared_format)
     return row.kind == "text" and _has_rewards(run) and not wants_chat

@@ -68,6 +68,9 @@ def test_a_section_replaces_its_short_form() -> None:
     ("key", "text", "expected"),
     [
         ("data.template", "User: {input_text}", "User: {input_text}"),
+        ("data.template", r"### Customer: {input_text}\n### Shop:", "### Customer: {input_text}\n### Shop:"),
+        ("data.template", r'I said, "{input_text}"\n', 'I said, "{input_text}"\n'),
+        ("data.template", r"'\nabla {input_text}'", r"\nabla {input_text}"),
         ("metrics.run_name", "123", "123"),
         ("metrics.run_name", "2026-12-17", "2026-12-17"),
         ("metrics.run_name", "no", "no"),

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+import raylm
 from raylm.config.load import check_key, load_config
 from raylm.config.migration import SETTING, TOOLS, get_page_path, read_advice_by_key, read_tool_table
 from raylm.config.names import find_field
@@ -114,3 +115,15 @@ def test_the_guides_tables_match_the_message(request: pytest.FixtureRequest) -> 
 def test_trls_grpo_arguments_get_their_counterpart(setting: str, advice: str) -> None:
     with pytest.raises(ConfigError, match=advice):
         load_config(TrainConfig, None, ["model=m", "data=d.json", "objective=grpo", "rewards=r.py:f", setting])
+
+
+@pytest.mark.parametrize("name", ["ChatConfig", "GenerateConfig", "EvaluateConfig", "ScoreConfig", "ServeConfig"])
+def test_every_command_takes_lmflows_prompt_structure(name: str) -> None:
+    config_class = getattr(raylm, name)
+    settings = [f"{key}=a.jsonl" for key in ("data", "output") if key in config_class.model_fields]
+    assert (
+        load_config(config_class, "m", [*settings, r"template=Q: {input_text}\nA:"]).template == "Q: {input_text}\nA:"
+    )
+    if "stop" in config_class.model_fields:
+        with pytest.raises(ConfigError, match=r"\bstop\?"):
+            load_config(config_class, "m", [*settings, "end_string=#"])

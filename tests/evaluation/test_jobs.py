@@ -8,12 +8,15 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.resolve import list_files
+from raylm.data.tokenization.row_renderer import BARE_ROWS
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
 from raylm.evaluation.candidates import inspect_model, locate_models
@@ -22,11 +25,14 @@ from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.report import build_results_table, summarize_results
 from raylm.evaluation.settings import add_run_defaults
 from raylm.evaluation.tasks import Question, read_questions
+from raylm.exporting.checkpoint import prepare_export_tokenizer
 from raylm.inference.plan import EnginePlan
 from raylm.runs.resolve import resolve_model
 from raylm.runs.run_dir import MARKER
+from tests.data.support import bare, rows_of, table_of
 from tests.evaluation.support import make_completion
 from tests.support.tiny_model import build_tiny_model
+from tests.training.support import make_config
 
 LAYOUTS = [
     '{"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": ANSWER}]}',
@@ -223,3 +229,32 @@ def test_a_reward_model_is_compared_with_chance_on_unseen_pairs(num_correct: int
 def test_a_replaced_parent_is_named_after_the_run_that_kept_it(tiny_model_dir: Path, tmp_path: Path) -> None:
     config = EvaluateConfig(model=shutil.copytree(tiny_model_dir, tmp_path / "dpo/parent-export"))
     assert inspect_model(config, locate_models(config)[-1], is_scored=True).name == "parent-of-dpo"
+
+
+@pytest.mark.parametrize(
+    ("setting", "is_exported", "prompt"),
+    [
+        ("Q: {input_text}\nA:", False, "Q: who?\nA:"),
+        ("Q: {input_text}\nA:", True, "Q: who?\nA:"),
+        ("chatml", False, "who?"),
+    ],
+)
+def test_a_template_applies_to_text2text_rows_or_gets_a_warning(
+    setting: str, is_exported: bool, prompt: str, tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    data = write_rows(tmp_path / "test.jsonl", [bare("who?", "yes")])
+    model = shutil.copytree(tiny_model_dir, tmp_path / "model")
+    if is_exported:
+        prepare_export_tokenizer(make_config(model, tmp_path, f"template={setting}"))[0].save_pretrained(model)
+        setting = "auto"
+    result = raylm.evaluate(model, data=data, template=setting, output=tmp_path / "out", sample_completions=0)
+    tokenizer = AutoTokenizer.from_pretrained(model)
+    answer = tokenizer.encode("yes" + tokenizer.eos_token)
+    ids = torch.tensor([tokenizer.encode(prompt) + answer])
+    logits = AutoModelForCausalLM.from_pretrained(model)(ids).logits[0, -len(answer) - 1 : -1]
+    expected = torch.nn.functional.cross_entropy(logits, torch.tensor(answer), reduction="sum").item()
+    assert result.rows_dataframe["nats"][0] == pytest.approx(expected, abs=1e-3)
+    assert (BARE_ROWS in caplog.text) == (setting == "chatml")
+    (trained,) = rows_of(tokenizer, setting).tokenize(table_of([json.dumps(bare("who?", "yes"))])).to_pylist()
+    assert trained["input_ids"] == ids[0].tolist()
+    assert bool(trained["omitted"]) == (setting == "chatml")

@@ -27,7 +27,7 @@ from raylm.runs.resolve import resolve_model
 from raylm.runs.run_dir import HELD_OUT_FILE, MARKER
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve, resolve_with_tokenizer
-from tests.data.support import bot, user
+from tests.data.support import bare, bot, user
 
 Train = Callable[..., list[int]]
 SHOP = "sample_id,product,question,answer,label\ns3,Kettle,who?,yes,1\n"
@@ -51,6 +51,7 @@ CASES = {
         "user\nwho?",
     ),
     "bare": ("{path: a.csv, format: text2text}", "input,output\nwho?,yes\n", [], "who?"),
+    "wrapped": ("a.jsonl", json.dumps(bare("who?", "yes")), [r"template=Q: {input_text}\nA:"], "Q: who?\nA:"),
     "online labels": ("a.csv", REVIEW, GRPO, "user\nThe film"),
     "online text": ("a.csv", "text\nThe film was\n", GRPO, "The film was"),
     "online prompt": ("a.csv", "prompt,question,answer\nSay who,who?,yes\n", GRPO, "user\nSay who"),

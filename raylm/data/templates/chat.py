@@ -12,6 +12,7 @@ from raylm.data.drop_reason import DropReason
 from raylm.data.schema import Message, RowProblem, Tool, UnusedRow
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer, list_variables
+from raylm.data.templates.presets import wraps_text2text
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
@@ -59,6 +60,7 @@ class ChatTemplate:
         """
         self.name = name
         self.is_fallback = is_fallback
+        self.wraps_text2text = wraps_text2text(jinja or str(tokenizer.chat_template))
         self._source = jinja
         self._options = dict(options)
         self._tokenizer = tokenizer

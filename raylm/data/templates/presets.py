@@ -68,6 +68,8 @@ class Preset(BaseConfig):
     reasoning: Literal["none", "dropped", "last_turn"] = "none"
     """Thinking: with `dropped`, the prompt opens a <think> block and earlier turns lose theirs, as in DeepSeek R1.
     `last_turn` keeps thinking only after the last user message."""
+    wraps_text2text: bool = False
+    """Also apply it to rows that are declared as `text2text`, which are otherwise bare. `prompt` turns this on."""
 
     @model_validator(mode="before")
     @classmethod
@@ -78,7 +80,7 @@ class Preset(BaseConfig):
             before, placeholder, header = str(parts["prompt"]).partition("{input_text}")
             if not placeholder or "{input_text}" in header:
                 raise ValueError("prompt must contain {input_text} once")
-            parts = {"user": before + "{content}", "header": header, "end": "{eos}"} | parts
+            parts = {"user": before + "{content}", "header": header, "end": "{eos}", "wraps_text2text": True} | parts
         return {key: value for key, value in parts.items() if key not in ("base", "prompt")}
 
     def to_jinja(self) -> str:
@@ -87,6 +89,11 @@ class Preset(BaseConfig):
         for token in ("bos", "eos"):
             parts = parts.replace(f"{{{token}}}", f"\" ~ ({token}_token or '') ~ \"")
         return f"{{%- set preset = {parts} -%}}\n{_JINJA}"
+
+
+def wraps_text2text(jinja: str) -> bool:
+    """Returns `Preset.wraps_text2text` from a chat template's source, which is all that an export keeps of a preset."""
+    return '"wraps_text2text": true' in jinja
 
 
 def get_preset(name: str) -> Preset:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.data.schema import RowProblem
 from raylm.data.templates.chat import ChatTemplate
-from raylm.data.templates.presets import PRESETS, Preset, read_template
+from raylm.data.templates.presets import PRESETS, Preset, read_template, wraps_text2text
 from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.data.templates.special_tokens import list_control_tokens
 from raylm.errors import ModelError, suggest_name
@@ -102,6 +102,13 @@ def _warn_once_about_token(name: str, token: str, setting: str) -> None:
     logger.warning(
         "%s has no token %s, which template %s uses, so it is encoded as ordinary text", name, token, setting
     )
+
+
+def applies_to_text2text(setting: str, own_template: str) -> bool:
+    """Returns `Preset.wraps_text2text` for a `template` setting, given the source of the model's own template."""
+    if setting == AUTO:
+        return wraps_text2text(own_template)
+    return setting != PLAIN and read_template(setting).wraps_text2text
 
 
 def log_fallback_template(name: str) -> None:

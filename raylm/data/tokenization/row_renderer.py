@@ -17,6 +17,7 @@ from raylm.data.formats.preferences import build_exchange
 from raylm.data.schema import RowProblem, UnusedRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.chat import ChatTemplate
+from raylm.data.templates.resolve import AUTO
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
 from raylm.data.templates.written_tokens import WrittenTokens
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"
-_NO_SYSTEM = "data.system, because these rows are bare text: name their columns prompt and response, without a format"
+BARE_ROWS = "these rows are bare text: name their columns prompt and response, without a format"
 _FOREIGN_MARKUP = "another model's control tokens, such as <s> or [INST], which stay text: check data.template"
 
 
@@ -93,7 +94,7 @@ class RowRenderer:
         prompt, completion = texts
         if row.kind == "text2text":
             template = self._text_template
-            if template is None or not row.may_be_chat:
+            if template is None or not (row.may_be_chat or template.wraps_text2text):
                 return row
             if template.has_control_tokens(prompt + self._written.strip_ends(completion, template.get_end_tokens())):
                 return row
@@ -200,7 +201,9 @@ class RowRenderer:
         elif self._written.find_foreign_markup(prompt + completion):
             dropped = _FOREIGN_MARKUP
         elif self._config.system and row.kind == "text2text":
-            dropped = _NO_SYSTEM
+            dropped = f"data.system, because {BARE_ROWS}"
+        elif self._config.template != AUTO and row.kind == "text2text" and not row.may_be_chat:
+            dropped = f"data.template, because {BARE_ROWS}"
         return Rendering([restore_tokens(segments, replaced)], dropped)
 
     def _split_rendered_prompt(self, row: ParsedRow) -> list[Segment]:

@@ -18,7 +18,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import read_first_rows
-from raylm.data.templates.resolve import find_end_tokens
+from raylm.data.templates.resolve import applies_to_text2text, find_end_tokens
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.models.files.download import peek_model
 from raylm.models.files.folder import read_json, resolve_model_folder
@@ -101,7 +101,7 @@ def warn_about_untrained_end_tokens(
     end_ids = [
         token for token in collect_end_token_ids(tokenizer, config.model.path, config.data) if token < vocab_size
     ]
-    if end_ids and not config.rollout:
+    if end_ids and not config.rollout and not applies_to_text2text(config.data.template, str(tokenizer.chat_template)):
         end_ids = _select_ends_in_data(end_ids, tokenizer, files, config.data.role_map)
     if not end_ids:
         return
