@@ -26,7 +26,7 @@ from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import load_model_config
 from raylm.models.lora.apply import untie_adapted
-from raylm.models.lora.base_model import check_adapter_base, sample_base
+from raylm.models.lora.base_model import check_adapter_base, check_named_base, sample_base
 from raylm.models.lora.files import changes_base_weights
 from raylm.models.lora.load import attach_adapter, load_exact_weights, read_peft_config
 from raylm.models.tokenizer import load_tokenizer
@@ -81,7 +81,10 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
         raise ModelError(str(adapter), problem, "Use PEFT to run or merge it.")
     if getattr(peft_config, "layer_replication", None):
         raise ModelError(str(adapter), "replicates layers, which share their weights.", "Run it with PEFT.")
-    base = resolve_model(base).require_weights() if base else source.base or peft_config.base_model_name_or_path
+    named_base = source.base or peft_config.base_model_name_or_path
+    if named_base and not base:
+        check_named_base(location, named_base, "Pass that model's Hub ID or folder with --base.")
+    base = resolve_model(base).require_weights() if base else named_base
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")
     revision = peft_config.revision if base == peft_config.base_model_name_or_path else None

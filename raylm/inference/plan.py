@@ -21,6 +21,7 @@ from raylm.inference.fit import explain_need_for_vllm, fit_models, fit_to_vllm
 from raylm.models.files.folder import locate_model, read_config_json, resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.image_options import check_image_options
+from raylm.models.lora.base_model import check_named_base
 from raylm.models.lora.files import locate_adapter
 from raylm.models.resolved import ResolvedModel
 from raylm.models.template_defaults import read_default_system, read_default_variables
@@ -168,9 +169,11 @@ def locate_engine(config: InferenceConfig) -> EnginePlan:
             ancestors=tuple(dict.fromkeys((*added.ancestors, *model.ancestors))),
         )
     path = model.weights or model.base
+    remedy = f"Pass its base as the model, with adapter={model.adapter}."
     if path is None:
-        remedy = f"Pass its base as the model, with adapter={model.adapter}."
         raise ModelError(str(model.adapter), "is an adapter whose base model is unknown or has changed.", remedy)
+    if not (model.weights or config.adapter):
+        check_named_base(model.name, path, remedy)
     revision = config.revision if model.weights else config.revision or model.base_revision
     changes = {
         "model": locate_model(path).path,

@@ -37,9 +37,15 @@ logger = logging.getLogger(__name__)
 
 MODEL_CONFIGS = ("config.json", "adapter_config.json")
 """The files that make a folder a model or an adapter."""
+_CONVERT_PICKLES = (
+    "import sys, torch, safetensors.torch as st; st.save_file({k: v.contiguous().clone() for f in sys.argv[1:] "
+    "for k, v in torch.load(f, 'cpu', weights_only=True).items()}, 'model.safetensors', {'format': 'pt'})"
+)
+"""Only adds a file. Transformers' `save_pretrained` would rewrite config.json, and needs the model's class."""
 ONLY_PICKLE = (
     "contains weights in pickle format only, which can run code when loaded.",
-    "Convert them to safetensors first.",
+    "If you trust it, get a local copy (from the Hub: hf download ID --local-dir FOLDER), and convert it in that "
+    f'folder: PYTHONSAFEPATH=1 python -c "{_CONVERT_PICKLES}" pytorch_model*.bin',
 )
 """Problem and remedy of a model without safetensors."""
 _LICENSE = r"(?i:[\w-]*LICEN[SC]E|NOTICE|COPYING|USE_POLICY)[\w-]*"

@@ -261,7 +261,7 @@ def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
     if not names and not folder.is_dir():
         raise ModelError(str(folder), "there are no objects at this URI.", "Check the bucket and the path.")
     if set(names).isdisjoint(MODEL_CONFIGS):
-        raise ModelError(str(folder), "has no config.json, so it is not a model folder.")
+        raise ModelError(str(folder), "has no config.json, so it is not a model folder.", _suggest_subfolder(folder))
     if isinstance(folder, Path):
         # tokenizer.model and similar files are read only if there is no tokenizer.json.
         used = [name for name in names if "tokenizer.json" not in names or name.endswith((".safetensors", ".json"))]
@@ -274,6 +274,15 @@ def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
         raise ModelError(str(folder), *ONLY_PICKLE)
     if needs_weights:
         raise ModelError(str(folder), "has no weights (*.safetensors).", "Copy the complete model folder.")
+
+
+def _suggest_subfolder(folder: AnyPath) -> str:
+    """Returns advice for a folder that may have a model further down, as the Hub cache's `models--ORG--NAME` does."""
+    if isinstance(folder, Path):
+        files = [file for name in MODEL_CONFIGS for at in ("*", "snapshots/*") for file in folder.glob(f"{at}/{name}")]
+        if files:
+            return f"Did you mean {' or '.join(str(file.parent) for file in sorted(files)[:3])}?"
+    return "Use the folder that holds the model's config.json and weights."
 
 
 def refuse_lfs_pointers(files: Sequence[Path]) -> None:

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 from raylm.errors import ModelError
 from raylm.models.files.download import peek_model
-from raylm.models.files.folder import read_json, resolve_model_folder
+from raylm.models.files.folder import locate_model, read_json, resolve_model_folder
 from raylm.models.files.weight_sample import sample_weights
-from raylm.storage.filesystem import get_scheme
+from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path
 
 BASE_FILE = "base_weights.json"
@@ -40,6 +40,16 @@ def sample_base(model: str, revision: str | None = None) -> BaseSample:
     # Quantizers also rescale the weights that they leave in floating point, so none can be compared.
     rows = {} if get_quantization(read_json(folder / "config.json")) else sample_weights(folder)
     return BaseSample(model, {name: row.decode(_NUM_VALUES) for name, row in rows.items()}, _read_run_start(folder))
+
+
+def check_named_base(adapter: str, base: str, remedy: str) -> None:
+    """Raises ModelError if an adapter names a base folder that isn't here, such as a path on its author's machine."""
+    if not (get_scheme(base) or parse_path(base).is_dir()):
+        try:
+            locate_model(base)
+        except ModelError:
+            problem = f"names {base} as its base model, but there is no such folder."
+            raise ModelError(format_path(adapter), problem, remedy) from None
 
 
 def check_adapter_base(adapter: AnyPath, base: BaseSample, where: str) -> None:

@@ -1,16 +1,21 @@
 import hashlib
 import json
 import os
+import re
+import shlex
 import shutil
 from pathlib import Path
 
 import pytest
 import torch
+from transformers import AutoModelForCausalLM
 
+import raylm
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.models.files.folder import ModelLocation, digest_file, locate_model, resolve_model_folder
 from raylm.models.load import load_model
+from tests.support.tiny_model import build_tiny_model
 
 
 def test_hub_ids_and_folders(tiny_model_dir: Path) -> None:
@@ -91,3 +96,32 @@ def test_a_new_score_head_is_not_reported_as_missing(
     monkeypatch.setattr("transformers.modeling_utils.logger.handlers", [caplog.handler])
     load_model(ModelConfig(path=str(tiny_model_dir)), torch.device("cpu"), scores=True)
     assert "score.weight" not in caplog.text
+
+
+@pytest.mark.parametrize(("num_shards", "is_tied"), [(1, True), (2, False)])
+def test_the_advised_command_converts_a_pickled_model(
+    num_shards: int, is_tied: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = build_tiny_model(tmp_path / "model", tie_word_embeddings=is_tied)
+    monkeypatch.chdir(folder)
+    weights = AutoModelForCausalLM.from_pretrained(folder).state_dict()
+    for shard in range(num_shards):
+        torch.save(dict(list(weights.items())[shard::num_shards]), f"pytorch_model-{shard}.bin")
+    Path("model.safetensors").unlink()
+    with pytest.raises(ModelError) as raised:
+        locate_model(str(folder))
+    *_, code, pattern = shlex.split(raised.value.remedy)
+    monkeypatch.setattr("sys.argv", ["-c", *map(str, folder.glob(pattern))])
+    exec(code, {})
+    model = load_model(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32")
+    torch.testing.assert_close(model.state_dict(), weights, rtol=0, atol=0)
+    assert (model.lm_head.weight is model.get_input_embeddings().weight) == is_tied
+
+
+@pytest.mark.parametrize("subfolder", ["snapshots/" + "b" * 40, "unzipped"])
+def test_a_model_further_down_is_suggested(subfolder: str, tiny_model_dir: Path, tmp_path: Path) -> None:
+    model = shutil.copytree(tiny_model_dir, tmp_path / subfolder)
+    (tmp_path / "snapshots/empty").mkdir(parents=True)
+    with pytest.raises(ModelError) as raised:
+        raylm.chat(tmp_path, "Hi")
+    assert re.findall(r"/[^ ?]+", raised.value.remedy) == [str(model)]

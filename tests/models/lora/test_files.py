@@ -207,3 +207,19 @@ def test_the_advised_command_converts_a_pickled_adapter(
         check_adapter_folder(str(folder), str(served_model_dir))
     exec(str(error.value).split('"')[1])
     assert check_adapter_folder(str(folder), str(served_model_dir)) == 4
+
+
+def test_an_adapter_from_another_machine_asks_for_its_base(
+    two_versions: Path, served_model_dir: Path, tmp_path: Path
+) -> None:
+    adapter = shutil.copytree(two_versions / "v1", tmp_path / "a")
+    edit_config(base_model_name_or_path="/elsewhere/base")(adapter)
+    with pytest.raises(ModelError, match=r"/elsewhere/base.*--base") as merging:
+        raylm.merge_adapter(adapter, tmp_path / "merged")
+    with pytest.raises(ModelError, match=r"/elsewhere/base.*adapter=") as chatting:
+        raylm.chat(adapter, "Hi")
+    assert merging.value.where == chatting.value.where == str(adapter)
+    with pytest.raises(ModelError) as mistyped:
+        raylm.chat("/mistyped", "Hi", adapter=adapter)
+    assert mistyped.value.where == "/mistyped"
+    assert raylm.merge_adapter(adapter, tmp_path / "merged", base=served_model_dir).base == str(served_model_dir)
