@@ -127,8 +127,8 @@ class ModelArgs(ActorPlacementConfig):
     speculation: SpeculationConfig | None = None
     """Speculative decoding: the method, and a draft model if the method needs one (docs/speculative-decoding.md)."""
     adapter: Annotated[AbsoluteLocation | None, Mark.ADAPTER] = None
-    """One LoRA adapter to serve in addition to the model: a PEFT adapter folder or its URI (s3://, gs://, …).
-    Clients request it as MODEL:NAME or NAME, where NAME is the last part of the path."""
+    """One LoRA adapter to serve in addition to the model: a PEFT adapter folder, a run, or its URI (s3://, gs://, …).
+    Clients request it as MODEL:NAME or NAME, where NAME is the run's name, or else the last part of the path."""
     adapters: AbsoluteLocation | None = None
     """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders, or runs. Each is served
     under its name."""
@@ -211,8 +211,9 @@ class ServeArgs(ModelArgs):
     shared across replicas."""
     api_key_file: Literal["none"] | AbsolutePath | None = None
     """File containing the API key, or a YAML list of keys and their limits. Clients send the key as a bearer token,
-    except for health checks and the chat page. Default: the VLLM_API_KEY environment variable, if set. `none` turns
-    authentication off, even when upgrading a server that had a key."""
+    except for health checks and the chat page. Default: the VLLM_API_KEY environment variable, if set. `none` sets no
+    key, even when upgrading a server that had one. A VLLM_API_KEY in the serving node's environment is still enforced,
+    so unset it there too to turn authentication off."""
     allowed_hosts: HostNames = ()
     """Extra names that a server without an API key accepts in the `Host` header on loopback, such as a reverse proxy's
     name. `localhost`, IP addresses and this machine's name always work."""
@@ -252,7 +253,16 @@ class ServeConfig(ServeArgs):
     """
 
     HINTS = {
-        **dict.fromkeys(("temperature", "top_p", "max_tokens", "system"), "Clients set that in each request."),
+        **{
+            name: f"To set a default for requests, write engine.override_generation_config.{name}=…."
+            for name in ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
+        },
+        **dict.fromkeys(
+            ("max_tokens", "max_new_tokens"),
+            "To limit all responses, write engine.override_generation_config.max_new_tokens=….",
+        ),
+        "system": "Clients send that, unless you put it in engine.chat_template (docs/serving.md#request-defaults).",
+        **dict.fromkeys(("stop", "end_string"), "Clients send `stop` in each request."),
         **{f"allowed_{kind}": f"Did you mean engine.allowed_{kind}?" for kind in ("origins", "methods", "headers")},
     }
 

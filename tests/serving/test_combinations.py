@@ -70,7 +70,7 @@ class Model:
 
 
 MODELS = {
-    "adapter": Model("lora", "lora/adapter", {"model": "FOLDER/full", "adapter": "FOLDER/lora/adapter"}, "adapter"),
+    "adapter": Model("lora", "lora/adapter", {"model": "FOLDER/full", "adapter": "FOLDER/lora/adapter"}, "lora"),
     "int8": Model("full", "int8"),
     "int4": Model("full", "int4", {"dtype": "bfloat16"}),
     "fp8": Model("full", "fp8"),

@@ -1,6 +1,7 @@
 """A replica, from the user's config to what its engine gets: arguments, variables, and each request after the hooks."""
 
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,11 +10,14 @@ from unittest import mock
 
 import pytest
 
+from raylm.config.load import load_config
+from raylm.config.serving import ServeConfig
 from raylm.engines import stream_merging
+from raylm.errors import ConfigError
 from tests.serving.in_process import LocalServer, make_plan, serve_in_process
 from tests.serving.middleware.vllm_support import MESSAGES
 from tests.support.fake_hub import FakeHub
-from tests.support.tiny_model import build_tokenizer
+from tests.support.tiny_model import CHATML, build_tokenizer
 
 CHAT = "/v1/chat/completions"
 TOOLS = [{"type": "function", "function": {"name": "f"}}]
@@ -179,9 +183,29 @@ def test_without_a_length_the_context_is_as_long_as_fits(served_model_dir: Path)
 def test_a_replica_of_a_hub_model_has_the_nodes_key_and_the_users_options(hub: FakeHub, served_model_dir: Path) -> None:
     hub.commit({file.name: file.read_bytes() for file in served_model_dir.iterdir()})
     with mock.patch.dict("os.environ", VLLM_API_KEY=""):
-        plan = make_plan({"model": "org/rows", "share_prefix_cache": True, "tool_call_parser": "hermes"})
+        plan = make_plan(
+            {"model": "org/rows", "api_key_file": "none", "share_prefix_cache": True, "tool_call_parser": "hermes"}
+        )
     with serve_in_process(plan, VLLM_API_KEY="n0de") as other:
         assert other.complete().status_code == 401
         assert reach_engine(other, "n0de").cache_salt is None
         assert other.post(CHAT, "n0de", messages=MESSAGES, tools=TOOLS).status_code == 200
         assert other.client.get("/v1/models", headers={"x-api-key": "n0de"}).json()["data"][0]["root"] == "org/rows"
+
+
+def test_the_advised_request_defaults_reach_the_engine(served_model_dir: Path, tmp_path: Path) -> None:
+    guide = (Path(__file__).parents[2] / "docs/serving.md").read_text()
+    (tmp_path / "own.jinja").write_text(guide.split("```jinja\n")[1].split("```")[0] + CHATML)
+    settings = [f"engine.chat_template={tmp_path}/own.jinja"]
+    for name, value in {"temperature": 0.25, "max_tokens": 8}.items():
+        with pytest.raises(ConfigError) as raised:
+            load_config(ServeConfig, served_model_dir, [f"{name}={value}"])
+        settings += [f"{key}={value}" for key in re.findall(r"(engine\.\S+)=", str(raised.value))]
+    config = load_config(ServeConfig, served_model_dir, settings)
+    with serve_in_process(make_plan(config.model_dump(exclude_unset=True))) as server:
+        for body in ({}, {"temperature": 2, "max_tokens": 20}):
+            assert server.client.post(CHAT, json={"messages": MESSAGES, **body}).status_code == 200
+            request = server.engines[0].requests[-1]
+            assert request.sampling_params.temperature == body.get("temperature", 0.25)
+            assert request.sampling_params.max_tokens == 8
+            assert build_tokenizer().decode(request.prompt_token_ids).startswith("<|im_start|>system\nBe brief.")

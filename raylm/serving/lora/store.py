@@ -7,6 +7,7 @@ A name from a client is used in a path only if it is a single path component. Li
 
 import hashlib
 import re
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from raylm.models.lora.files import (
     read_shapes,
 )
 from raylm.models.template_defaults import TEMPLATE_FILE
+from raylm.runs.run_dir import MARKER
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     format_path,
@@ -44,7 +46,7 @@ class AdapterStore:
         """Raises ServingError if the location is not supported.
 
         Args:
-            is_single: Whether the location is a single adapter, named after the last path component.
+            is_single: Whether the location is a single adapter, named after its run or else its folder.
         """
         scheme = get_scheme(location)
         if scheme and scheme not in ARROW_SCHEMES:
@@ -52,20 +54,20 @@ class AdapterStore:
             remedy = f"Use a folder, or a URI with one of these schemes: {', '.join(ARROW_SCHEMES)}."
             raise ServingError(format_path(location), problem, remedy)
         self._location = location if scheme else str(Path(location).expanduser().absolute())
-        self._single_name = ""
+        self._single_folder = ""
         if is_single:
             path = get_object_key(location) if scheme else self._location
-            self._single_name = path.rstrip("/").rpartition("/")[2]
+            self._single_folder = path.rstrip("/").rpartition("/")[2]
         self.cache_ttl_s = 5.0 if scheme else 1.0
         """Seconds to cache storage lookups."""
-        if is_single and not _VALID_NAME.fullmatch(self._single_name):
+        if is_single and not _VALID_NAME.fullmatch(self._single_folder):
             problem = "its folder's name may contain only letters, digits and . _ -, because clients send it."
             raise ServingError(f"adapter {format_path(location)}", problem, "Rename the folder.")
 
     def list_names(self) -> list[str]:
         """Returns the names of all adapters, sorted."""
-        if self._single_name:
-            return [self._single_name]
+        if self._single_folder:
+            return [self._served_name]
         if isinstance(self._root, RemotePath):
             names = self._root.list_folders()  # checking each of them would take too long
             if not names and not self._root.is_dir():
@@ -76,7 +78,7 @@ class AdapterStore:
 
     def is_run(self, name: str) -> bool:
         """Returns whether the name refers to a run directory, which keeps its adapter in a subfolder."""
-        if self._single_name:
+        if self._single_folder:
             return False
         return not _is_adapter_folder(self._root / name) and _is_adapter_folder(self._root / name / "adapter")
 
@@ -138,12 +140,21 @@ class AdapterStore:
     def _root(self) -> AnyPath:
         """The folder with the adapter folders. A link isn't resolved, because it may be pointed elsewhere later."""
         path = RemotePath.from_url(self._location) if get_scheme(self._location) else Path(self._location)
-        return path.parent if self._single_name else path
+        return path.parent if self._single_folder else path
+
+    @cached_property
+    def _served_name(self) -> str:
+        """The name of a single adapter. Every run calls its folder `adapter`, so that gets the run's name."""
+        if self._single_folder == "adapter" and _VALID_NAME.fullmatch(self._root.name):
+            with suppress(OSError, StorageError):  # permissions may cover only the adapter
+                if (self._root / MARKER).is_file():
+                    return self._root.name
+        return self._single_folder
 
     def _get_path(self, name: str, file: str) -> AnyPath:
-        path = self._root / (f"{name}/adapter" if self.is_run(name) else name) / file
+        path = self._root / (f"{name}/adapter" if self.is_run(name) else self._single_folder or name) / file
         is_outside = isinstance(path, Path) and not path.resolve().is_relative_to(Path(self._location).resolve())
-        if is_outside and not self._single_name:
+        if is_outside and not self._single_folder:
             raise ModelError(f"adapter {name}", f"{file} links outside the root folder.", "Replace it with a copy.")
         return path
 

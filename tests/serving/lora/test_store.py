@@ -11,9 +11,11 @@ import pytest
 
 from raylm.config.serving import ServeArgs
 from raylm.errors import ModelError
-from raylm.serving.lora.checks import resolve_adapters
+from raylm.runs.run_dir import MARKER
+from raylm.serving.lora.checks import open_adapter_store, resolve_adapters
 from raylm.serving.lora.pool import UnknownAdapterError
 from raylm.serving.lora.store import AdapterStore
+from raylm.serving.plan import split_models
 from tests.serving.lora.support import build_adapter, edit_config, only_pickle, pool_of
 
 HOSTILE = [
@@ -164,3 +166,19 @@ def test_adapters_are_read_from_a_bucket(
             asyncio.run(pool.get(name))
     single = ServeArgs(model=str(served_model_dir), adapter="s3://data/roots/secret")
     assert resolve_adapters(single).settings["max_lora_rank"] == 16
+
+
+@pytest.mark.parametrize(
+    ("given", "name"), [("long", "long"), ("long/adapter", "long"), ("no-run/adapter", "adapter"), ("a b", "adapter")]
+)
+def test_a_single_adapter_is_named_after_its_run(
+    given: str, name: str, two_versions: Path, served_model_dir: Path, tmp_path: Path
+) -> None:
+    parent = tmp_path / given.removesuffix("/adapter")
+    shutil.copytree(two_versions / "v1", parent / "adapter")
+    if parent.name != "no-run":
+        (parent / MARKER).touch()
+    (args,) = split_models(ServeArgs(model=str(served_model_dir), adapter=str(tmp_path / given)))
+    store = open_adapter_store(args)
+    assert store.list_names() == [name]
+    assert store.check(name, None, None) == 4
