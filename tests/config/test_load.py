@@ -68,9 +68,6 @@ def test_a_section_replaces_its_short_form() -> None:
     ("key", "text", "expected"),
     [
         ("data.template", "User: {input_text}", "User: {input_text}"),
-        ("data.template", r"### Customer: {input_text}\n### Shop:", "### Customer: {input_text}\n### Shop:"),
-        ("data.template", r'I said, "{input_text}"\n', 'I said, "{input_text}"\n'),
-        ("data.template", r"'\nabla {input_text}'", r"\nabla {input_text}"),
         ("metrics.run_name", "123", "123"),
         ("metrics.run_name", "2026-12-17", "2026-12-17"),
         ("metrics.run_name", "no", "no"),
@@ -297,3 +294,15 @@ def test_node_selection_without_a_section_applies_to_the_cluster() -> None:
     settings = {"model": "m", "data": "rows.jsonl", "accelerator_type": "H100", "label_selector": {"team": "a"}}
     cluster = load_config(TrainConfig, settings).cluster
     assert (cluster.accelerator_type, cluster.label_selector) == ("H100", {"team": "a"})
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (r"### Customer: {input_text}\n### Shop:", "### Customer: {input_text}\n### Shop:"),
+        (r'I said, "{input_text}"\n', 'I said, "{input_text}"\n'),
+        (r"'\nabla {input_text}'", r"\nabla {input_text}"),
+    ],
+)
+def test_an_unquoted_template_gets_line_breaks(text: str, expected: str) -> None:
+    assert load_config(TrainConfig, BASE, [f"template={text}"]).data.template == expected

@@ -139,10 +139,15 @@ def test_every_epoch_can_be_kept_and_exported_next_to_the_final_model(
     assert run.read_config().checkpoint.keep_last is None
     final = {file: file.read_bytes() for folder in (run.export, run.adapter) for file in folder.glob("*")}
 
-    output = tmp_path / "epochs/second"
+    output = run.path / "step-4" if method == "lora" else tmp_path / "epochs/second"
     assert main(["export", str(run.path), "--step", "4", "--output", str(output)]) == 0
     torch.testing.assert_close(read_weights(output), read_weights(tmp_path / "short/export"))
     assert read_record(output).step == 4
+    compared = raylm.evaluate(
+        run.path, against=output, data=tmp_path / "chats.jsonl", metrics="nll", sample_completions=0
+    )
+    earlier, last = compared.results[0].scores.values()
+    assert last.value < earlier.value
     for taken in (output, run.export, run.path):
         with pytest.raises(ModelError) as raised:
             raylm.export(run.path, 2, output=taken)
