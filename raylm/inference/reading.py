@@ -132,7 +132,7 @@ def _is_bare(source: SourceConfig, record: ExportRecord) -> bool:
         return False
     if not record.is_online:
         if record.has_template:
-            return is_trained_bare(row, has_template=True)
+            return is_trained_bare(row, has_template=True, wraps_text2text=record.wraps_text2text)
         return row.kind == "text" or bool(row.find_prompt_and_completion())  # a run on chats exports a template
     wants_chat = record.template_setting != AUTO or record.system or LINES in (source.format, declared_format)
     return row.kind == "text" and record.has_rewards and not wants_chat

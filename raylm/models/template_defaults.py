@@ -65,6 +65,11 @@ def find_default_system(template: str) -> str | None:
     return _unescape(match[1]) if match else None
 
 
+def wraps_text2text(jinja: str) -> bool:
+    """Returns `Preset.wraps_text2text` from a chat template's source, which is all that an export keeps of a preset."""
+    return '"wraps_text2text": true' in jinja
+
+
 def _unescape(text: str) -> str:
     characters = {escape: character for character, escape in _ESCAPES.items()}
     return re.sub(r"\\.", lambda escape: characters.get(escape[0], escape[0]), text)

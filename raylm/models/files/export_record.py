@@ -19,7 +19,13 @@ from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.errors import ModelError
 from raylm.models.files.download import fetch_model
 from raylm.models.files.hub_snapshot import is_hub_id
-from raylm.models.template_defaults import TemplateValue, find_default_system, find_default_variables, remove_defaults
+from raylm.models.template_defaults import (
+    TemplateValue,
+    find_default_system,
+    find_default_variables,
+    remove_defaults,
+    wraps_text2text,
+)
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath, parse_path
 
@@ -61,6 +67,8 @@ class ExportRecord:
     """`digest_template` of the chat template used in training."""
     has_template: bool = False
     """Whether the model has a chat template. Several named ones have no digest."""
+    wraps_text2text: bool = False
+    """See `Preset.wraps_text2text`."""
     system: str | None = None
     """The default system prompt that the export added to this template."""
     chat_template_kwargs: dict[str, TemplateValue] = field(default_factory=dict)
@@ -103,8 +111,14 @@ class ExportRecord:
     def add_template(self, tokenizer: "PreTrainedTokenizerBase") -> "ExportRecord":
         """Returns the record with a tokenizer's chat template, and that template's defaults."""
         text = tokenizer.get_chat_template() if tokenizer.chat_template else ""
-        record = replace(self, template=digest_template(tokenizer.chat_template), has_template=bool(text))
-        return replace(record, system=find_default_system(text), chat_template_kwargs=find_default_variables(text))
+        return replace(
+            self,
+            template=digest_template(tokenizer.chat_template),
+            has_template=bool(text),
+            wraps_text2text=wraps_text2text(text),
+            system=find_default_system(text),
+            chat_template_kwargs=find_default_variables(text),
+        )
 
     def loses_change_in(self, dtype: str) -> bool:
         """Returns whether an engine that casts the weights to `dtype` (bf16, fp16, fp32) loses too much of a change
