@@ -20,13 +20,13 @@ from raylm.exporting.save import check_output_folder, check_savable, resolve_exp
 from raylm.exporting.shards import iterate_merged_tensors
 from raylm.exporting.weight_change import sample_tensors
 from raylm.models.files.download import fetch_adapter
-from raylm.models.files.export_record import ExportRecord, read_record
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import load_model_config
 from raylm.models.lora.apply import untie_adapted
-from raylm.models.lora.base_model import check_adapter_base, sample_base
+from raylm.models.lora.base_model import check_adapter_base, check_named_base, sample_base
 from raylm.models.lora.files import changes_base_weights
 from raylm.models.lora.load import attach_adapter, load_exact_weights, read_peft_config
 from raylm.models.tokenizer import load_tokenizer
@@ -81,12 +81,16 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
         raise ModelError(str(adapter), problem, "Use PEFT to run or merge it.")
     if getattr(peft_config, "layer_replication", None):
         raise ModelError(str(adapter), "replicates layers, which share their weights.", "Run it with PEFT.")
-    base = resolve_model(base).require_weights() if base else source.base or peft_config.base_model_name_or_path
+    named_base = source.base or peft_config.base_model_name_or_path
+    if named_base and not base:
+        check_named_base(location, named_base, "Pass that model's Hub ID or folder with --base.")
+    base = resolve_model(base).require_weights() if base else named_base
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")
     revision = peft_config.revision if base == peft_config.base_model_name_or_path else None
     revision = resolve_commit(base, revision)
-    base_config = ModelConfig(path=base, revision=revision)
+    record = find_record(adapter)
+    base_config = record.configure_base(ModelConfig(path=base, revision=revision))
     if getattr(load_model_config(base_config), "quantization_config", None) is not None:
         raise ModelError(
             base, "is quantized, so an adapter cannot be merged into it.", "Pass the original model with --base."
@@ -106,7 +110,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     peft_model = attach_adapter(model, adapter, tokenizer if has_tokenizer else None)
     load_exact_weights(peft_model, adapter)
     untie_adapted(model)
-    record = (read_record(adapter) or ExportRecord()).add_template(tokenizer)
+    record = record.add_template(tokenizer)
     written = export_and_read_back(
         TrainedModel(model, partial(_iterate_weights, peft_model, adapter), base_samples, record),
         tokenizer,

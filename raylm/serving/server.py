@@ -15,8 +15,8 @@ from raylm.config.serving import DEFAULT_APP_NAME, ModelArgs, ServeConfig
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_vllm
 from raylm.errors import ServingError, join_names
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
-from raylm.models.template_defaults import read_default_system
 from raylm.runs.progress import show_phases
 from raylm.serving.application import build_application
 from raylm.serving.checks import check_port
@@ -121,7 +121,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
             early_plan = plan_server(config)
     if has_own_ray or uses_local_ray():  # on a cluster, only the replicas' nodes need vLLM
         for entry in split_models(config):
-            check_vllm(entry.model)
+            check_vllm(entry.model, entry.engine.get("revision"))
     startup = ExitStack()
     begin_phase = startup.enter_context(show_phases(describe_connecting(config.cluster_address)))
     with (
@@ -166,7 +166,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
     """
     body: dict[str, Any]
     messages = [{"role": "user", "content": "Who are you?"}]
-    if has_score_head(read_config_json(args.model).get("architectures")):
+    if has_score_head(read_config_json(args.model, args.engine.get("revision")).get("architectures")):
         messages.append({"role": "assistant", "content": "An assistant."})
         path = "classify"
         body = {"model": model, "messages": messages}
@@ -178,7 +178,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
         path = "v1/completions"
         body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
     else:
-        if system_prompt := read_default_system(args.adapter or args.model):
+        if system_prompt := find_record(args.adapter or args.model, args.engine.get("revision")).system:
             messages.insert(0, {"role": "system", "content": system_prompt})
         path = "v1/chat/completions"
         body = {"model": model, "messages": messages, "max_tokens": 64}

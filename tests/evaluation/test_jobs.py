@@ -1,5 +1,6 @@
 """Test files without a task definition: generated answers, preference pairs and the run's column mapping."""
 
+import datetime
 import json
 import shutil
 from contextlib import nullcontext
@@ -8,12 +9,15 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.resolve import list_files
+from raylm.data.tokenization.row_renderer import BARE_ROWS
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
 from raylm.evaluation.candidates import inspect_model, locate_models
@@ -22,11 +26,14 @@ from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.report import build_results_table, summarize_results
 from raylm.evaluation.settings import add_run_defaults
 from raylm.evaluation.tasks import Question, read_questions
-from raylm.inference.plan import EnginePlan
-from raylm.runs.resolve import resolve_model
+from raylm.exporting.checkpoint import prepare_export_tokenizer
+from raylm.inference.plan import EnginePlan, locate_engine
+from raylm.models.files.export_record import DatasetLayout, ExportRecord
 from raylm.runs.run_dir import MARKER
+from tests.data.support import bare, rows_of, table_of
 from tests.evaluation.support import make_completion
 from tests.support.tiny_model import build_tiny_model
+from tests.training.support import make_config
 
 LAYOUTS = [
     '{"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": ANSWER}]}',
@@ -53,6 +60,8 @@ def run(tiny_model_dir: Path, tmp_path: Path) -> str:
     data = "{train: [general.json, {path: t.json, columns: {prompt: q, response: a}}], system: Be short.}"
     (tmp_path / "run" / MARKER).touch()
     (tmp_path / "run/config.yaml").write_text(f"model: {{path: m}}\ndata: {data}")
+    layouts = (DatasetLayout(), DatasetLayout(columns={"prompt": "q", "response": "a"}))
+    ExportRecord(layouts=layouts, system="Be short.", has_template=True).write(tmp_path / "run/export")
     return str(tmp_path / "run")
 
 
@@ -152,14 +161,15 @@ def test_other_columns_and_explicit_settings_are_kept(run: str, tmp_path: Path) 
     swapped = {"path": write_rows(tmp_path / "t.jsonl", [{"q": "?", "a": "!"}]), "columns": {"text": "a"}}
     config = EvaluateConfig(model=run, data=[other, swapped], system="Mine.")
     dated = {"chat_template_kwargs"}
-    assert add_run_defaults(config, resolve_model(run)).model_dump(exclude=dated) == config.model_dump(exclude=dated)
+    assert add_run_defaults(config, locate_engine(config)).model_dump(exclude=dated) == config.model_dump(exclude=dated)
 
 
 def test_the_base_model_gets_the_runs_template_variables(run: str, tmp_path: Path) -> None:
-    data = "{train: t.json, date: 2020-02-03, chat_template_kwargs: {enable_thinking: false}}"
-    Path(run, "config.yaml").write_text(f"model: {{path: m}}\ndata: {data}")
+    variables = {"enable_thinking": False}
+    record = ExportRecord(layouts=(DatasetLayout(),), date=datetime.date(2020, 2, 3), chat_template_kwargs=variables)
+    record.write(Path(run, "export"))
     config = EvaluateConfig(model=run, data=write_rows(tmp_path / "test.jsonl", [{"question": "?", "answer": "yes"}]))
-    assert add_run_defaults(config, resolve_model(run)).chat_template_kwargs == {
+    assert add_run_defaults(config, locate_engine(config)).chat_template_kwargs == {
         "enable_thinking": False,
         "strftime_now": "2020-02-03",
     }
@@ -223,3 +233,32 @@ def test_a_reward_model_is_compared_with_chance_on_unseen_pairs(num_correct: int
 def test_a_replaced_parent_is_named_after_the_run_that_kept_it(tiny_model_dir: Path, tmp_path: Path) -> None:
     config = EvaluateConfig(model=shutil.copytree(tiny_model_dir, tmp_path / "dpo/parent-export"))
     assert inspect_model(config, locate_models(config)[-1], is_scored=True).name == "parent-of-dpo"
+
+
+@pytest.mark.parametrize(
+    ("setting", "is_exported", "prompt"),
+    [
+        ("Q: {input_text}\nA:", False, "Q: who?\nA:"),
+        ("Q: {input_text}\nA:", True, "Q: who?\nA:"),
+        ("chatml", False, "who?"),
+    ],
+)
+def test_a_template_applies_to_text2text_rows_or_gets_a_warning(
+    setting: str, is_exported: bool, prompt: str, tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    data = write_rows(tmp_path / "test.jsonl", [bare("who?", "yes")])
+    model = shutil.copytree(tiny_model_dir, tmp_path / "model")
+    if is_exported:
+        prepare_export_tokenizer(make_config(model, tmp_path, f"template={setting}"))[0].save_pretrained(model)
+        setting = "auto"
+    result = raylm.evaluate(model, data=data, template=setting, output=tmp_path / "out", sample_completions=0)
+    tokenizer = AutoTokenizer.from_pretrained(model)
+    answer = tokenizer.encode("yes" + tokenizer.eos_token)
+    ids = torch.tensor([tokenizer.encode(prompt) + answer])
+    logits = AutoModelForCausalLM.from_pretrained(model)(ids).logits[0, -len(answer) - 1 : -1]
+    expected = torch.nn.functional.cross_entropy(logits, torch.tensor(answer), reduction="sum").item()
+    assert result.rows_dataframe["nats"][0] == pytest.approx(expected, abs=1e-3)
+    assert (BARE_ROWS in caplog.text) == (setting == "chatml")
+    (trained,) = rows_of(tokenizer, setting).tokenize(table_of([json.dumps(bare("who?", "yes"))])).to_pylist()
+    assert trained["input_ids"] == ids[0].tolist()
+    assert bool(trained["omitted"]) == (setting == "chatml")

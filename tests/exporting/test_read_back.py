@@ -268,7 +268,7 @@ def test_exports_add_the_system_prompt_and_a_shared_base_warns_that_it_does_not(
     plan_server(ServeConfig.model_validate({**shared, "engine": engine}), cpu)
     assert "was trained with" not in caplog.text
     plan_server(ServeConfig.model_validate(shared), cpu)
-    assert "adapter adapter was trained with a system prompt (data.system) that the server won't add" in caplog.text
+    assert "adapter run was trained with a system prompt (data.system) that the server won't add" in caplog.text
     generation = GenerateConfig.model_validate(
         {**shared, "prompts": ["Hi"], "max_tokens": 4, "output": str(tmp_path / "out.jsonl")}
     )

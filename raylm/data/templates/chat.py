@@ -16,7 +16,12 @@ from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import list_control_tokens
-from raylm.models.template_defaults import add_default_variable, remove_default_system, set_default_system
+from raylm.models.template_defaults import (
+    add_default_variable,
+    remove_default_system,
+    set_default_system,
+    wraps_text2text,
+)
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -59,6 +64,7 @@ class ChatTemplate:
         """
         self.name = name
         self.is_fallback = is_fallback
+        self.wraps_text2text = wraps_text2text(jinja or str(tokenizer.chat_template))
         self._source = jinja
         self._options = dict(options)
         self._tokenizer = tokenizer

@@ -37,9 +37,15 @@ logger = logging.getLogger(__name__)
 
 MODEL_CONFIGS = ("config.json", "adapter_config.json")
 """The files that make a folder a model or an adapter."""
+_CONVERT_PICKLES = (
+    "import sys, torch, safetensors.torch as st; st.save_file({k: v.contiguous().clone() for f in sys.argv[1:] "
+    "for k, v in torch.load(f, 'cpu', weights_only=True).items()}, 'model.safetensors', {'format': 'pt'})"
+)
+"""Only adds a file. Transformers' `save_pretrained` would rewrite config.json, and needs the model's class."""
 ONLY_PICKLE = (
     "contains weights in pickle format only, which can run code when loaded.",
-    "Convert them to safetensors first.",
+    "If you trust it, get a local copy (from the Hub: hf download ID --local-dir FOLDER), and convert it in that "
+    f'folder: PYTHONSAFEPATH=1 python -c "{_CONVERT_PICKLES}" pytorch_model*.bin',
 )
 """Problem and remedy of a model without safetensors."""
 _LICENSE = r"(?i:[\w-]*LICEN[SC]E|NOTICE|COPYING|USE_POLICY)[\w-]*"
@@ -76,15 +82,6 @@ def fetch_model(model: str, revision: str | None = None, *, weights: bool) -> st
         with _watch_download(str(source), folder.parent), ThreadPoolExecutor(_NUM_THREADS) as pool:
             list(pool.map(partial(_download_file, source, folder), missing, map(versions.get, missing)))
     return str(folder)
-
-
-def peek_model(model: str, revision: str | None = None) -> str:
-    """Returns a folder with a model's small files for an optional check, or the Hub ID if they aren't available."""
-    if not is_hub_id(model):
-        return fetch_model(model, weights=False)
-    with suppress(ModelError):  # the node that loads the model may have access, and otherwise reports why not
-        return str(fetch_snapshot(model, revision, "nothing"))
-    return model
 
 
 def fetch_adapter(adapter: str) -> Path:

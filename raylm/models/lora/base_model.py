@@ -4,14 +4,14 @@ Values match if rounding to 16 bits explains their difference, so a copy may hav
 fails this test, because weights near zero have almost no rounding error.
 """
 
-from contextlib import suppress
 from dataclasses import dataclass
 
 from raylm.errors import ModelError
-from raylm.models.files.download import peek_model
-from raylm.models.files.folder import read_json, resolve_model_folder
+from raylm.models.files.download import fetch_model
+from raylm.models.files.export_record import find_record
+from raylm.models.files.folder import locate_model, read_json, resolve_model_folder
 from raylm.models.files.weight_sample import sample_weights
-from raylm.storage.filesystem import get_scheme
+from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path
 
 BASE_FILE = "base_weights.json"
@@ -36,15 +36,26 @@ def sample_base(model: str, revision: str | None = None) -> BaseSample:
     if not model:  # it was built in memory
         return BaseSample(model, {}, None)
     location = resolve_model_folder(model, needs_weights=False)
-    folder = parse_path(location if get_scheme(location) else peek_model(location, revision))
+    folder = parse_path(location if get_scheme(location) else fetch_model(location, revision, weights=False))
     # Quantizers also rescale the weights that they leave in floating point, so none can be compared.
     rows = {} if get_quantization(read_json(folder / "config.json")) else sample_weights(folder)
-    return BaseSample(model, {name: row.decode(_NUM_VALUES) for name, row in rows.items()}, _read_run_start(folder))
+    started = find_record(folder).started
+    return BaseSample(model, {name: row.decode(_NUM_VALUES) for name, row in rows.items()}, started)
+
+
+def check_named_base(adapter: str, base: str, remedy: str) -> None:
+    """Raises ModelError if an adapter names a base folder that isn't here, such as a path on its author's machine."""
+    if not (get_scheme(base) or parse_path(base).is_dir()):
+        try:
+            locate_model(base)
+        except ModelError:
+            problem = f"names {base} as its base model, but there is no such folder."
+            raise ModelError(format_path(adapter), problem, remedy) from None
 
 
 def check_adapter_base(adapter: AnyPath, base: BaseSample, where: str) -> None:
     """Raises ModelError if the adapter in a folder is known to belong on another model."""
-    if base.run_started and base.run_started == _read_run_start(adapter):
+    if base.run_started and base.run_started == find_record(adapter).started:
         remedy = "Use that model alone, or the adapter with the run's base model."
         raise ModelError(where, f"is already merged into {base.model}.", remedy)
     for name, recorded in read_json(adapter / BASE_FILE).items():
@@ -54,9 +65,3 @@ def check_adapter_base(adapter: AnyPath, base: BaseSample, where: str) -> None:
             problem = f"was trained on a model other than {base.model}: {name} differs."
             remedy = f"Use {original} as it was during training. To apply it anyway, delete the adapter's {BASE_FILE}."
             raise ModelError(where, problem, remedy)
-
-
-def _read_run_start(folder: AnyPath) -> float | None:
-    with suppress(ModelError, AttributeError):  # the file is damaged
-        return read_json(folder / "raylm_export.json").get("started")
-    return None

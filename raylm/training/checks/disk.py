@@ -17,7 +17,7 @@ from raylm.cluster.placement import list_nodes
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MAX_AUTO_EVALUATIONS
 from raylm.errors import RunDirError, join_names
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import list_model_files
 from raylm.models.files.weight_sizes import read_weight_sizes
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, list_checkpoints, parse_checkpoint_step
@@ -125,7 +125,7 @@ def plan_checkpoints(
     config: TrainConfig,
     root: Path,
     num_bytes: int,
-    keep_last: int,
+    keep_last: int | None,
     num_steps: int | None,
     *,
     only_certain: bool = False,
@@ -137,15 +137,17 @@ def plan_checkpoints(
     first_step = max(map(parse_checkpoint_step, resumed), default=0)
     last_step = num_steps or config.training.max_steps
     steps_left = max(0, last_step - first_step) if last_step else math.inf
+    num_kept = keep_last or math.inf  # the best checkpoint may be among them
     if only_certain:
         num_saves = _count_certain_saves(config, first_step, last_step)
-        num_kept = keep_last  # the best checkpoint may be among them
     else:
         num_improvements = _count_improvements(config, first_step, last_step)
         interval = (checkpoint.interval_steps, checkpoint.saves_per_epoch)
         num_saves = _count_intervals(config, *interval, first_step, last_step) + num_improvements
         has_scores = num_improvements or any(interval)
-        num_kept = keep_last + bool(checkpoint.keep_best and has_scores)
+        num_kept += bool(checkpoint.keep_best and has_scores)
+    if min(steps_left, num_saves, num_kept) == math.inf:  # no upper bound is known
+        num_saves = _count_certain_saves(config, first_step, last_step)
     num_written = len(resumed) + min(steps_left, num_saves)
     peak = int(min(num_written, max(num_kept, len(resumed)) + 1))
     final = min(peak, num_kept) if peak > len(resumed) else peak
@@ -199,7 +201,7 @@ def _list_downloads(config: TrainConfig) -> Iterator[DiskNeed]:
     for model, revision in dict.fromkeys(models):
         if not model or Path(model).exists():
             continue
-        folder = Path(peek_model(model, revision))
+        folder = Path(fetch_model(model, revision, weights=False))
         num_bytes = 0
         with suppress(Exception):  # the download will report it
             num_bytes = sum(size for file, size in read_weight_sizes(model, revision).items() if not file.exists())

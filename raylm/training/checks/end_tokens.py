@@ -18,9 +18,9 @@ from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import read_first_rows
-from raylm.data.templates.resolve import find_end_tokens
+from raylm.data.templates.resolve import applies_to_text2text, find_end_tokens
 from raylm.data.tokenization.prompts import collect_end_token_ids
-from raylm.models.files.download import peek_model
+from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_json, resolve_model_folder
 from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.files.weight_files import find_original_files
@@ -51,7 +51,7 @@ def read_declared_end_ids(
 ) -> set[int]:
     """Returns the end tokens declared in a model's config, generation settings and tokenizer."""
     location = resolve_model_folder(model.path, needs_weights=False)
-    folder = peek_model(location, model.revision)
+    folder = fetch_model(location, model.revision, weights=False)
     entries = (
         read_json(Path(folder) / GENERATION_FILE).get("eos_token_id"),
         getattr(model_config.get_text_config(), "eos_token_id", None),
@@ -101,7 +101,7 @@ def warn_about_untrained_end_tokens(
     end_ids = [
         token for token in collect_end_token_ids(tokenizer, config.model.path, config.data) if token < vocab_size
     ]
-    if end_ids and not config.rollout:
+    if end_ids and not config.rollout and not applies_to_text2text(config.data.template, str(tokenizer.chat_template)):
         end_ids = _select_ends_in_data(end_ids, tokenizer, files, config.data.role_map)
     if not end_ids:
         return
