@@ -161,11 +161,11 @@ def test_a_stray_config_file_does_not_change_a_score(runs: Path, tmp_path: Path)
 
 
 def test_a_sweep_on_a_run_suggests_rates_for_its_width(runs: Path) -> None:
-    def suggest(model: Path) -> DimensionConfig | None:
+    def suggest(model: Path | str) -> DimensionConfig | None:
         values = {"model.path": str(model), "optimizer.name": "adamw"}
         return find_active_dimension([DimensionConfig(suggested=True)], values)
 
-    assert suggest(runs / "sft") == suggest(runs / "sft/export") != suggest(runs / "missing")
+    assert suggest(runs / "sft") == suggest(runs / "sft/export") != suggest("org/m")  # its width is unknown
 
 
 def test_a_strangers_files_cannot_name_an_endpoint(runs: Path, tmp_path: Path) -> None:
