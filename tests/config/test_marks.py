@@ -21,7 +21,7 @@ from raylm.training.resume.fingerprint import digest_code
 REQUIRED = {"model.path": "m", "data.train": "d"}
 MARKED = {
     Mark.TEXT: "",
-    Mark.NEWLINES: "",
+    Mark.NEWLINES: "data.template",
     Mark.CODE: "training.callbacks objective.function rollout.rewards.*.path rollout.environment rollout.agent",
     Mark.OWN_CHECK: "rollout.rewards.*.path rollout.environment rollout.agent",
     Mark.PATH: (
