@@ -15,6 +15,7 @@ from raylm.engines.defaults import prepare_engine
 from raylm.engines.footprint import BITSANDBYTES
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import describe_model_type, has_4bit_weights, needs_more_than_bf16
+from raylm.engines.tokenizer import make_tokenizer_options
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_errors import find_start_error
 from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
@@ -277,9 +278,8 @@ def load_engine(
         "disable_log_stats": True,
         **(options or {}),
     }
-    if engine_args.get("tokenizer"):
-        engine_args["tokenizer"] = find_tokenizer_folder(folder, engine_args)
     engine_args |= prepare_engine(folder, engine_args, use_gpu=use_gpu)
+    engine_args |= make_tokenizer_options(find_tokenizer_folder(folder, engine_args), engine_args)
     try:
         if asynchronous:
             return AsyncLLMEngine.from_engine_args(AsyncEngineArgs(**engine_args))

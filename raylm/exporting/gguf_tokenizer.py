@@ -8,10 +8,10 @@ import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylm.errors import ModelError
+from raylm.models.tokenizer_repair import drop_offsets
 
 if TYPE_CHECKING:
     from gguf import GGUFWriter
-    from pydantic import JsonValue
     from transformers import PreTrainedTokenizerFast
 
 _KEY = "tokenizer.ggml."
@@ -44,12 +44,21 @@ def _make_sequence(*steps: dict[str, Any]) -> dict[str, Any]:
     return {"type": "Sequence", "pretokenizers": list(steps)}
 
 
+def _isolate(regex: str) -> dict[str, Any]:
+    return {"type": "Split", "pattern": {"Regex": regex}, "behavior": "Isolated", "invert": False}
+
+
 def _make_split(regex: str) -> dict[str, Any]:
-    split = {"type": "Split", "pattern": {"Regex": regex}, "behavior": "Isolated", "invert": False}
-    return _make_sequence(split, _make_byte_level(use_regex=False))
+    return _make_sequence(_isolate(regex), _make_byte_level(use_regex=False))
 
 
-_DIGITS = _make_sequence({"type": "Digits", "individual_digits": True}, _make_byte_level(use_regex=True))
+_EACH_DIGIT = {"type": "Digits", "individual_digits": True}
+_DIGITS = _make_sequence(_EACH_DIGIT, _make_byte_level(use_regex=True))
+_DEEPSEEK_CODER = _make_sequence(
+    *map(_isolate, ("[\r\n]", r"\s?\p{L}+", r"\s?\p{P}+", "[\u4e00-\u9fa5\u0800-\u4e00\uac00-\ud7ff]+")),
+    _EACH_DIGIT,
+    _make_byte_level(use_regex=False),
+)
 _CONTRACTION = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
 _SIGNS_AND_SPACES = r" ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 _LLAMA_3 = _make_split(rf"{_CONTRACTION}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{{1,3}}|{_SIGNS_AND_SPACES}")
@@ -78,6 +87,7 @@ _TEKKEN = _make_case_split("", r"\p{N}")
 PRE_TOKENIZERS = {
     "gpt-2": PreTokenizer(_make_byte_level(use_regex=True)),
     "smollm": PreTokenizer(_DIGITS),
+    "deepseek-coder": PreTokenizer(_DEEPSEEK_CODER),
     "llama-bpe": PreTokenizer(_LLAMA_3, ignore_merges=True),
     "smaug-bpe": PreTokenizer(_LLAMA_3),
     "qwen2": PreTokenizer(_QWEN_2),
@@ -150,18 +160,9 @@ def _get_token_type(token: str | None, added: dict[str, Any] | None, model: dict
 def _find_pre_tokenizer_name(tree: dict[str, Any], name: str) -> str:
     """Returns the name of the pre-tokenizer in `tokenizer.ggml.pre`. llama.cpp's own script derives it from a hash,
     which does not work for extended vocabularies."""
-    splits = _drop_offsets(tree["pre_tokenizer"])
-    same = [known for known, spec in PRE_TOKENIZERS.items() if _drop_offsets(spec.tree) == splits]
+    splits = drop_offsets(tree["pre_tokenizer"])
+    same = [known for known, spec in PRE_TOKENIZERS.items() if drop_offsets(spec.tree) == splits]
     if not same:
         raise NeedsConverterError(name, "has a pre-tokenizer that raylm can't write as GGUF.")
     merges = tree["model"].get("ignore_merges", False)
     return next((known for known in same if PRE_TOKENIZERS[known].ignore_merges == merges), same[0])
-
-
-def _drop_offsets(step: "JsonValue") -> "JsonValue":
-    """Returns a pre-tokenizer without settings that do not change tokens."""
-    if isinstance(step, dict):
-        return {key: _drop_offsets(value) for key, value in step.items() if key != "trim_offsets"}
-    if isinstance(step, list):
-        return [_drop_offsets(part) for part in step]
-    return step

@@ -20,6 +20,7 @@ from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.models.files.weight_files import list_weight_files, read_headers
 from raylm.models.load import check_not_quantized, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
+from raylm.models.tokenizer import load_tokenizer
 from raylm.storage.locks import work_folder
 
 if TYPE_CHECKING:
@@ -96,7 +97,6 @@ def write_gguf(folder: Path, file: Path, gguf_type: str) -> None:
 def _write_file(folder: Path, file: Path, gguf_type: str) -> None:
     import gguf
     import numpy as np
-    from transformers import AutoTokenizer
 
     config = load_model_config(ModelConfig(path=str(folder)))
     architecture = _find_architecture(config, str(folder))
@@ -109,7 +109,7 @@ def _write_file(folder: Path, file: Path, gguf_type: str) -> None:
         _write_hyperparameters(writer, config, architecture)
         tensors |= _write_rope(writer, config, architecture, folder)
         vocab_size = tensors["token_embd.weight"].shape[0]
-        tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+        tokenizer = load_tokenizer(str(folder))
         write_gguf_tokenizer(writer, tokenizer, str(folder), vocab_size=vocab_size, ends=_read_end_token_ids(folder))
         for name, (shape, storage, _) in tensors.items():
             block, size = gguf.GGML_QUANT_SIZES[storage]

@@ -2,14 +2,18 @@
 
 from collections.abc import Mapping
 from copy import deepcopy
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_config_json
+from raylm.models.tokenizer_repair import repair_tokenizer
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast, ProcessorMixin
+
+_SENTENCE = "the cat is in the house"
 
 
 def load_tokenizer(
@@ -21,7 +25,7 @@ def load_tokenizer(
         folder: A result of `resolve_model_folder`.
 
     Raises:
-        ModelError: It cannot be loaded or is not a fast tokenizer, which is needed for token offsets.
+        ModelError: It cannot be loaded, loses spaces, or is not a fast tokenizer, which is needed for token offsets.
     """
     from transformers import AutoTokenizer
 
@@ -35,10 +39,22 @@ def load_tokenizer(
         raise ModelError(folder, f"cannot load the tokenizer: {first_line(error)}", TORCHVISION) from None
     if not getattr(tokenizer, "is_fast", False):
         raise ModelError(folder, "has no fast tokenizer, which exact loss masks need.", "Add a tokenizer.json.")
+    tokenizer = repair_tokenizer(tokenizer, Path(local)) or tokenizer
+    check_spaces(tokenizer, folder)
     tokenizer.name_or_path = folder  # the download's path means nothing on other nodes
     if tokenizer.eos_token is None:
         _adopt_special_tokens(tokenizer, read_config_json(folder, revision))
     return tokenizer
+
+
+def check_spaces(tokenizer: "PreTrainedTokenizerBase", name: str) -> None:
+    """Raises ModelError unless the words of a plain English sentence survive encoding and decoding."""
+    if tokenizer.unk_token_id in tokenizer.encode(_SENTENCE.replace(" ", ""), add_special_tokens=False):
+        return  # it's for another alphabet, such as DNA's
+    decoded = str(tokenizer.decode(tokenizer.encode(_SENTENCE, add_special_tokens=False)))
+    if decoded.lower().split() != _SENTENCE.split():
+        remedy = "Copy the original model's tokenizer.json and tokenizer_config.json into this model's folder."
+        raise ModelError(name, f"has a damaged tokenizer, which turns {_SENTENCE!r} into {decoded!r}.", remedy)
 
 
 def _adopt_special_tokens(tokenizer: "PreTrainedTokenizerFast", config: Mapping[str, Any]) -> None:
@@ -75,6 +91,10 @@ def load_processor(
     except (ImportError, OSError, ValueError) as error:
         problem = f"cannot load the image processor: {first_line(error)}"
         raise ModelError(folder, problem, "Some models need torchvision: see docs/vision.md.") from None
+    if not hasattr(processor, "tokenizer"):
+        processor = repair_tokenizer(processor, Path(local)) or processor
+    elif repaired := repair_tokenizer(processor.tokenizer, Path(local)):
+        processor.tokenizer = repaired
     if image_options:  # AutoProcessor would also pass them to the tokenizer and the video processor
         settings = {**read_image_settings(folder, revision), **deepcopy(image_options)}  # Qwen-VL edits `size` in place
         processor.image_processor = processor.image_processor.from_dict(settings)

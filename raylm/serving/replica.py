@@ -37,6 +37,7 @@ from raylm.engines.openai_app import (
 from raylm.engines.request_parsing import list_tokenizer_arguments
 from raylm.engines.speculative import fetch_draft
 from raylm.engines.stream_merging import merge_busy_streams
+from raylm.engines.tokenizer import make_tokenizer_options
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, has_engine_bf16, import_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.engines.vllm_errors import find_start_error, read_engine_output
@@ -226,8 +227,7 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
     arguments = {"max_model_len": args.max_model_len, "speculative_config": dict(args.speculation or {}), **args.engine}
     defaults = prepare_engine(folder, arguments, use_gpu=not on_cpu)
     engine = args.engine | defaults
-    if engine.get("tokenizer"):
-        engine["tokenizer"] = tokenizer_folder
+    engine |= make_tokenizer_options(tokenizer_folder or folder, engine)
     args = args.model_copy(update={"engine": engine, "speculation": fetch_draft(args.speculation, engine)})
     argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
     return parse_server_args(argv)

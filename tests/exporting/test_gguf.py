@@ -326,9 +326,11 @@ def test_another_tokenizer_gets_the_converters_command(kind: str, tmp_path: Path
     from transformers import PreTrainedTokenizerFast
 
     vocabulary = {"a": 0, "b": 1}
-    tokenizer = Tokenizer(models.BPE(vocabulary, []) if kind == "BPE" else models.WordLevel(vocabulary, "a"))
+    tokenizer = Tokenizer(
+        models.BPE(vocabulary, [], unk_token="a") if kind == "BPE" else models.WordLevel(vocabulary, "a")
+    )
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    _save_model(tmp_path / "model", "llama", PreTrainedTokenizerFast(tokenizer_object=tokenizer))
+    _save_model(tmp_path / "model", "llama", PreTrainedTokenizerFast(tokenizer_object=tokenizer, unk_token="a"))
     _, convert = _read_advice(tmp_path / "model", tmp_path / "a.gguf")
     assert convert[2:5] == [str(tmp_path / "model"), "--outfile", str(tmp_path / "a.gguf")]
 
