@@ -16,6 +16,7 @@ from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.engines.versions import has_vllm_0_36
 from raylm.errors import ClusterError
 from raylm.models.files.folder import read_config_json
+from raylm.models.remote_code import needs_own_code
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +40,7 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
     """Sets the environment variables that the user has left unset, and returns defaults for the unset arguments.
 
     Call it in the process that starts the engine. Only that process sees all of the user's variables, whether they come
-    from the shell, the job or the node.
+    from the shell, the job or the node. The result also turns off a `trust_remote_code` that nothing needs.
 
     Args:
         folder: The model's folder or Hub ID.
@@ -59,7 +60,10 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
             # With full CUDA graphs, vLLM refuses to start unless it has room for the states of `max_num_seqs`
             # sequences, which is 256 or more by default: 12 GiB for Qwen3.5-27B (vllm-project/vllm#34094).
             defaults["compilation_config"] = {"cudagraph_mode": "PIECEWISE"}
-    return {name: value for name, value in defaults.items() if arguments.get(name) is None}
+    changes = {name: value for name, value in defaults.items() if arguments.get(name) is None}
+    if arguments.get("trust_remote_code"):
+        changes["trust_remote_code"] = _may_need_own_code(folder, arguments)
+    return changes
 
 
 def fit_gpu_share(max_share: float, arguments: Mapping[str, Any]) -> float:
@@ -86,6 +90,16 @@ def fit_gpu_share(max_share: float, arguments: Mapping[str, Any]) -> float:
 def log_context_length(model: str, num_tokens: int) -> None:
     """Logs the context length that an engine has chosen. vLLM's own line stays in the log of the engine's process."""
     logger.info("%s: context length %s tokens (max_model_len defaults to as much as fits)", model, f"{num_tokens:,}")
+
+
+def _may_need_own_code(folder: str, arguments: Mapping[str, Any]) -> bool:
+    """vLLM has one flag for everything that an engine loads, so it stays on if there's a second model config."""
+    if arguments.get("hf_config_path") or (arguments.get("speculative_config") or {}).get("model"):
+        return True
+    revision = arguments.get("revision")
+    tokenizer = arguments.get("tokenizer") or folder
+    tokenizer_revision = arguments.get("tokenizer_revision") or revision
+    return needs_own_code(folder, revision) or needs_own_code(tokenizer, tokenizer_revision)
 
 
 def _drafts_faster_on_v1(speculation: Mapping[str, Any] | str) -> bool:

@@ -34,6 +34,7 @@ from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_for_sharding, read_stored_dtype
 from raylm.models.prepare import prepare_model
+from raylm.models.remote_code import reset_attention
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import write_image_options
@@ -195,7 +196,7 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: AnyPath) -> 
     meta = read_meta(checkpoint)
     state = SavedState(checkpoint, meta)
     download_bytes = state.count_download_bytes(WEIGHT_KINDS)
-    model_config = config.model.model_copy(update={"attention": "auto"})  # the setting of the run may need a GPU
+    model_config = reset_attention(config.model)
     needs_experts = config.method.merges or bool(config.training.freeze)  # else the checkpoint has all of them
     base = load_for_sharding(
         model_config,

@@ -30,6 +30,7 @@ from raylm.models.files.weight_files import get_fp32_names
 from raylm.models.load import load_for_sharding
 from raylm.models.lora.load import load_exact_weights, read_peft_config
 from raylm.models.precision import overflows_in_fp16
+from raylm.models.remote_code import reset_attention
 from raylm.models.vision import accepts_images, write_image_options
 from raylm.utils.display import details
 from raylm.utils.dtypes import DTYPES
@@ -152,7 +153,7 @@ def load_memory_mapped(config: ModelConfig, scratch: Path | None, *, scores: boo
         scratch: Folder for temporary files with the fused experts. With None, the weights of experts are undefined.
         scores: Load a reward model.
     """
-    config = config.model_copy(update={"attention": "auto"})  # the setting of a run may need a GPU
+    config = reset_attention(config)
     return load_for_sharding(
         config,
         torch.device("cpu"),

@@ -43,6 +43,7 @@ from raylm.models.files.weight_files import (
     restore_fp32_weights,
 )
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
+from raylm.models.remote_code import explain_code_failure, uses_own_model_class
 from raylm.models.rope import get_max_positions, scale_rope
 from raylm.models.sizes import find_largest_head_dim
 from raylm.models.versions import explain_unknown_type
@@ -74,8 +75,10 @@ def load_model_config(config: ModelConfig, *, setting: str = "model.path") -> "P
         raise ModelError(error.where, error.problem, f"{_suggest_fix(config.path, setting)} {error.remedy}") from None
     if is_adapter(folder):  # Transformers would load the base that it names, even a local path
         raise ModelError(config.path, "is an adapter, not a model.", "Use the model that it was trained on.")
+    runs_own_code = uses_own_model_class(config)
     try:
-        hf_config = AutoConfig.from_pretrained(folder, trust_remote_code=config.trust_remote_code)
+        with explain_code_failure(config.path, runs_own_code):
+            hf_config = AutoConfig.from_pretrained(folder, trust_remote_code=runs_own_code)
     except OSError as error:
         raise _make_load_error(config.path, error, setting) from None
     except (KeyError, ValueError) as error:
@@ -319,12 +322,13 @@ def build_meta_model(
     if not scores:
         check_decoder_only(hf_config, config.path)
     origin = hf_config.name_or_path
-    if config.trust_remote_code:  # Transformers looks for the model's code there
+    if runs_own_code := uses_own_model_class(config):  # Transformers looks for the model's code there
         hf_config.name_or_path = fetch_model(origin, config.revision, weights=False)
     with torch.device("meta"):
         try:
             auto_class = AutoModelForSequenceClassification if scores else get_auto_class(hf_config)
-            model = auto_class.from_config(hf_config, trust_remote_code=config.trust_remote_code)
+            with explain_code_failure(config.path, runs_own_code):
+                model = auto_class.from_config(hf_config, trust_remote_code=runs_own_code)
         except ValueError as error:
             if scores:
                 problem = f"cannot become a reward model: Transformers has no classifier for {hf_config.model_type}."
@@ -415,7 +419,9 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
     if missing:
         problem = f"has no weights for {min(missing)}, which would be randomly initialized."
         raise ModelError(config.path, problem, "Use the original model, or a copy with Transformers' weight names.")
-    model.generation_config = repair_generation_config(model.generation_config)
+    # Old classes lack this attribute. Don't let them through: Transformers 5 leaves their RoPE buffers uninitialized.
+    with explain_code_failure(config.path, uses_own_model_class(config)):
+        model.generation_config = repair_generation_config(model.generation_config)
     return model
 
 
@@ -441,19 +447,20 @@ def _from_pretrained(
     names of the weights that the files lack."""
     quantization_config = getattr(load_model_config(model_config), "quantization_config", None) or {}
     is_compressed = quantization_config.get("quant_method") == COMPRESSED_TENSORS
+    runs_own_code = uses_own_model_class(model_config)
     warm_up_vector_math()
     # On an H100 or newer, SDPA would prefer cuDNN, which takes about a second to plan each new sequence length.
     torch.backends.cuda.enable_cudnn_sdp(False)
     try:
         # With a progress bar, because it can download the model.
         folder = resolve_weights_folder(model_config)
-        with contextlib.ExitStack() as stack:
+        with explain_code_failure(model_config.path, runs_own_code), contextlib.ExitStack() as stack:
             stack.enter_context(hide_progress_bars())
             if is_compressed:  # this library has no switch for its progress bar
                 stack.enter_context(contextlib.redirect_stderr(io.StringIO()))
             model, report = auto_class.from_pretrained(
                 folder,
-                trust_remote_code=model_config.trust_remote_code,
+                trust_remote_code=runs_own_code,
                 use_safetensors=True,
                 use_kernels=False,
                 output_loading_info=True,

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_config_json
+from raylm.models.remote_code import USE_BUILT_IN, explain_code_failure, needs_own_code
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast, ProcessorMixin
@@ -26,15 +27,18 @@ def load_tokenizer(
     from transformers import AutoTokenizer
 
     local = fetch_model(folder, revision, weights=False)
+    runs_own_code = trust_remote_code and needs_own_code(local)
     try:
-        tokenizer = AutoTokenizer.from_pretrained(local, trust_remote_code=trust_remote_code)
+        with explain_code_failure(folder, runs_own_code):
+            tokenizer = AutoTokenizer.from_pretrained(local, trust_remote_code=runs_own_code)
     except (OSError, ValueError) as error:
         problem = f"cannot load the tokenizer: {first_line(error)}"
         raise ModelError(folder, problem, "Check the path or Hub ID.") from None
     except ImportError as error:
         raise ModelError(folder, f"cannot load the tokenizer: {first_line(error)}", TORCHVISION) from None
     if not getattr(tokenizer, "is_fast", False):
-        raise ModelError(folder, "has no fast tokenizer, which exact loss masks need.", "Add a tokenizer.json.")
+        remedy = USE_BUILT_IN if runs_own_code else "Add a tokenizer.json."
+        raise ModelError(folder, "has no fast tokenizer, which exact loss masks need.", remedy)
     tokenizer.name_or_path = folder  # the download's path means nothing on other nodes
     if tokenizer.eos_token is None:
         _adopt_special_tokens(tokenizer, read_config_json(folder, revision))
@@ -70,8 +74,10 @@ def load_processor(
     from transformers import AutoProcessor
 
     local = fetch_model(folder, revision, weights=False)
+    runs_own_code = trust_remote_code and needs_own_code(local)
     try:
-        processor = AutoProcessor.from_pretrained(local, trust_remote_code=trust_remote_code)
+        with explain_code_failure(folder, runs_own_code):
+            processor = AutoProcessor.from_pretrained(local, trust_remote_code=runs_own_code)
     except (ImportError, OSError, ValueError) as error:
         problem = f"cannot load the image processor: {first_line(error)}"
         raise ModelError(folder, problem, "Some models need torchvision: see docs/vision.md.") from None

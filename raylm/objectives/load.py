@@ -33,6 +33,7 @@ from raylm.models.load import (
 )
 from raylm.models.precision import choose_precision, convert_weights, overflows_in_fp16
 from raylm.models.quantized_layers import disable_input_quantization
+from raylm.models.remote_code import CODE_GUIDE
 from raylm.models.rope import depends_on_batch
 from raylm.objectives.module import LossModule
 from raylm.objectives.probe import ModelProbe, PackingError
@@ -206,7 +207,7 @@ def _load_config(use: ModelUse) -> "PretrainedConfig":
     except ModelError as error:
         if "custom code" not in error.problem:  # quoted from Transformers
             raise
-        remedy = f"If you trust its authors, set {use.role.trust_setting}."
+        remedy = f"If you trust its authors, set {use.role.trust_setting}. Older models need converting: {CODE_GUIDE}."
         raise ModelError(error.where, error.problem, remedy) from None
 
 

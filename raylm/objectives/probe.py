@@ -26,6 +26,7 @@ from raylm.models.attention.support import list_attention_fallbacks
 from raylm.models.attention.switch import get_attention, get_window, set_attention, use_attention, use_window
 from raylm.models.classes import explain_not_decoder_only
 from raylm.models.experts.routers import ExpertChoices
+from raylm.models.remote_code import USE_BUILT_IN, uses_own_model_class
 from raylm.models.rope import depends_on_batch
 from raylm.models.structure import LogitTransform, get_backbone, get_output_layer, unwrap_model
 from raylm.objectives.base import select_states
@@ -74,6 +75,7 @@ class ModelProbe:
         self._module = module
         self._model = unwrap_model(module.model)
         self._use = use
+        self._runs_own_code = uses_own_model_class(use.config)
         self._name = use.config.path
         self._precision = precision
         self._tolerance = PROBE_TOLERANCE[precision]
@@ -102,7 +104,8 @@ class ModelProbe:
             if _is_fatal(error):
                 raise
             problem = f"fails on a short text ({_describe(error)})."
-            raise ModelError(self._name, problem, "Try it without quantization, or use another model.") from error
+            remedy = USE_BUILT_IN if self._runs_own_code else "Try it without quantization, or use another model."
+            raise ModelError(self._name, problem, remedy) from error
         if not self._expected.isfinite().all() or (own_pass and not own_pass.rebuilt_logits.isfinite().all()):
             raise explain_non_finite(self._name, self._precision, self._use.role.fp32_setting)
         if not _is_close(other_states[:2], self._expected[:2], self._tolerance):

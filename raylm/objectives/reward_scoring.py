@@ -16,6 +16,7 @@ from raylm.data.tokenization.source import build_row_tokenizer
 from raylm.errors import explain_non_finite
 from raylm.models.load import load_classifier
 from raylm.models.precision import convert_weights, look_up_in_fp32, resolve_precision
+from raylm.models.remote_code import explain_code_failure, uses_own_model_class
 from raylm.models.rope import get_max_positions
 from raylm.objectives.load import check_classifier, locate_tokenizer
 from raylm.objectives.roles import MAX_FORWARD_TOKENS, ModelUse
@@ -51,6 +52,7 @@ class RewardModel:
         self._pad_id = getattr(hf_config.get_text_config(), "pad_token_id", None)
         self._device = device
         self._precision = resolve_precision(precision, hf_config, device)
+        self._runs_own_code = uses_own_model_class(use.config)
         self._model = load_classifier(use.config, device).requires_grad_(False)
         convert_weights(self._model, self._precision)
         look_up_in_fp32(self._model)
@@ -96,7 +98,11 @@ class RewardModel:
             hf_config.get_text_config().pad_token_id = pad_id
         padded = pad_sequence(list(map(torch.tensor, sequences)), batch_first=True, padding_value=-1).to(self._device)
         mask = padded >= 0
-        with torch.no_grad(), autocast(self._precision, self._device):
+        with (
+            torch.no_grad(),
+            autocast(self._precision, self._device),
+            explain_code_failure(hf_config.name_or_path, self._runs_own_code),
+        ):
             logits: Tensor = self._model(input_ids=padded.where(mask, pad_id), attention_mask=mask.long()).logits
         if hf_config.num_labels == 1 or hf_config.problem_type == "regression":
             return logits[:, self._label_index]

@@ -29,6 +29,7 @@ from raylm.exporting.shards import (
 from raylm.models.files.weight_files import get_file_layout, read_headers
 from raylm.models.load import load_for_sharding
 from raylm.models.prepare import prepare_model
+from raylm.models.remote_code import reset_attention
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import read_meta
@@ -149,7 +150,7 @@ class MergedWeights:
 
     def __init__(self, config: TrainConfig) -> None:
         self._config = config
-        model_config = config.model.model_copy(update={"attention": "auto"})
+        model_config = reset_attention(config.model)
         self._model = prepare_model(load_for_sharding(model_config, torch.device("cpu"), precision="fp32"), config)
         self._trainable = LossModule(self._model).named_trainable_parameters() if config.method.merges else []
         for _, parameter in self._trainable:

@@ -10,15 +10,13 @@ from typing import TYPE_CHECKING
 from raylm.config.train import TrainConfig
 from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import RunDirError
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import read_json, resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
+from raylm.models.remote_code import needs_own_code
 from raylm.runs.run_dir import RunDir
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_CLASS_FILES = ("config.json", "tokenizer_config.json", "processor_config.json", "preprocessor_config.json")
-"""Files in which a model can name its own classes."""
 _IN_PYTHON = "(in Python, pass trust_remote_code=True)"
 
 
@@ -35,9 +33,7 @@ def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust
     model = config.model
     if trust_remote_code or not model.trust_remote_code:
         return config
-    location = resolve_model_folder(model.path, needs_weights=False)
-    folder = fetch_model(location, model.revision, weights=False)
-    if any(read_json(Path(folder, name)).get("auto_map") for name in _CLASS_FILES):
+    if needs_own_code(resolve_model_folder(model.path, needs_weights=False), model.revision):
         words = shlex.join(["raylm", command, str(run.store), "--trust-remote-code"])
         remedy = f"If you trust that code, run `{words}` {_IN_PYTHON}."
         raise RunDirError(str(run.store), f"needs the Python code that comes with {model.path}.", remedy)

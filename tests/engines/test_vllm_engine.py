@@ -28,7 +28,8 @@ def test_an_engine_gets_its_settings_and_the_models(
         ).shutdown()
     model = engines[0].config.model_config
     assert (str(model.dtype), model.original_max_model_len, model.seed) == ("torch.float16", requested, 7)
-    assert (model.enforce_eager, model.trust_remote_code, model.hf_config.rope_parameters["factor"]) == (True, True, 2)
+    assert (model.enforce_eager, model.hf_config.rope_parameters["factor"]) == (True, 2)
+    assert not model.trust_remote_code  # allowed, but not needed
     assert engines[0].config.scheduler_config.max_num_seqs == 3
 
 

@@ -24,6 +24,7 @@ from raylm.inference.backends.protocol import Completion, Refusal, Reply, Reques
 from raylm.inference.backends.sampler import BatchSampler
 from raylm.inference.backends.weights import load_network, prepare_device
 from raylm.models.load import check_max_seq_len, check_quantization, hide_transformers_warnings, load_model_config
+from raylm.models.remote_code import explain_code_failure, uses_own_model_class
 from raylm.models.rope import depends_on_batch, get_max_positions
 from raylm.models.tokenizer import load_processor
 from raylm.models.vision import accepts_images
@@ -58,6 +59,7 @@ class TransformersBackend:
         """Checks the planned settings, and loads the weights. Raises RaylmError if the model can't be used."""
         self._config = config
         self._hf_config = load_model_config(config.source, setting="the model name")
+        self._runs_own_code = uses_own_model_class(config.source)
         check_quantization(self._hf_config, config.model)
         self._context = config.max_model_len or get_max_positions(self._hf_config) or _UNLIMITED_CONTEXT
         check_max_seq_len(config.source, self._hf_config, self._context, "max_model_len", "extend it with rope")
@@ -183,12 +185,13 @@ class TransformersBackend:
         sampler = BatchSampler(batch[0].request.sampling, seeds, inputs["input_ids"].shape[1], self._device)
         max_tokens = max(row.prompt.max_tokens for row in batch)
         try:
-            self._network.generate(
-                **{name: tensor.to(self._device) for name, tensor in inputs.items()},
-                generation_config=GenerationConfig(do_sample=False, max_new_tokens=max_tokens, use_cache=True),
-                logits_processor=LogitsProcessorList([self._check_logits, sampler]),
-                stopping_criteria=StoppingCriteriaList([record_tokens]),
-            )
+            with explain_code_failure(self._config.model, self._runs_own_code):
+                self._network.generate(
+                    **{name: tensor.to(self._device) for name, tensor in inputs.items()},
+                    generation_config=GenerationConfig(do_sample=False, max_new_tokens=max_tokens, use_cache=True),
+                    logits_processor=LogitsProcessorList([self._check_logits, sampler]),
+                    stopping_criteria=StoppingCriteriaList([record_tokens]),
+                )
         except torch.OutOfMemoryError:
             if len(batch) > 1:
                 raise
