@@ -68,5 +68,5 @@ def _needs_own_model_class(folder: Path) -> bool:
     import transformers
     from transformers.models.auto.auto_mappings import CONFIG_MAPPING_NAMES  # without what other code has registered
 
-    has_architectures = set(stored.get("architectures") or ()) <= set(dir(transformers))
+    has_architectures = set(stored.get("architectures") or ()) <= set(transformers.__all__)
     return not (has_architectures and stored.get("model_type") in CONFIG_MAPPING_NAMES)

@@ -119,6 +119,13 @@ def test_a_failure_in_a_tokenizers_code_names_the_converter(model: Path) -> None
             load(str(model), trust_remote_code=True)
 
 
+def test_token_ids_beyond_the_embedding_name_the_converter(model: Path) -> None:
+    require_code(model, WORKING)
+    update(model / "config.json", vocab_size=16)
+    with pytest.raises(ModelError, match=r"embedding.*convert_legacy_model"):
+        train(make_run(model))
+
+
 @pytest.mark.integration
 def test_code_that_only_knows_eager_attention_trains_and_exports(model: Path, tmp_path: Path) -> None:
     require_code(model, AFTER_INIT + "{'eager': 0, 'sdpa': 1}[self.config._attn_implementation]")

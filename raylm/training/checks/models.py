@@ -11,6 +11,7 @@ from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.image_options import check_image_options
 from raylm.models.load import build_meta_model
+from raylm.models.remote_code import USE_BUILT_IN, uses_own_model_class
 from raylm.models.rope import build_rope_overrides
 from raylm.models.template_defaults import find_default_system, remove_defaults
 from raylm.objectives.balancing import check_balancing
@@ -79,6 +80,8 @@ def check_embedding(
         if token_id >= vocab_size and (token not in unused or token in str(tokenizer.chat_template)):
             problem = f"its tokenizer has {token!r} with id {token_id}, but its embedding has only {vocab_size} rows."
             remedy = "Use the original model's tokenizer, and add tokens with `raylm vocab extend`."
+            if uses_own_model_class(config.model):  # Transformers 5 gives InternLM2's own tokenizer the wrong IDs
+                remedy += f" If it is the original, its code may be outdated. {USE_BUILT_IN}"
             raise ModelError(name, problem, remedy)
 
 
