@@ -235,10 +235,11 @@ class RowRenderer:
 
 
 def detect_added_bos(tokenizer: "PreTrainedTokenizerBase") -> str:
-    """Returns the start token (BOS) that the tokenizer adds to plain text, or an empty string."""
-    ids = tokenizer("a")["input_ids"]
-    adds_bos = bool(ids) and tokenizer.bos_token_id is not None and ids[0] == tokenizer.bos_token_id
-    return str(tokenizer.bos_token) if adds_bos else ""
+    """Returns what the tokenizer puts before plain text: its start token (BOS), GLM's two, or an empty string."""
+    encoded = tokenizer("a", return_special_tokens_mask=True)
+    is_added = encoded["special_tokens_mask"]
+    num_added = is_added.index(0) if 0 in is_added else 0
+    return "".join(tokenizer.convert_ids_to_tokens(encoded["input_ids"][:num_added]))
 
 
 def _set_loss_flags(
