@@ -3,7 +3,7 @@
 # those with two, and an unsupported system prompt or tool is an error instead of a warning.
 
 chatglm3:
-  start: "[gMASK]sop"
+  start: "[gMASK]<sop>"  # the second token's name after examples/convert_legacy_model.py
   system: "<|system|>\n {content}"
   user: "<|user|>\n {content}"
   header: "<|assistant|>\n "

@@ -36,7 +36,7 @@ DEEPSEEK_R1 = (
     "<｜User｜>q2<｜Assistant｜><think>\n[\n</think>\n\na2<｜end▁of▁sentence｜>]"
 )
 GOLDEN = {
-    "chatglm3": "[gMASK]sop<|system|>\n S<|user|>\n q1<|assistant|>\n[ a1<|user|>]\n q2<|assistant|>\n[ a2<|user|>]",
+    "chatglm3": "[gMASK]<sop><|system|>\n S<|user|>\n q1<|assistant|>\n[ a1<|user|>]\n q2<|assistant|>\n[ a2<|user|>]",
     "chatml": CHATML,
     "deepseek": DEEPSEEK2,
     "deepseek_v2": DEEPSEEK2,
