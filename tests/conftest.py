@@ -34,7 +34,7 @@ from tests.support.fake_hub import FakeHub, serve_hub
 from tests.support.processes import hide_gpus, long_temp_dir
 from tests.support.suites import SharedProcesses, suite_of
 from tests.support.tiny_model import build_tiny_model, build_tokenizer, set_default_sampling
-from tests.support.vllm_programs import VllmPrograms
+from tests.support.vllm_programs import ALL_INSTRUCTIONS, VllmPrograms
 
 if TYPE_CHECKING:
     from tests.support.ranks import Ranks
@@ -165,6 +165,15 @@ def published(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]
 def vllm(shared_processes: SharedProcesses) -> VllmPrograms:
     """Runs programs that use vLLM. Its process starts when the first test needs it."""
     return shared_processes.get("vllm", lambda: closing(VllmPrograms()))
+
+
+@pytest.fixture
+def bf16_rollouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Gives `ALL_INSTRUCTIONS` to the rollout engines that this process starts on a shared Ray."""
+    from raylm.engines.vllm_engine import make_cpu_environment
+
+    name = "raylm.engines.vllm_engine.make_cpu_environment"
+    monkeypatch.setattr(name, lambda engine: make_cpu_environment(engine) | ALL_INSTRUCTIONS)
 
 
 @pytest.fixture

@@ -153,6 +153,7 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("bf16_rollouts")
 def test_a_bf16_engine_follows_an_agents_adapter_and_nothing_is_clipped(
     settings: dict[str, Any], tmp_path: Path
 ) -> None:

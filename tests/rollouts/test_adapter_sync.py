@@ -59,7 +59,7 @@ def measure_difference(rollouts: list[Rollout], base: Path, checkpoint: Path) ->
 
 
 @pytest.mark.needs_vllm
-@pytest.mark.usefixtures("ray_cluster")
+@pytest.mark.usefixtures("ray_cluster", "bf16_rollouts")
 def test_a_bf16_engine_samples_from_each_version_of_the_adapter(tmp_path: Path) -> None:
     """The prompt is longer than a block of the prefix cache, so a stale prefix would show."""
     import ray
