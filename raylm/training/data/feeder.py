@@ -76,6 +76,12 @@ class FeederJob:
     first_report: DataReport | None
     digests: tuple[str, ...] = ()
 
+    @classmethod
+    def from_data(cls, config: TrainConfig, run: RunDir, data: PreparedData) -> "FeederJob":
+        """Returns the job that continues from the driver's first window."""
+        first_report = None if data.is_fully_read else data.report
+        return cls(config, run, data.dataset, data.held_out, first_report, data.digests)
+
 
 class WindowChecker:
     """Reads and checks windows. Stores the report of each window that the driver has not read."""
@@ -214,8 +220,7 @@ def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
     import ray
 
     require_ray()
-    first_report = None if data.is_fully_read else data.report
-    references = [ray.put(FeederJob(job.config, job.run, data.dataset, data.held_out, first_report, data.digests))]
+    references = [ray.put(FeederJob.from_data(job.config, job.run, data))]
     node = ray.get_runtime_context().get_node_id()
     feeder = start_actor(node, Feeder, max_concurrency=_MAX_CALLS, max_restarts=-1, max_task_retries=_MAX_RETRIES)
     try:

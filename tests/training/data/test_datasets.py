@@ -30,6 +30,7 @@ from raylm.training.data.datasets import (
 from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.resolve import resolve
 from tests.data.support import chat, make_texts, user, write_rows
+from tests.serving.lora.support import build_adapter
 from tests.support.conversations import PAIRS
 from tests.support.tiny_model import CHATML, build_tiny_model
 from tests.training.support import make_config
@@ -302,15 +303,17 @@ def test_prompts_leave_room_for_their_completions(objective: str, tiny_model_dir
 
 
 def test_the_reference_cache_follows_its_setting_and_the_models_numerics(tiny_model_dir: Path, tmp_path: Path) -> None:
-    def make(setting: str) -> tuple[Cache, ...]:
+    def make(*settings: str) -> tuple[Cache, ...]:
         return make_reference_caches(
-            make_config(tiny_model_dir, tmp_path, "objective.name=dpo", setting), RunDir(tmp_path)
+            make_config(tiny_model_dir, tmp_path, "objective.name=dpo", *settings), RunDir(tmp_path)
         )
 
     assert make(f"data.cache={tmp_path}/mine")[1].root == f"{tmp_path}/mine"
     assert len(make("data.cache=false")) == 1
     assert make("objective.name=sft") == ()
     assert len({make(setting)[0].key for setting in ("method=full", "method=qlora", "model.attention=sdpa")}) == 3
+    adapters = [build_adapter(tmp_path / str(seed), tiny_model_dir, seed=seed) for seed in (1, 2)]
+    assert len({make("method=lora", f"lora.adapter={adapter}")[0].key for adapter in adapters}) == 2
 
 
 @pytest.mark.parametrize(("key", "ratio"), [("data.eval_ratio", 0.9999), ("data.train_ratio", 0.0001)])

@@ -37,7 +37,7 @@ def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
         (tmp_path / REJECTED_FILE).unlink(missing_ok=True)
         data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
         assert (len(data.dataset.windows), data.report.rows) == (5, 40)
-        return data, WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, data.held_out, data.report))
+        return data, WindowChecker(FeederJob.from_data(config, RunDir(tmp_path), data))
 
     return start
 
