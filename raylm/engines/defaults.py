@@ -15,7 +15,8 @@ from typing import Any
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.engines.versions import has_vllm_0_36
 from raylm.errors import ClusterError
-from raylm.models.files.folder import read_config_json
+from raylm.models.files.download import fetch_model
+from raylm.models.files.folder import is_embedding_model, read_config_json
 from raylm.models.remote_code import needs_own_code
 
 logger = logging.getLogger(__name__)
@@ -94,9 +95,12 @@ def log_context_length(model: str, num_tokens: int) -> None:
 
 def _may_need_own_code(folder: str, arguments: Mapping[str, Any]) -> bool:
     """vLLM has one flag for everything that an engine loads, so it stays on if there's a second model config."""
-    if arguments.get("hf_config_path") or (arguments.get("speculative_config") or {}).get("model"):
+    speculation = arguments.get("speculative_config") or {}
+    if arguments.get("hf_config_path") or isinstance(speculation, str) or speculation.get("model"):
         return True
     revision = arguments.get("revision")
+    if is_embedding_model(fetch_model(folder, revision, weights=False)):
+        return True  # the built-in config would ignore nomic-embed-text-v2-moe's RoPE base
     tokenizer = arguments.get("tokenizer") or folder
     tokenizer_revision = arguments.get("tokenizer_revision") or revision
     return needs_own_code(folder, revision) or needs_own_code(tokenizer, tokenizer_revision)

@@ -68,5 +68,6 @@ def _needs_own_model_class(folder: Path) -> bool:
     import transformers
     from transformers.models.auto.auto_mappings import CONFIG_MAPPING_NAMES  # without what other code has registered
 
-    has_architectures = set(stored.get("architectures") or ()) <= set(transformers.__all__)
+    built_in = {name.lower() for name in transformers.__all__}  # its Phimoe and Mpt were published as PhiMoE and MPT
+    has_architectures = all(name.lower() in built_in for name in stored.get("architectures") or ())
     return not (has_architectures and stored.get("model_type") in CONFIG_MAPPING_NAMES)

@@ -33,7 +33,7 @@ def repair_tokenizer(tokenizer: "PreTrainedTokenizerBase", folder: Path) -> "Pre
     if not (is_built_in and isinstance(tokenizer, PreTrainedTokenizerFast) and file.is_file()):
         return None
     content = file.read_bytes()
-    if b'"ByteLevel"' not in content:
+    if b'"ByteLevel"' not in content or _has_outdated_qwen_regex(tokenizer, content):
         return None
     lacks_bos = _lacks_bos(tokenizer, folder)
     follows_file = type(tokenizer) is PreTrainedTokenizerFast or _has_same_rules(tokenizer.backend_tokenizer, content)
@@ -56,6 +56,13 @@ def drop_offsets(step: "JsonValue") -> "JsonValue":
     if isinstance(step, list):
         return [drop_offsets(part) for part in step]
     return step
+
+
+def _has_outdated_qwen_regex(tokenizer: "PreTrainedTokenizerFast", content: bytes) -> bool:
+    """Some copies of Qwen 3.5 and later were saved with Qwen 2's regex, which splits words at combining marks."""
+    from transformers.models.qwen2.tokenization_qwen2 import PRETOKENIZE_REGEX
+
+    return type(tokenizer).__name__ == "Qwen3_5Tokenizer" and json.dumps(PRETOKENIZE_REGEX).encode() in content
 
 
 def _lacks_bos(tokenizer: "PreTrainedTokenizerFast", folder: Path) -> bool:

@@ -9,12 +9,14 @@ from typing import Any
 
 import pytest
 import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.engines.defaults import prepare_engine
 from raylm.errors import ModelError
+from raylm.exporting.save import export_model
 from raylm.models.load import build_meta_model, load_as_stored
 from raylm.models.remote_code import explain_code_failure
 from raylm.models.tokenizer import load_processor, load_tokenizer
@@ -81,6 +83,20 @@ def test_built_in_classes_win(model: Path, tiny_model_dir: Path, tmp_path: Path)
     assert raylm.export(tmp_path / "run").step == 1  # without asking for a permission that the run never used
 
 
+def test_an_export_names_no_code_that_it_lacks(model: Path, tmp_path: Path) -> None:
+    update(model / "tokenizer_config.json", auto_map={"AutoTokenizer": ["own.Own", None]})
+    network = load_as_stored(ModelConfig(path=str(model), trust_remote_code=True))
+    export_model(network, load_tokenizer(str(model)), tmp_path / "export", dtype=torch.float32, end_tokens=())
+    for auto_class in (AutoModelForCausalLM, AutoTokenizer):
+        loaded = auto_class.from_pretrained(tmp_path / "export", trust_remote_code=True)
+        assert type(loaded).__module__.startswith("transformers.")
+
+
+def test_a_publishers_capitalization_gets_the_built_in_class(model: Path) -> None:
+    update(model / "config.json", model_type="phimoe", architectures=["PhiMoEForCausalLM"])
+    assert type(build_meta_model(ModelConfig(path=str(model), trust_remote_code=True))).__name__ == "PhimoeForCausalLM"
+
+
 def test_an_unknown_architecture_gets_its_own_class(model: Path) -> None:
     require_code(model, WORKING)
     config = ModelConfig(path=str(model), trust_remote_code=True)
@@ -93,10 +109,13 @@ def test_vllm_gets_the_flag_only_if_something_needs_it(model: Path, tiny_model_d
         return (engine | prepare_engine(str(folder), engine, use_gpu=False))["trust_remote_code"]
 
     assert not is_trusted(model)
-    update(model / "config.json", model_type="unknown")
+    update(model / "config.json", model_type="nomic_bert", architectures=["NomicBertModel"])
+    assert is_trusted(model)
+    update(model / "config.json", model_type="unknown", architectures=["LlamaForCausalLM"])
     assert is_trusted(model)
     assert is_trusted(tiny_model_dir, tokenizer=str(model))
     assert is_trusted(tiny_model_dir, speculative_config={"model": str(model)})
+    assert is_trusted(tiny_model_dir, speculative_config=json.dumps({"model": str(model)}))
     assert not is_trusted(model, trust_remote_code=False)
 
 
@@ -133,6 +152,8 @@ def test_code_that_only_knows_eager_attention_trains_and_exports(model: Path, tm
         train(make_run(model))
     train(make_run(model, "model.attention=eager", "export.enabled=true"))
     assert (tmp_path / "run/export/own.py").is_file()
+    exported = AutoModelForCausalLM.from_pretrained(tmp_path / "run/export", trust_remote_code=True)
+    assert type(exported).__name__ == "OwnModel"
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
-from transformers import AutoTokenizer, LlamaTokenizer
+from transformers import AutoTokenizer, LlamaTokenizer, Qwen2Tokenizer
 
 import raylm
 from raylm.config.serving import ServeArgs
@@ -87,6 +87,16 @@ def test_a_class_that_matches_the_file_is_kept(tmp_path: Path) -> None:
     assert type(tokenizer).__name__ == "GPT2Tokenizer"
     assert tokenizer.encode(TEXT) == encode_with_file(tmp_path)
     assert make_tokenizer_options(str(tmp_path), {}) == {}
+
+
+@pytest.mark.parametrize(("model_type", "num_pieces"), [("qwen3_5", 1), ("llama", 2)])
+def test_qwen_3_5_keeps_its_rule_for_combining_marks(model_type: str, num_pieces: int, tmp_path: Path) -> None:
+    write_tokenizer(tmp_path, "GPT2Tokenizer", {"pre_tokenizer": Qwen2Tokenizer().backend_tokenizer.pre_tokenizer})
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": model_type}))
+    folder = str(tmp_path)
+    for_vllm = AutoTokenizer.from_pretrained(make_tokenizer_options(folder, {}).get("tokenizer", folder))
+    for tokenizer in (load_tokenizer(folder), for_vllm):
+        assert len(tokenizer.backend_tokenizer.pre_tokenizer.pre_tokenize_str("भारत")) == num_pieces
 
 
 def test_a_vision_models_processor_follows_the_file(vision_model_dir: Path, tmp_path: Path) -> None:

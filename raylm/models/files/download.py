@@ -44,7 +44,8 @@ _CONVERT_PICKLES = (
 """Only adds a file. Transformers' `save_pretrained` would rewrite config.json, and needs the model's class."""
 ONLY_PICKLE = (
     "contains weights in pickle format only, which can run code when loaded.",
-    "If you trust it, get a local copy (from the Hub: hf download ID --local-dir FOLDER), and convert it in that "
+    "For InternLM2, Baichuan-7B, ChatGLM2 and ChatGLM3, use examples/convert_legacy_model.py. For another model that "
+    "you trust, get a local copy (from the Hub: hf download ID --local-dir FOLDER), and convert it in that "
     f'folder: PYTHONSAFEPATH=1 python -c "{_CONVERT_PICKLES}" pytorch_model*.bin',
 )
 """Problem and remedy of a model without safetensors."""

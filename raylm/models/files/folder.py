@@ -39,6 +39,8 @@ _RUNS = "runs/"
 _COMMIT = "_commit_hash"
 """Attribute of a Transformers configuration. Transformers does not set it, and never writes it to config.json."""
 _LARGE_BYTES = 32 * 2**20
+_LOCAL_MODULE = re.compile(r'"(\w+)\.\w+"')
+"""Finds the modules in an `auto_map`'s JSON. It skips REPOSITORY--module.Class, whose file is elsewhere."""
 _SIGNATURE = "\n<!-- written by raylm: "
 _MODEL_FILES = (
     "*.safetensors",
@@ -184,8 +186,7 @@ def sign_card(card: str) -> str:
 def list_code_files(folder: Path) -> set[Path]:
     """Returns the Python files with the classes of a model and its tokenizer, and those that they import."""
     classes = json.dumps([read_json(file).get("auto_map") for file in folder.glob("*config.json")])
-    # REPOSITORY--module.Class has no file here
-    modules = re.findall(r'"(\w+)\.\w+"', classes)
+    modules = _LOCAL_MODULE.findall(classes)
     files = set[Path]()
     while modules:
         path = folder / f"{modules.pop()}.py"
@@ -346,7 +347,7 @@ def write_model_folder(target: Path, hf_config: "PreTrainedConfig | None" = None
         with hide_deepspeed():
             yield scratch
         check_weight_files(scratch)
-        _add_legacy_keys(scratch, hf_config)
+        _finish_configs(scratch, hf_config)
         config_file = scratch / "config.json"
         mode = config_file.stat().st_mode if config_file.is_file() else 0o644
         for file in scratch.rglob("*.safetensors"):  # created for their owner only
@@ -356,8 +357,8 @@ def write_model_folder(target: Path, hf_config: "PreTrainedConfig | None" = None
         scratch.rename(target)
 
 
-def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None:
-    """Adds the keys that Transformers 4 reads (models/files/legacy_keys.py)."""
+def _finish_configs(folder: Path, hf_config: "PreTrainedConfig | None") -> None:
+    """Adds the keys that Transformers 4 reads (models/files/legacy_keys.py), and drops classes without a file."""
     config = read_json(folder / "config.json")
     tokenizer_config = read_json(folder / "tokenizer_config.json")
     base = {}
@@ -367,7 +368,21 @@ def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None
     add_tokenizer_keys(tokenizer_config)
     for name, content in (("config.json", config), ("tokenizer_config.json", tokenizer_config)):
         if content:
+            _drop_missing_classes(content, folder)
             (folder / name).write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+
+
+def _drop_missing_classes(config: dict[str, Any], folder: Path) -> None:
+    """A built-in class saves its base's `auto_map` without the code, so loading with `trust_remote_code` would fail."""
+    classes = config.get("auto_map")
+    if not isinstance(classes, dict):
+        return
+    for role, names in list(classes.items()):
+        modules = _LOCAL_MODULE.findall(json.dumps(names))  # a tokenizer lists its slow class, then its fast one
+        if modules and not (folder / f"{modules[-1]}.py").is_file():
+            del classes[role]
+    if not classes:
+        del config["auto_map"]
 
 
 def digest_file(file: Path) -> str:

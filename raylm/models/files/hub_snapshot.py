@@ -112,7 +112,8 @@ def _explain_failure(model: str, revision: str | None, error: ConnectionError) -
     option = "" if revision in (None, find_downloaded_commit(model)) else f" --revision {revision}"
     remedy = (
         f"Check the folder or Hub ID (ORG/NAME). If this node is offline, run `hf download {model}{option}` on one "
-        "that's online, with the same HF_HOME. Add `--exclude '*.safetensors'` if only other nodes load the weights."
+        "that's online, with the same HF_HOME. If only other nodes load the weights, you can leave them out "
+        "(docs/troubleshooting.md#the-model-wont-download)."
     )
     return ModelError(model, f"cannot be loaded: {error}.", f"{remedy} {suggest_upload(model)}".strip())
 

@@ -52,7 +52,7 @@ def test_folders_without_weights_or_configuration(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="has no weights"):
         locate_model(str(tmp_path))
     (tmp_path / "pytorch_model.bin").write_text("")
-    with pytest.raises(ModelError, match="pickle format only"):
+    with pytest.raises(ModelError, match=r"pickle format only.*convert_legacy_model"):
         locate_model(str(tmp_path))
 
 

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 import shutil
 from functools import partial
 from pathlib import Path
@@ -121,8 +122,11 @@ def test_a_dropped_connection_does_not_move_a_sweep_s_rates(hub: FakeHub) -> Non
 def test_a_driver_needs_only_the_small_files_of_its_own_commit(
     hub: FakeHub, served_model_dir: Path, two_versions: Path
 ) -> None:
-    commit = hub.commit({file.name: file.read_bytes() for file in served_model_dir.iterdir()})
-    snapshot_download(MODEL, revision=commit, ignore_patterns="*.safetensors")  # as the error advises
+    copies = dict.fromkeys(["pytorch_model.bin", "original/consolidated.pth", "onnx/model.onnx"], b"weights")
+    commit = hub.commit({file.name: file.read_bytes() for file in served_model_dir.iterdir()} | copies)
+    guide = (Path(__file__).parents[3] / "docs/troubleshooting.md").read_text()
+    folder = snapshot_download(MODEL, revision=commit, allow_patterns=re.findall(r"--include '(.+?)'", guide))
+    assert not any(Path(folder, name).exists() for name in ("model.safetensors", *copies))
     hub.requests.clear()
     for extra in ({"adapter": str(two_versions / "v1")}, {"speculation": {"method": "ngram"}}):
         settings = {"model": MODEL, "dtype": "float32", **extra}
