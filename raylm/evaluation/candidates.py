@@ -10,10 +10,11 @@ from dataclasses import dataclass, replace
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig, SamplingConfig
 from raylm.data.schema import IMAGE_MARK, Message
+from raylm.data.templates.resolve import AUTO
 from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
 from raylm.errors import ConfigError, ModelError, RaylmError
 from raylm.evaluation.generative import build_requests
-from raylm.evaluation.jobs import Job, has_chat_task, list_dataset_files
+from raylm.evaluation.jobs import Job, has_chat_task, list_bare_datasets, list_dataset_files
 from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_served_model
 from raylm.inference.backends.client import ApiClient, parse_server_address
 from raylm.inference.backends.codec import TextCodec, locate_tokenizer_files
@@ -86,7 +87,9 @@ def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) 
     return Candidate(name, plan, folder, key_setting, client.is_vllm, served, deployment=client.identify_deployment())
 
 
-def share_prompts(config: EvaluateConfig, explicit: EvaluateConfig, candidates: Sequence[Candidate]) -> list[Candidate]:
+def share_prompts(
+    config: EvaluateConfig, explicit: EvaluateConfig, candidates: Sequence[Candidate], jobs: Sequence[Job]
+) -> list[Candidate]:
     """Gives the models the same prompts.
 
     Args:
@@ -94,7 +97,7 @@ def share_prompts(config: EvaluateConfig, explicit: EvaluateConfig, candidates: 
         explicit: The settings as the user gave them.
     """
     *others, new = candidates
-    shared = [replace(old, plan=_share_prompt(config, explicit, old, new)) for old in others]
+    shared = [replace(old, plan=_share_prompt(config, explicit, old, new, jobs)) for old in others]
     return [*shared, replace(new, plan=new.plan.use_prompt(config))]
 
 
@@ -176,21 +179,40 @@ def _is_reward_model(config: InferenceConfig) -> bool:
     return has_score_head(read_config_json(resolve_model_folder(config.model), config.revision).get("architectures"))
 
 
-def _share_prompt(config: EvaluateConfig, explicit: EvaluateConfig, old: Candidate, new: Candidate) -> EnginePlan:
-    """Gives the old model the new one's system prompt and template variables, so that both think or neither does.
-
-    It keeps its own chat template if it has one, since it would look worse than it is in another.
-    """
+def _share_prompt(
+    config: EvaluateConfig, explicit: EvaluateConfig, old: Candidate, new: Candidate, jobs: Sequence[Job]
+) -> EnginePlan:
+    """Gives the old model the new one's system prompt and template variables, so that both think or neither does."""
     folder = old.tokenizer_folder
     if folder and find_record(folder).system not in (None, config.system):
         logger.warning("%s was trained with a different system prompt, which can skew the comparison.", old.name)
     exported = find_record(new.tokenizer_folder).chat_template_kwargs if new.tokenizer_folder else {}
     variables = exported | config.chat_template_kwargs
     changes = {
-        "template": config.template if folder and lacks_chat_template(folder, {}) else explicit.template,
+        "template": _choose_old_template(config, explicit.template, old, new, jobs),
         "chat_template_kwargs": variables if old.accepts_template_variables else explicit.chat_template_kwargs,
     }
     return old.plan.use_prompt(config.model_copy(update=changes))
+
+
+def _choose_old_template(config: EvaluateConfig, own: str, old: Candidate, new: Candidate, jobs: Sequence[Job]) -> str:
+    """The old model keeps its own template, since it would look worse than it is in another. It gets the new one's if
+    it has none, or if it would otherwise miss the prompt around text pairs and wasn't trained without it."""
+    folder = old.tokenizer_folder
+    if not folder:
+        return own
+    if lacks_chat_template(folder, {}):
+        own = config.template
+    if not new.plan.record.wraps_text2text:
+        return own
+    unprompted = list_bare_datasets(config, jobs, own, folder)
+    unprompted -= list_bare_datasets(config, jobs, config.template, new.tokenizer_folder)
+    if unprompted == set(jobs) and config.template != AUTO and old.plan.model and not old.plan.record.layouts:
+        return config.template
+    if unprompted:
+        problem = f"{old.name} gets text2text rows without the prompt of {new.name}, which can skew the comparison."
+        logger.warning("%s To use it for both, set template to the run's data.template.", problem)
+    return own
 
 
 def _check_settings(config: EvaluateConfig, candidates: Sequence[Candidate], *, generates: bool) -> None:

@@ -250,6 +250,12 @@ def _check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -
     return find_prompt_use(rollout_config)
 
 
+def list_bare_datasets(config: EvaluateConfig, jobs: Iterable[Job], template: str, folder: str | None) -> set[Job]:
+    """Returns the datasets of text pairs that a template doesn't apply to, given the model's tokenizer folder."""
+    rows = {job: _read_first_row(config, job.files, is_needed=False) for job in jobs if job.source_rows}
+    return {job for job, row in rows.items() if row and _is_bare(row, template, folder)}
+
+
 def _is_bare(row: ParsedRow, template: str, folder: str | None) -> bool:
     has_template = template != AUTO or folder is None or not lacks_chat_template(folder, {})
     wraps_text2text = applies_to_text2text(template, read_own_template(folder) if folder else "")

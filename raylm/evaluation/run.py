@@ -137,13 +137,16 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     tokenizer_folders = [candidate.tokenizer_folder for candidate in candidates]
     config = add_exported_system(config, tokenizer_folders[-1])
     new_config = plans[-1].config
-    pinned = config.model_copy(update={"revision": new_config.revision})
+    record = plans[-1].record
+    keeps_text_bare = record.has_rewards and not record.wants_chat  # backends still add the system prompt to chats
+    system = explicit.system if keeps_text_bare else config.system
+    pinned = config.model_copy(update={"revision": new_config.revision, "system": system})
     jobs += read_dataset_jobs(pinned, tokenizer_folders[-1], None if config.is_server else new_config.model)
     check_jobs(config, jobs)
     jobs = [add_digests(config, job, tokenizer_folders) for job in jobs]
 
     # Choose the answers' length and the backend, and check every model before any of them loads.
-    candidates = share_prompts(config, explicit, candidates)
+    candidates = share_prompts(config, explicit, candidates, jobs)
     jobs = [limit_answers(config, job, candidates) for job in jobs]
     candidates = plan_candidates(config, explicit, candidates, jobs)
     judge = Judge(config, jobs) if config.judge else None

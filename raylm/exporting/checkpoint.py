@@ -106,6 +106,8 @@ def record_settings(config: TrainConfig, aliases: Sequence[Mapping[str, str]]) -
         **config.data.model_dump(include={"date", "role_map", "allow_special_tokens"}),
         template_setting=config.data.template,
         layouts=tuple(DatasetLayout(source.format, source.columns, dict(guessed)) for source, guessed in datasets),
+        wants_chat=config.data.template != AUTO or bool(config.data.system),
+        objective=config.objective.name,
         is_online=config.objective.is_online,
         has_rewards=bool(config.objective.is_online and config.rollout and config.rollout.reward_names),
         max_tokens=config.rollout.completion_tokens if config.rollout else None,

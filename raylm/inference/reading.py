@@ -1,4 +1,4 @@
-"""Reads a file as a model's run did, so that generate, score and evaluate give it the prompts it was trained on."""
+"""Reads a file as a model's run did, so that other commands and later runs give it the prompts it was trained on."""
 
 import logging
 from collections.abc import Collection
@@ -23,7 +23,7 @@ from raylm.data.formats.renaming import (
 from raylm.data.prompts import PromptParser, is_trained_bare
 from raylm.data.schema import parse_if_json
 from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files, read_sample
+from raylm.data.sources.resolve import NEUTRAL_KEYS, NUM_FIRST_ROWS, SourceFile, list_files, read_sample
 from raylm.data.sources.selection import select_files
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import ConfigError
@@ -34,6 +34,8 @@ logger = logging.getLogger(__name__)
 
 CommandT = TypeVar("CommandT", GenerateConfig, ScoreConfig, EvaluateConfig)
 INHERITED_SETTINGS = {"system", "role_map", "allow_special_tokens"}
+_GENERATED_COLUMNS = {"row", "prompt_tokens"}
+"""These mark the output of raylm generate, whose columns are already mapped."""
 
 
 def check_files_exist(sources: Collection[SourceConfig]) -> None:
@@ -73,14 +75,34 @@ def read_like_run(config: CommandT, record: ExportRecord, *, as_prompts: bool = 
     return config.model_copy(update={**settings, "data": tuple(sources)})
 
 
+def add_training_columns(source: SourceConfig, record: ExportRecord, setting: str) -> SourceConfig:
+    """Gives a dataset for further training a recorded layout, if it has all of that one's columns and no mapping."""
+    if source.format != "auto" or source.columns.keys() - NEUTRAL_KEYS:
+        return source
+    names = _read_column_names(list_files([source], setting, by_line=record.is_online)[0])
+    if names >= _GENERATED_COLUMNS:
+        return source
+    return _apply_best_layout(source, [layout for layout in record.layouts if _fits_fully(layout, names)], record)
+
+
+def _fits_fully(layout: DatasetLayout, names: set[str]) -> bool:
+    if layout.format == LINES:
+        return not names
+    return _fit_layout(layout, names) is layout and get_mapped_columns(respell_columns(layout.columns, names)) <= names
+
+
+def _read_column_names(file: SourceFile) -> set[str]:
+    rows = [parse_if_json(raw.text) for raw in read_sample(file)]
+    return {name for row in rows if isinstance(row, dict) for name in row}
+
+
 def _add_columns(source: SourceConfig, record: ExportRecord, *, as_prompts: bool) -> SourceConfig:
     """Gives a dataset the most specific training layout that fits it, unless the user has chosen its prompt."""
     if source.format != "auto" or source.columns.keys() & PROMPT_SOURCE_KEYS:
         return source
     file = _find_first_file(source)
-    rows = [parse_if_json(raw.text) for raw in read_sample(file)]
-    names = {name for row in rows if isinstance(row, dict) for name in row}
-    if {"row", "prompt_tokens"} <= names:  # raylm generate has already mapped its output's columns
+    names = _read_column_names(file)
+    if names >= _GENERATED_COLUMNS:
         return source
     trained = list(record.layouts)
     for dataset in record.layouts:
@@ -93,6 +115,10 @@ def _add_columns(source: SourceConfig, record: ExportRecord, *, as_prompts: bool
     if as_prompts and not record.is_online:  # plain text has no prompt, and may include the answer
         trained = [dataset for dataset in trained if "text" not in dataset.columns and dataset.format != "text"]
     layouts = [layout for candidate in trained if (layout := _fit_layout(candidate, names))]
+    return _apply_best_layout(source, layouts, record)
+
+
+def _apply_best_layout(source: SourceConfig, layouts: list[DatasetLayout], record: ExportRecord) -> SourceConfig:
     best = max(layouts, key=lambda layout: len(layout.columns), default=DatasetLayout())
     ignores_images = all(() in map(dataset.columns.get, IMAGE_KEYS) for dataset in record.layouts)
     inherited = {key: name for key, name in best.columns.items() if name or ignores_images}
@@ -134,7 +160,7 @@ def _is_bare(source: SourceConfig, record: ExportRecord) -> bool:
         if record.has_template:
             return is_trained_bare(row, has_template=True, wraps_text2text=record.wraps_text2text)
         return row.kind == "text" or bool(row.find_prompt_and_completion())  # a run on chats exports a template
-    wants_chat = record.template_setting != AUTO or record.system or LINES in (source.format, declared_format)
+    wants_chat = record.wants_chat or LINES in (source.format, declared_format)
     return row.kind == "text" and record.has_rewards and not wants_chat
 
 

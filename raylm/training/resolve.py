@@ -4,6 +4,7 @@ Later stages all use the ResolvedRun, so a new file in a folder or a new commit 
 `resolve` also runs the checks that need no heavy imports, and `resolve_with_tokenizer` runs the rest.
 """
 
+import logging
 import os
 import re
 import sys
@@ -24,6 +25,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_first_rows
 from raylm.data.templates.thinking_switch import SWITCHES
 from raylm.errors import ConfigError, suggest_name
+from raylm.inference.reading import INHERITED_SETTINGS, add_training_columns
 from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import (
     locate_model,
@@ -52,6 +54,8 @@ from raylm.user_code.imports import load_function
 
 if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +106,7 @@ def resolve(
     if earlier:
         config = pin_defaults(config, earlier)
     pins = HubPins(earlier.commits if earlier else commits or {})
+    config = _inherit_columns(config, pins)
     train_sources, train_files = pins.pin_datasets(config.data.train, "data.train", config)
     eval_sources, eval_files = pins.pin_datasets(config.data.eval, "data.eval", config)
     data = config.data.model_copy(update={"train": train_sources, "eval": eval_sources})
@@ -118,8 +123,10 @@ def resolve(
     config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"name": config.schedule_name})})
     if not config.objective.is_online:  # online lengths need the tokenizer, so `resolve_with_tokenizer` chooses them
         config = resolve_lengths(config)
-    model = config.model
-    folder = resolve_model_folder(model.path, needs_weights=needs_weights)
+    folder = resolve_model_folder(config.model.path, needs_weights=needs_weights)
+    record = replace(find_record(folder, config.model.revision), rope=None)  # its config.json has the scaling
+    model = record.configure_base(config.model)  # the next record must still list the image options
+    config = config.model_copy(update={"model": model})
     tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code, model.image_processor)
     names = {"model.path": model.path, "lora.adapter": config.lora.adapter}
     parents = {setting: resolve_model(name) for setting, name in names.items() if name}
@@ -221,7 +228,7 @@ def make_paths_absolute(config: TrainConfig) -> TrainConfig:
 
 def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with absolute paths of the files that a run reads, and the settings that it inherits
-    from its model and `lora.adapter`. For callers that do not use the run directory."""
+    from `lora.adapter`. For callers that do not use the run directory."""
     config = _inherit_settings(resolve_models(config))
     config = map_marked(config, Mark.MODEL | Mark.PATH | Mark.CODE, make_path_absolute)
     config = map_marked(config, Mark.YAML, make_yaml_absolute)
@@ -254,9 +261,9 @@ def check_settings(config: TrainConfig) -> None:
 
 def _inherit_settings(config: TrainConfig) -> TrainConfig:
     """Adds the settings that `lora.adapter` was trained with. A complete model has them in its own files."""
-    record = find_record(parse_path(config.lora.adapter or config.model.path))
-    if not config.lora.adapter:  # the next record must still list the image options
-        return config.model_copy(update={"model": replace(record, rope=None).configure_base(config.model)})
+    if not config.lora.adapter:
+        return config
+    record = find_record(parse_path(config.lora.adapter))
     template = config.data.template if "template" in config.data.model_fields_set else record.template_setting
     if template is None:
         raise ConfigError("lora.adapter", "was trained with a template file.", "Set data.template to that file.")
@@ -264,9 +271,26 @@ def _inherit_settings(config: TrainConfig) -> TrainConfig:
         switches = {switch.name for switch in SWITCHES}
         variables = {name: value for name, value in record.chat_template_kwargs.items() if name not in switches}
         record = replace(record, chat_template_kwargs=variables)
-    data = record.configure_prompt(config.data.model_copy(update={"template": template}))
+    settings = {name: getattr(record, name) for name in INHERITED_SETTINGS - config.data.model_fields_set}
+    settings["chat_template_kwargs"] = record.chat_template_kwargs | config.data.chat_template_kwargs
+    data = config.data.model_copy(update={**settings, "template": template})
     model = record.configure_base(config.model)
+    own = [*config.model, *config.data]
+    if inherited := [name for name, value in (*model, *data) if (name, value) not in own]:
+        logger.info("Keeping the adapter's settings: %s", ", ".join(inherited))
     return config.model_copy(update={"model": model, "data": data, "lora": adopt_adapter_settings(config.lora)})
+
+
+def _inherit_columns(config: TrainConfig, pins: HubPins) -> TrainConfig:
+    """Reads datasets as the run of `lora.adapter` did. Another objective needs other columns of the same rows."""
+    record = find_record(parse_path(config.lora.adapter)) if config.lora.adapter else None
+    if record is None or record.objective != config.objective.name:
+        return config
+    datasets = {
+        name: tuple(add_training_columns(source, record, f"data.{name}") for source in pins.apply(sources))
+        for name, sources in (("train", config.data.train), ("eval", config.data.eval))
+    }
+    return config.model_copy(update={"data": config.data.model_copy(update=datasets)})
 
 
 def _read_context(path: str, revision: str | None) -> int:

@@ -54,6 +54,7 @@ CASES = {
     "wrapped": ("a.jsonl", json.dumps(bare("who?", "yes")), [r"template=Q: {input_text}\nA:"], "Q: who?\nA:"),
     "online labels": ("a.csv", REVIEW, GRPO, "user\nThe film"),
     "online text": ("a.csv", "text\nThe film was\n", GRPO, "The film was"),
+    "online text after a system prompt": ("a.csv", "text\nThe film was\n", GRPO, "The film was"),
     "online prompt": ("a.csv", "prompt,question,answer\nSay who,who?,yes\n", GRPO, "user\nSay who"),
     "guessed columns": ("a.csv", REVIEW.replace("text", "review"), [], "user\nThe film"),
     "no template": ("a.csv", "prompt,completion\nwho?,yes\n", [], "who?"),
@@ -122,6 +123,9 @@ def test_all_commands_give_the_trained_prompt(
     Path(file).write_text(text)
     if case == "no template":
         Path("base/chat_template.jinja").unlink()
+    if case == "online text after a system prompt":
+        first_stage = load_config(raylm.TrainConfig, "base", [f"data={file}", "system=Be short."])
+        prepare_export_tokenizer(first_stage)[0].save_pretrained("base")
     trained = train(f"data={source}", *settings)
     assert expected in load_tokenizer("base").decode(trained)
 

@@ -4,6 +4,7 @@ import json
 import shlex
 import shutil
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +19,11 @@ from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.exporting.checkpoint import record_settings
 from raylm.inference.generate import check_generation
-from raylm.models.files.export_record import RECORD_FILE, ExportRecord
+from raylm.models.files.export_record import RECORD_FILE, ExportRecord, find_record
+from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
-from raylm.training.resolve import make_inputs_absolute
+from raylm.training.resolve import make_inputs_absolute, resolve
+from tests.data.support import bare
 from tests.serving.in_process import make_plan, serve_in_process
 from tests.support import in_process
 from tests.support.fake_hub import serve_hub
@@ -47,7 +50,7 @@ USES = {
 def train(*settings: str) -> None:
     quick = {"max_steps": 1, "global_batch_size": 1, "check_gradients": False}
     config = {"model": "base", "data": "shop.csv", "training": quick, "metrics.report_to": [], "export.dtype": "fp32"}
-    in_process.train(config, [*COLUMNS, *settings])
+    in_process.train(config, settings)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -58,7 +61,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         patch.chdir(folder)
         build_tiny_model(folder / "base", hidden_size=128, initializer_range=0.08)  # so that positions matter
         Path("shop.csv").write_text("product,question,answer\nKettle,who?,yes\n")
-        train("output=run", "learning_rate=0.001", *TRAINED)
+        train("output=run", "learning_rate=0.001", *COLUMNS, *TRAINED)
         shutil.copytree("run/export", "copy")
         hub.commit({file.name: file.read_bytes() for file in Path("copy").iterdir()})
         for name in ("scaled", "unscaled", "unrecorded", "damaged"):
@@ -111,6 +114,73 @@ def test_every_use_gives_the_trained_model(use: str, tmp_path: Path) -> None:
 def test_continued_training_starts_at_the_exports_loss() -> None:
     losses = [line["train/loss"] for line in read_metrics(Path("continued")) if "train/loss" in line]
     assert losses[0] == pytest.approx(compute_reference(4.0)[0], abs=1e-5)
+
+
+def continue_from(adapter: str, *settings: str) -> raylm.TrainConfig:
+    return resolve(load_config(raylm.TrainConfig, "base", [f"lora.adapter={adapter}", *settings])).config
+
+
+def test_a_continued_run_resumes_with_the_same_settings() -> None:
+    first = read_attempts(Path("continued"))[-1].load_config()
+    repeated = continue_from("adapters/scaled", "data=shop.csv", "output=continued", "resume=auto")
+    saved = resolve(load_config(raylm.TrainConfig, "continued/config.yaml", ["resume=auto"])).config
+    for config in (repeated, saved):
+        assert (config.data, config.model) == (first.data, first.model)
+
+
+@pytest.mark.parametrize(
+    ("layout", "header", "settings", "is_kept"),
+    [
+        ({"columns": {"prompt": "answer", "response": "question"}}, "question,answer,id", [], True),
+        ({"format": "text2text"}, "input,output,id", [], True),
+        ({"columns": {"prompt": ["product", "question"], "response": "answer"}}, "question,answer,id", [], False),
+        ({"columns": {"prompt": "instruction", "response": "answer"}}, "instruction,input,output", [], False),
+        ({"columns": {"response": "chosen"}}, "prompt,chosen,rejected", ["objective=dpo"], False),
+        ({"format": "lines"}, "question,answer,id", [], False),
+        ({"format": "text2text"}, "question,answer,id", [], False),
+    ],
+)
+def test_continued_training_keeps_a_layout_only_for_the_same_kind_of_rows(
+    layout: dict[str, Any], header: str, settings: list[str], is_kept: bool, tmp_path: Path
+) -> None:
+    file = tmp_path / "new.csv"
+    file.write_text(f"{header}\na,b,c\n")
+    adapter = copy_adapter(tmp_path / "a", layouts=[layout])
+    data = continue_from(adapter, f"data.train={file}", f"data.eval={file}", *settings).data
+    for source in (*data.train, *data.eval):
+        assert source.model_dump(exclude={"path"}, exclude_defaults=True) == (layout if is_kept else {})
+
+
+def test_inherited_row_settings_can_be_turned_off(tmp_path: Path) -> None:
+    adapter = copy_adapter(tmp_path / "a", role_map={"guest": "user"}, allow_special_tokens=True)
+    data = continue_from(adapter, "data=shop.csv").data
+    assert (data.system, data.role_map, data.allow_special_tokens) == ("Be short.", {"guest": "user"}, True)
+    data = continue_from(adapter, "data=shop.csv", "system=null", "role_map={}", "allow_special_tokens=false").data
+    assert (data.system, data.role_map, data.allow_special_tokens) == (None, {}, False)
+
+
+def test_the_base_gets_the_runs_prompt_around_text_pairs(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    Path("pairs.jsonl").write_text(json.dumps(bare("who?", "yes")))
+    Path("chats.csv").write_text("question,answer\nwho?,yes\n")
+    train("output=wrapped", "data=pairs.jsonl", r"template=Q: {input_text}\nA:", "learning_rate=1e-12")
+    from_file = shutil.copytree("wrapped/export", tmp_path / "from-file")
+    replace(find_record(from_file), template_setting=None).write(from_file)
+    cases = [("wrapped", "pairs.jsonl", True), ("wrapped", "chats.csv", False), (from_file, "pairs.jsonl", False)]
+    for model, data, is_shared in cases:
+        result = raylm.evaluate(model, data=data, against="base", sample_completions=0, output=tmp_path / "out")
+        old, new = result.rows_dataframe["nats"]
+        assert (old == pytest.approx(new, abs=1e-3)) == is_shared
+        assert ("skew" in caplog.text) == (model == from_file)
+
+
+@pytest.mark.needs_vllm
+@pytest.mark.parametrize("own", [{}, {"template": "auto"}, {"engine": {"chat_template": "{{ messages[1].content }}"}}])
+def test_a_server_defaults_to_its_adapters_template(own: dict[str, Any]) -> None:
+    messages = [{"role": "system", "content": "Be short."}, {"role": "user", "content": QUESTION}]
+    with serve_in_process(make_plan({"model": "base", "adapter": "adapters/scaled", **own})) as server:
+        assert server.post("/v1/chat/completions", model="scaled", messages=messages).status_code == 200
+        prompt = server.engines[0].requests[-1].prompt_token_ids
+    assert (prompt == AutoTokenizer.from_pretrained("base").encode(PROMPT)) == (not own)
 
 
 def test_an_adapter_without_a_record_runs_unscaled(tmp_path: Path) -> None:

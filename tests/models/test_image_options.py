@@ -25,6 +25,7 @@ from raylm.serving.templates import describe_image_mismatch
 from raylm.training.checks.models import check_models
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import make_inputs_absolute, resolve
+from tests.support.fake_hub import serve_hub
 from tests.support.vision_models import build_vision_model
 from tests.training.picture_rows import PictureRows
 from tests.training.support import make_config, run_in_process
@@ -70,11 +71,15 @@ def test_options_are_saved_in_the_older_file_layout(tmp_path: Path) -> None:
     assert read_image_settings(str(tmp_path), None) == {"min_pixels": 1, "max_pixels": 4}
 
 
-def test_new_options_are_added_to_inherited_ones(vision_model_dir: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_pushed", [False, True])
+def test_new_options_are_added_to_inherited_ones(is_pushed: bool, vision_model_dir: Path, tmp_path: Path) -> None:
     base = shutil.copytree(vision_model_dir, tmp_path / "base")
     ExportRecord(image_processor={"min_pixels": 1, "max_pixels": 4}).write(base)
-    config = make_config(base, tmp_path / "run", "image_processor.min_pixels=2")
-    assert make_inputs_absolute(config).model.image_processor == {"min_pixels": 2, "max_pixels": 4}
+    settings = ["image_processor.min_pixels=2", f"data.train={write_data(tmp_path, 2)}"]
+    config = make_config(base, tmp_path / "run", *settings, f"model.path={'org/rows' if is_pushed else base}")
+    with serve_hub(tmp_path / "hub") as hub:
+        hub.commit({file.name: file.read_bytes() for file in base.iterdir()})
+        assert resolve(config).config.model.image_processor == {"min_pixels": 2, "max_pixels": 4}
 
 
 @pytest.mark.integration

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from pydantic import PositiveInt, TypeAdapter, ValidationError
 
-from raylm.config.data import ColumnNames, DataConfig
+from raylm.config.data import ColumnNames
 from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.errors import ModelError
@@ -36,7 +36,6 @@ RECORD_FILE = "raylm_export.json"
 MIN_KEPT_RATIO = 0.9
 """Fraction of the fine-tuning update below which a model does not count as the trained one."""
 _LoadingT = TypeVar("_LoadingT", ModelConfig, InferenceConfig)
-_PromptingT = TypeVar("_PromptingT", DataConfig, InferenceConfig)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +77,9 @@ class ExportRecord:
     role_map: dict[str, str] = field(default_factory=dict)
     allow_special_tokens: bool = False
     layouts: tuple[DatasetLayout, ...] = ()
+    wants_chat: bool = False
+    """Whether the run itself set a template or a system prompt. `system` may come from an earlier stage."""
+    objective: str = ""
     is_online: bool = False
     has_rewards: bool = False
     """Whether it trained online, with rewards."""
@@ -102,7 +104,7 @@ class ExportRecord:
         options = self.image_processor | config.image_processor
         return config.model_copy(update={"rope": config.rope or self.rope, "image_processor": options})
 
-    def configure_prompt(self, config: _PromptingT) -> _PromptingT:
+    def configure_prompt(self, config: InferenceConfig) -> InferenceConfig:
         """Returns the settings with the trained system prompt and template variables. The user's own win."""
         system = self.system if config.system is None else config.system
         variables = self.chat_template_kwargs | config.chat_template_kwargs

@@ -146,7 +146,7 @@ def plan_checkpoints(
         num_saves = _count_intervals(config, *interval, first_step, last_step) + num_improvements
         has_scores = num_improvements or any(interval)
         num_kept += bool(checkpoint.keep_best and has_scores)
-    if min(steps_left, num_saves, num_kept) == math.inf:  # no upper bound is known
+    if min(num_saves, num_kept) == math.inf:  # no realistic upper bound is known
         num_saves = _count_certain_saves(config, first_step, last_step)
     num_written = len(resumed) + min(steps_left, num_saves)
     peak = int(min(num_written, max(num_kept, len(resumed)) + 1))

@@ -31,11 +31,11 @@ class HubPins:
         model = config.model
         accepts_images = partial(has_vision_tower, model.path, self._look_up(model.path, model.revision))
         by_line = config.objective.is_online
-        files = list_files(self._apply(sources), setting, by_line=by_line, accepts_images=accepts_images)
+        files = list_files(self.apply(sources), setting, by_line=by_line, accepts_images=accepts_images)
         for file in files:
             source = sources[file.source]
             self._record(source.path, source.revision, get_commit(file.path))
-        return self._apply(sources), tuple(files)
+        return self.apply(sources), tuple(files)
 
     def pin_models(self, config: TrainConfig) -> TrainConfig:
         """Returns the configuration with commits as the revisions of the policy, the teacher and reward models."""
@@ -52,7 +52,8 @@ class HubPins:
             sections["rollout"] = config.rollout.model_copy(update={"rewards": rewards})
         return config.model_copy(update=sections)
 
-    def _apply(self, sources: tuple[SourceConfig, ...]) -> tuple[SourceConfig, ...]:
+    def apply(self, sources: tuple[SourceConfig, ...]) -> tuple[SourceConfig, ...]:
+        """Returns the datasets with the commits that are already pinned."""
         return tuple(one.model_copy(update={"revision": self._look_up(one.path, one.revision)}) for one in sources)
 
     def _pin_reward(self, source: RewardConfig) -> RewardConfig:

@@ -55,7 +55,7 @@ def assert_needs(config: TrainConfig, num_bytes: int, export_bytes: int = 200, u
         ("checkpoint.interval_steps=5 keep_best=false", 200, 3000),
         ("checkpoint.interval_steps=5 max_steps=21 keep_last=99", 200, 5200),
         ("saves_per_epoch=2 keep_last=null", 200, 4200),
-        ("max_steps=6 keep_last=null", 200, 6200),
+        ("max_steps=6 keep_last=null", 200, 1200),
         ("keep_last=null", 200, 1200),
         ("saves_per_epoch=2 keep_last=99", 200, 4200),
         ("eval_ratio=0.1 evals_per_epoch=auto", 200, 4000),
