@@ -62,7 +62,7 @@ def test_a_resumed_run_may_spell_out_the_default_length(long_model: Path) -> Non
         ("method=full", 5e-5, "cosine"),
         ("method=lora schedule=wsd", 1e-3, "wsd"),
         ("optimizer=adadelta method=lora", 1.0, "cosine"),
-        ("objective=grpo rewards=exact_match", 5e-6, "constant"),
+        ("objective=grpo rewards=FOLDER/rewards.py:rate", 5e-6, "constant"),
         ("learning_rate=0.3", 0.3, "cosine"),
     ],
 )
@@ -70,6 +70,8 @@ def test_the_default_rate_and_schedule_suit_the_run(
     settings: str, rate: float, schedule: str, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     file = write_rows(tmp_path / "rows.jsonl", [chat("hello", "world")])
-    requested = make_config(tiny_model_dir, tmp_path, f"data.train={file}", "learning_rate=auto", *settings.split())
+    (tmp_path / "rewards.py").write_text("def rate(completions, **columns): ...")
+    overrides = settings.replace("FOLDER", str(tmp_path)).split()
+    requested = make_config(tiny_model_dir, tmp_path, f"data.train={file}", "learning_rate=auto", *overrides)
     config = resolve(requested).config
     assert (config.optimizer.learning_rate, config.schedule.name) == (rate, schedule)

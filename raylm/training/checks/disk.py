@@ -150,7 +150,7 @@ def plan_checkpoints(
         num_saves = _count_certain_saves(config, first_step, last_step)
     num_written = len(resumed) + min(steps_left, num_saves)
     peak = int(min(num_written, max(num_kept, len(resumed)) + 1))
-    final = min(peak, num_kept) if peak > len(resumed) else peak
+    final = int(min(peak, num_kept)) if peak > len(resumed) else peak
     deleted = [*root.glob(".step-*"), *(() if config.training.resume else list_checkpoint_folders(root))]
     held = len(resumed) * num_bytes + _sum_sizes(file for folder in deleted for file in folder.glob("*"))
     name = f"{format_count(peak, 'checkpoint')} of {format_gib(num_bytes)} GiB"

@@ -96,6 +96,8 @@ def test_tensorboard_gets_each_figure_once_over_sessions(tmp_path: Path) -> None
     config = make_run(tmp_path)
     with send_metrics(config, tmp_path):
         take_steps(tmp_path, 0, 5, evaluate_at=5)
+    (first,) = (tmp_path / "tensorboard").glob("events.*")
+    first.rename(first.with_name("events.out.tfevents.0"))  # within one second, file 10 would sort before file 9
     with send_metrics(config, tmp_path):
         take_steps(tmp_path, 3, 7)  # killed after step 5, gone on with from the checkpoint of step 3
     board = EventAccumulator(str(tmp_path / "tensorboard")).Reload()
