@@ -39,7 +39,6 @@ _ESSENTIAL = (
     "added_tokens.json",
     "special_tokens_map.json",
     "chat_template.*",
-    "raylm_export.json",
     "modules.json",
     "raylm_export.json",
     "*/*",
