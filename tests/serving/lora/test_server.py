@@ -22,6 +22,7 @@ from raylm.config.inference import ChatConfig
 from raylm.errors import ConfigError, ServingError
 from raylm.exporting.merge import run_merge
 from raylm.inference.chat import open_chat
+from raylm.models.files.export_record import ExportRecord
 from raylm.models.template_defaults import set_default_system
 from tests.serving.admission_support import logged
 from tests.serving.lora.completions import COMMON, TOKENS, Answer, agree, ask
@@ -126,6 +127,7 @@ def test_an_adapter_has_the_loss_of_the_merged_model(
     monkeypatch.setenv("VLLM_API_KEY", KEY)
     adapter = shutil.copytree(made / "one", tmp_path / "adapter")
     (adapter / "chat_template.jinja").write_text(set_default_system(CHATML, "Be brief."))
+    ExportRecord(system="Be brief.").write(adapter)
     run_merge(adapter, tmp_path / "merged", str(base))
     data = tmp_path / "rows.jsonl"
     data.write_text('{"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": "you"}]}')
