@@ -189,11 +189,11 @@ def pytest_runtest_call() -> Generator[None, None, None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, None, None]:
-    """Stops the shared processes after the last test of a group."""
+    """Stops the shared processes after a group, but not within a file, whose fixtures may still be using them."""
     try:
         return (yield)
     finally:
-        if nextitem is None or nextitem.stash[_GROUP] != item.stash[_GROUP]:
+        if nextitem is None or (nextitem.stash[_GROUP] != item.stash[_GROUP] and nextitem.path != item.path):
             item.config.stash[_PROCESSES].close()
 
 
