@@ -60,10 +60,10 @@ def add_adapter_settings(args: ModelArgs) -> ModelArgs:
     """Adds the RoPE scaling, template and image options of `adapter`. Raises ConfigError if they don't fit."""
     record = find_record(parse_path(args.adapter)) if args.adapter else ExportRecord()
     if record.rope and not args.rope:
-        logger.info("%s gets its adapter's RoPE scaling, also in requests without the adapter", args.model)
+        logger.info("%s gets its adapter's RoPE scaling, even for requests without the adapter", args.model)
     has_template = "template" in args.model_fields_set or "chat_template" in args.engine
     if not has_template and record.template_setting not in (None, AUTO):
-        logger.info("%s gets its adapter's chat template, also in requests without the adapter", args.model)
+        logger.info("%s gets its adapter's chat template, even for requests without the adapter", args.model)
         args = args.model_copy(update={"template": record.template_setting})
     options = record.image_processor
     source = {name: args.engine[name] for name in ("revision", "trust_remote_code") if name in args.engine}
