@@ -58,7 +58,7 @@ class TaskConfig(BaseConfig):
     max_tokens: int | None = Field(default=None, ge=1)
     """Maximum tokens per completion, unless the command sets `max_tokens` or a model needs more to think."""
     stop: tuple[str, ...] = ()
-    """Strings that end a completion."""
+    """Strings that end an answer. Default: the prompt's turn labels, such as `Question:`."""
     rewards: RewardSources = ()
     """Reward functions or reward models that score the completion, instead of `answer`."""
     num_fewshot: int | None = Field(default=None, ge=0)
@@ -149,7 +149,7 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """System prompt for conversations and chat tasks that don't have one, applied to both models. Default: the
     `data.system` exported with `model`. For a server, that's only known for losses and multiple-choice tasks."""
     metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
-    """Metrics to report. `exact_match`, `chrf` and `finished` (the share that end before `max_tokens`) score generated
+    """Metrics to report. `exact_match`, `chrf` and `finished` (the share that end by themselves) score generated
     answers to `data`. `nll` is the loss in nats per token; `nll_per_byte` is comparable across tokenizers. Default:
     accuracy for tasks and preference pairs, nll and perplexity for other datasets."""
     find_near_duplicates: bool = True

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 
-from raylm.config.evaluation import EvaluateConfig
+from raylm.config.evaluation import WHOLE_ANSWER, EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig, SamplingConfig
+from raylm.config.rollout import AUTO_MAX_TOKENS
 from raylm.data.schema import IMAGE_MARK, Message
 from raylm.data.templates.resolve import AUTO
 from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
@@ -16,6 +17,7 @@ from raylm.errors import ConfigError, ModelError, RaylmError
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import Job, has_chat_task, list_bare_datasets, list_dataset_files
 from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_served_model
+from raylm.evaluation.stopping import find_stop_strings
 from raylm.inference.backends.client import ApiClient, parse_server_address
 from raylm.inference.backends.codec import TextCodec, locate_tokenizer_files
 from raylm.inference.backends.protocol import Refusal, Request
@@ -33,6 +35,8 @@ logger = logging.getLogger(__name__)
 
 _GENERIC_NAMES = ("runs", "export", "adapter", "best", "")
 _TRIAL_TOKENS = 16
+_SPARE_TOKENS = 40
+"""Room for whitespace and a stop string, and enough to recognize a loop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,16 +106,22 @@ def share_prompts(
 
 
 def limit_answers(config: EvaluateConfig, job: Job, candidates: Sequence[Candidate]) -> Job:
-    """Returns a job whose task has the `max_tokens` that all models get."""
+    """Returns a job with the stop strings and the `max_tokens` that all models get."""
     task = job.task
     if task is None or not job.is_generative:
         return job
     plans = [candidate.plan for candidate in candidates]
     max_tokens = choose_max_tokens(
-        config.max_tokens, plans, task_limit=task.max_tokens, is_dataset=bool(job.source_rows), is_chat=task.chat
+        config.max_tokens,
+        plans,
+        task_limit=task.max_tokens,
+        default=_count_needed_tokens(config, job, task),
+        is_dataset=bool(job.source_rows),
+        is_chat=task.chat,
     )
-    logger.info("%s: answers get max_tokens=%d", job.name, max_tokens)
-    return replace(job, task=task.model_copy(update={"max_tokens": max_tokens}))
+    stop = find_stop_strings(job, task.stop + config.stop, [plan.config for plan in plans])
+    logger.info("%s: answers get max_tokens=%d%s", job.name, max_tokens, f" and stop={list(stop)}" if stop else "")
+    return replace(job, task=task.model_copy(update={"max_tokens": max_tokens}), stop=stop)
 
 
 def plan_candidates(
@@ -146,6 +156,15 @@ def check_image_support(candidate: Candidate, jobs: Sequence[Job], sampling: Sam
     if isinstance(result, Refusal) and result.kind != "too_long":  # other images may be smaller
         problem = f"refused a question from {format_path(question.file)}: {result.problem}"
         raise ModelError(candidate.name, problem, "Use a vision-language model with its own chat template.")
+
+
+def _count_needed_tokens(config: EvaluateConfig, job: Job, task: TaskConfig) -> int:
+    """Returns the default limit. An answer that has to equal its reference is decided once it's longer than that."""
+    has_other_metrics = job.source_rows and (config.judge or {"chrf", "finished"} & set(config.metrics))
+    if has_other_metrics or task.rewards or task.pattern != WHOLE_ANSWER or job.rows[0].is_correct:
+        return AUTO_MAX_TOKENS
+    longest = max(len(question.choices[0].encode()) for question in job.rows)  # a token has at least one byte
+    return min(longest + _SPARE_TOKENS, AUTO_MAX_TOKENS)
 
 
 def _locate_starting_model(config: EvaluateConfig, new: EnginePlan) -> EnginePlan | None:

@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from decimal import Decimal, InvalidOperation
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.cluster.connection import require_ray
@@ -26,7 +25,8 @@ from raylm.data.templates.written_tokens import strip_markup_ends
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.jobs import Job
-from raylm.evaluation.results import RowResult
+from raylm.evaluation.results import Results, RowResult
+from raylm.evaluation.stopping import cut_at_stop_string
 from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages, format_content
 from raylm.evaluation.truncation import TRUNCATED, is_unfinished, may_become
 from raylm.inference.backends.codec import locate_tokenizer_files
@@ -43,13 +43,16 @@ _UNSCORED = {
     Status.DIVERGED: "with a diverged reward",
 }
 """The `error_kind` of the results without a reward."""
+_NO_ANSWER = "without an answer"
+_STOPPED = "ended by a stop string"
 
 
 def build_requests(config: EvaluateConfig, job: Job) -> dict[int, Request]:
     """Returns the request for each of a generative job's rows, by its id."""
     task = job.task
     assert task is not None
-    stop = () if task.chat else task.stop + config.stop  # in a chat, an engine would also stop within the thinking
+    # An engine would stop within a chat's thinking, and a dataset's `finished` needs to know what ended the answer.
+    stop = () if task.chat or job.source_rows else task.stop + config.stop
     sampling = config.model_copy(update={"max_tokens": task.max_tokens, "stop": stop})
     requests = {}
     for question in job.rows:
@@ -57,109 +60,112 @@ def build_requests(config: EvaluateConfig, job: Job) -> dict[int, Request]:
         if task.chat and config.template != PLAIN and not job.source_rows:  # a dataset's text is continued
             prompt = build_messages(prompt, None)
         row_sampling = make_row_sampling(sampling, question.id)
-        requests[question.id] = Request(prompt, row_sampling, file=question.file, **question.options)
+        requests[question.id] = Request(
+            prompt, row_sampling, file=question.file, answer_stop=job.stop, **question.options
+        )
     return requests
 
 
 def grade_job(
-    config: EvaluateConfig,
-    model: InferenceConfig,
-    job: Job,
-    generated: Mapping[int, Completion | Refusal],
-    folder: Path,
+    config: EvaluateConfig, model: InferenceConfig, job: Job, generated: Mapping[int, Completion | Refusal]
 ) -> list[RowResult]:
-    """Returns the result for each of a generative job's rows, whose completions are stored in `folder`.
-
-    Raises:
-        RaylmError: No completion has an answer or a reward, which points to a faulty task rather than a bad model.
-    """
+    """Returns the result for each of a generative job's rows. Raises ConfigError if no completion has a reward."""
     task = job.task
     assert task is not None
     lines: list[RowResult] = []
     answered = []
-    thinks = any(isinstance(result, Completion) and result.parsed.reasoning for result in generated.values())
+    stopped = set()
     for question in job.rows:
         result = generated[question.id]
         if isinstance(result, Refusal):
             lines.append({"id": question.id, "error": result.problem, "error_kind": result.kind})
-        elif model.is_server and thinks and result.finish_reason == "length" and result.parsed.reasoning is None:
-            # If the server's prompt opens the thinking, only its end has a marker.
-            answered.append((question, _as_thinking(result)))
+        elif cut := cut_at_stop_string(result, job.stop):
+            answered.append((question, cut))
+            stopped.add(question.id)
         else:
-            answered.append((question, _apply_stop_strings(result, task.stop + config.stop)))
-    if not answered:
-        return lines
-    if job.is_judged:
-        lines += [_prepare_for_judge(*pair) for pair in answered]
-    elif task.rewards:
-        scores = _score_with_rewards(config, model, task, answered)
-        lines += [_grade_reward(task, question, completion, scores[question.id]) for question, completion in answered]
-    else:
-        grade = grade_answer if task.prompt == DATASET_PROMPT else grade_completion
-        may_think = model.is_server and task.chat and all(each.finish_reason == "length" for _, each in answered)
-        for question, completion in answered:
-            lines.append(grade(task, question, completion))
-            if may_think and not thinks and is_unfinished(completion):  # no answer got far enough to show a marker
-                lines[-1]["best_case"] = grade(task, question, _as_thinking(completion)).get("best_case", {})
-        has_answers = any(line.get("answer") is not None or TRUNCATED in line.get("notes", ()) for line in lines)
-        if task.prompt != DATASET_PROMPT and not has_answers:
-            remedy = "Read the completions, then change pattern or prompt."
-            raise DataError(str(folder), f"no completion matches the pattern for task {job.name}.", remedy)
+            answered.append((question, result))
+    # If a server's prompt opens the thinking, only its end has a marker. So unmarked text could be thinking, too.
+    answers_directly = any(each.finish_reason == "stop" and each.parsed.reasoning is None for _, each in answered)
+    may_think = model.is_server and task.chat and not answers_directly
+    scores = (
+        _score_with_rewards(config, model, task, answered) if answered and task.rewards and not job.is_judged else {}
+    )
+    for question, completion in answered:
+        if job.is_judged:
+            line = _prepare_for_judge(question, completion)
+        elif task.rewards:
+            line = _grade_reward(task, question, completion, scores[question.id])
+        elif task.prompt == DATASET_PROMPT:
+            line = grade_answer(task, question, completion, may_think=may_think)
+            line["finished"] = completion.finish_reason == "stop" and question.id not in stopped
+        else:
+            line = grade_completion(task, question, completion, may_think=may_think)
+        if "error" not in line:
+            notes = {TRUNCATED: completion.finish_reason == "length", _STOPPED: question.id in stopped}
+            line["notes"] = [*line.get("notes", ()), *(note for note, applies in notes.items() if applies)]
+            line["text"] = completion.parsed.text
+        lines.append(line)
     return sorted(lines, key=lambda line: line["id"])
 
 
-def grade_completion(task: TaskConfig, question: Question, completion: Completion) -> RowResult:
+def check_patterns(jobs: Sequence[Job], results: Sequence[Results], folder: str) -> None:
+    """Raises DataError if a task's pattern finds no answer of any model, which points to a faulty task."""
+    for job in jobs:
+        if job.task and job.task.pattern != WHOLE_ANSWER:
+            lines = [line for model in results for line in model[job.name] if "error" not in line]
+            if all(_NO_ANSWER in line.get("notes", ()) and not line.get("unknown") for line in lines):
+                remedy = f"Read the completions in {folder}, then change pattern or prompt."
+                raise DataError(f"task {job.name}", "no completion matches its pattern.", remedy)
+
+
+def grade_completion(
+    task: TaskConfig, question: Question, completion: Completion, *, may_think: bool = False
+) -> RowResult:
     """Compares the last match of the pattern with the correct answer. Thinking is not part of the answer.
 
-    A completion without a match is wrong, and so is one that was truncated.
+    Args:
+        may_think: Whether text without markers could be thinking.
     """
     text = completion.parsed.answer
-    is_truncated = completion.finish_reason == "length"
     has_only_thought = not text and bool(completion.parsed.text)
     matches = [match[0] for match in re.finditer(task.pattern, text)]
     answer = matches[-1] if matches else None
     expected = question.choices[0]
-    if is_truncated or has_only_thought:
-        is_correct = False
-    elif question.is_correct:
-        is_correct = question.is_correct(text)
+    if question.is_correct:
+        is_correct = not has_only_thought and question.is_correct(text)
     else:
         is_correct = answer is not None and _normalize(answer) == _normalize(expected)
-    notes = []
-    if answer is None:
-        notes.append("without an answer")
-    if is_truncated:
-        notes.append(TRUNCATED)
     is_compared_whole = task.pattern == WHOLE_ANSWER and not question.is_correct
-    may_match = is_unfinished(completion) and (not is_compared_whole or may_become(text, expected))
+    may_match = not is_compared_whole or may_become(_get_certain_answer(completion, may_think=may_think), expected)
     return {
         "id": question.id,
         "question": question.text,
         "expected": expected,
         "answer": answer,
         "correct": is_correct,
-        "best_case": {"correct": True} if may_match else {},
-        "notes": notes,
-        "text": completion.parsed.text,
+        "unknown": ["correct"] if may_match and is_unfinished(completion) else [],
+        "notes": [_NO_ANSWER] if answer is None else [],
     }
 
 
-def grade_answer(task: TaskConfig, question: Question, completion: Completion) -> RowResult:
-    """Returns every metric in ANSWER_METRICS for a dataset row."""
+def grade_answer(task: TaskConfig, question: Question, completion: Completion, *, may_think: bool = False) -> RowResult:
+    """Returns a dataset row's exact match and chrF. The arguments are `grade_completion`'s."""
     from sacrebleu import sentence_chrf
 
     reference = strip_markup_ends(split_reasoning(question.choices[0]).answer).strip()
     if not reference:
         return {"id": question.id, "error": "has no text answer to compare with.", "error_kind": "empty"}
-    line = grade_completion(task, replace(question, choices=(reference,)), completion)
+    line = grade_completion(task, replace(question, choices=(reference,)), completion, may_think=may_think)
     line["exact_match"] = line.pop("correct")
-    line["best_case"] = {"exact_match": True} if line["best_case"] else {}
-    answer = str(line["answer"] or "")
-    line["chrf"] = sentence_chrf(answer, [reference]).score
-    if is_unfinished(completion) and len(answer) < len(reference):
-        line["best_case"]["chrf"] = sentence_chrf(answer + reference[len(answer) :], [reference]).score
-    line["finished"] = completion.finish_reason != "length"
+    line["unknown"] = ["exact_match"] if line["unknown"] else []
+    line["chrf"] = sentence_chrf(str(line["answer"] or ""), [reference]).score
+    if is_unfinished(completion) and len(_get_certain_answer(completion, may_think=may_think)) < len(reference):
+        line["unknown"].append("chrf")
     return line
+
+
+def _get_certain_answer(completion: Completion, *, may_think: bool) -> str:
+    return "" if may_think and completion.parsed.reasoning is None else completion.parsed.answer
 
 
 def _prepare_for_judge(question: Question, completion: Completion) -> RowResult:
@@ -176,24 +182,8 @@ def _prepare_for_judge(question: Question, completion: Completion) -> RowResult:
         "question": "\n\n".join(turns),
         "expected": "\n\n".join(map(str, reference)) if isinstance(reference, list) else str(reference),
         "answer": completion.parsed.answer,
-        "best_case": {"wins": True} if is_unfinished(completion) else {},
-        "notes": [TRUNCATED] if completion.finish_reason == "length" else [],
+        "unknown": ["wins"] if is_unfinished(completion) and question.has_end else [],
     }
-
-
-def _as_thinking(completion: Completion) -> Completion:
-    return replace(completion, parsed=replace(completion.parsed, answer=""))
-
-
-def _apply_stop_strings(completion: Completion, stop: Sequence[str]) -> Completion:
-    """Returns a completion whose final answer ends before its first stop string. The thinking is unchanged."""
-    parsed = completion.parsed
-    ends = [parsed.answer.index(string) for string in stop if string in parsed.answer]
-    if not ends:
-        return completion
-    kept = parsed.answer[: min(ends)]
-    thinking = parsed.text.rpartition(parsed.answer)[0]
-    return replace(completion, parsed=replace(parsed, text=thinking + kept, answer=kept), finish_reason="stop")
 
 
 def _score_with_rewards(
@@ -242,9 +232,8 @@ def _grade_reward(task: TaskConfig, question: Question, completion: Completion, 
         "expected": question.choices[0],
         "answer": completion.parsed.text,
         "reward": score.reward,
-        "best_case": {"reward": None} if is_unfinished(completion) and question.has_end else {},
+        "unknown": ["reward"] if is_unfinished(completion) and question.has_end else [],
         "rewards": {name: reward for name, reward in by_source if len(task.rewards) > 1 and not math.isnan(reward)},
-        "notes": [TRUNCATED] if completion.finish_reason == "length" else [],
     }
 
 

@@ -61,8 +61,8 @@ class Measurement:
         work = [(entry, build_requests(self._config, job)) for job, entry in self._completions.items()]
         generated = generate_with_cache(self._candidate, work)
         results = {}
-        for (job, entry), completions in zip(self._completions.items(), generated, strict=True):
-            results[job] = self._finish(job, grade_job(self._config, self._plan.config, job, completions, entry.folder))
+        for job, completions in zip(self._completions, generated, strict=True):
+            results[job] = self._finish(job, grade_job(self._config, self._plan.config, job, completions))
         self._score()
         for job, scores in self._scores.items():
             results[job] = self._finish(job, [scores.rows[row] for row in job.ids])

@@ -1,6 +1,5 @@
 """Reads evaluation results, compares two models and formats the results table."""
 
-import itertools
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,15 +20,20 @@ from raylm.evaluation.statistics import (
     correct_p_values,
     estimate_metric,
 )
-from raylm.evaluation.truncation import finish_in_favor
+from raylm.evaluation.truncation import NO_JUDGMENT, TRUNCATED, list_tied, settle_unknown
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_verdict, group_unused
 from raylm.utils.formatting import align_columns, format_count
 
 Unused = dict[str, dict[str, list[UnusedRows]]]
 """Task -> model -> the rows for which it has no result."""
 
-MAY_BE_WORSE = "finishing the truncated answers could change the verdict. Raise max_tokens"
-MAY_NOT_BE_BETTER = "not worse, but finishing the truncated answers could erase the gain. Raise max_tokens"
+_Ending = Literal["as graded", "best", "worst", "worst with ties"]
+"""How the unknown rows turn out for the new model."""
+
+_DOUBTS = {
+    TRUNCATED: "finishing the truncated answers could change the verdict. Raise max_tokens",
+    NO_JUDGMENT: "the missing judgments could change the verdict. Raise judge.max_tokens, or use another judge",
+}
 _BY_POSITION = "the judge chose by position in most pairs. Use a stronger judge"
 _SHOWN_ROWS = 100
 """Maximum number of answers to a task on the page."""
@@ -50,8 +54,11 @@ class TaskResult:
         scores: Model -> value, the new model last.
         chance: The accuracy of guessing.
         difference: New minus old; None for one model, except that a reward model is compared with chance.
-        verdict: `better`, `worse`, `within noise` or `cannot tell`; empty without a difference, or for `rewards/NAME`.
+        verdict: `better`, `worse`, `within noise` or `cannot tell`; empty without a difference, for `rewards/NAME`,
+            and if `finished` has improved.
         problem: Why the two scores can't be compared; empty if they can.
+        is_not_worse: Whether `--fail-if worse` passes, although unknown rows prevent a verdict.
+        tied: Number of unknown rows that it had to count as ties to pass, because both models were cut off.
         trained: Number of rows that were left out of a comparison because a model was trained on them.
         gained: Ids of the rows that only the new model answers correctly.
         lost: Ids of the rows that only the old model answers correctly.
@@ -67,6 +74,8 @@ class TaskResult:
     difference: Difference | None = None
     verdict: Verdict | Literal[""] = ""
     problem: str = ""
+    is_not_worse: bool = False
+    tied: int = 0
     trained: int = 0
     gained: list[int] = field(default_factory=list)
     lost: list[int] = field(default_factory=list)
@@ -87,30 +96,33 @@ def summarize_results(
     Raises:
         DataError: The results can't be summarized or compared.
     """
-    results = _summarize_tasks(models, metrics, trained_ids)
-    unfinished = {
-        task for each in models.values() for task in each if any(line.get("best_case") for line in each[task])
-    }
-    if len(models) == 1 or not unfinished:
+    results = _summarize_tasks(models, metrics, trained_ids, "as graded")
+    has_unknown = any(line.get("unknown") for each in models.values() for lines in each.values() for line in lines)
+    if len(models) == 1 or not has_unknown:
         return results
-    endings = []
-    for favored, other in itertools.permutations(models):
-        finished = dict(models)
-        finished[favored], finished[other] = finish_in_favor(models[favored], models[other])
-        endings.append(_summarize_tasks(finished, metrics, trained_ids))
-    for index, result in enumerate(results):
-        verdicts = {result.verdict, *(ending[index].verdict for ending in endings)}
-        if result.task not in unfinished or result.problem or len(verdicts) == 1:
-            continue
-        if verdicts != {"better", "within noise"}:
-            results[index] = replace(result, verdict="cannot tell", problem=MAY_BE_WORSE)
-        elif result.verdict == "better":
-            results[index] = replace(result, verdict="cannot tell", problem=MAY_NOT_BE_BETTER)
-    return results
+    best = _summarize_tasks(models, metrics, trained_ids, "best")
+    worst = _summarize_tasks(models, metrics, trained_ids, "worst")
+    with_ties = _summarize_tasks(models, metrics, trained_ids, "worst with ties")
+    return list(map(_weigh_endings, results, best, worst, with_ties))
+
+
+def _weigh_endings(result: TaskResult, best: TaskResult, worst: TaskResult, with_ties: TaskResult) -> TaskResult:
+    """Returns a result whose verdict holds however its unknown rows turn out."""
+    has_no_doubt = result.verdict == worst.verdict and (result.verdict != "worse" or best.verdict == "worse")
+    if has_no_doubt or result.problem or best.scores == worst.scores:
+        return result
+    notes = {note for counts in result.notes.values() for note in counts}
+    problem = "; ".join(doubt for note, doubt in _DOUBTS.items() if note in notes)
+    result = replace(result, verdict="cannot tell", problem=problem)
+    if worst.verdict == "within noise":
+        return replace(result, is_not_worse=True)
+    if with_ties.verdict in ("within noise", "better"):
+        return replace(result, is_not_worse=True, tied=with_ties.tied)
+    return result
 
 
 def _summarize_tasks(
-    models: Mapping[str, Results], metrics: Sequence[str], trained_ids: Mapping[str, Collection[int]]
+    models: Mapping[str, Results], metrics: Sequence[str], trained_ids: Mapping[str, Collection[int]], ending: _Ending
 ) -> list[TaskResult]:
     first, *others = models.values()
     tasks = [task for task in first if all(task in results for results in others)]
@@ -119,7 +131,7 @@ def _summarize_tasks(
     results: list[TaskResult] = []
     for task in tasks:
         trained = trained_ids.get(task, ()) if others or _is_reward_model(first[task]) else ()
-        results += _summarize_task(task, _select_task(models, task), metrics, trained)
+        results += _summarize_task(task, _select_task(models, task), metrics, trained, ending)
     return _add_verdicts(results)
 
 
@@ -159,10 +171,11 @@ def check_results(results: Sequence[TaskResult], unused: Unused) -> Check:
     doubts = [f"{task}: not all rows were compared" for task in unused]
     if len(results[0].scores) == 1:
         doubts = ["there is no model to compare with"]
-    doubts = _explain_verdicts([result for result in results if result.problem != MAY_NOT_BE_BETTER]) + doubts
+    doubts = _explain_verdicts([result for result in results if not result.is_not_worse]) + doubts
     if doubts:
         return Check("cannot tell", doubts)
-    return Check("passes", [])
+    ties = {result.task: format_count(result.tied, "row") for result in results if result.tied}
+    return Check("passes", [f"{task}: {rows} tied, because both answers were cut off" for task, rows in ties.items()])
 
 
 def _explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
@@ -177,7 +190,11 @@ def _explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
 
 
 def _summarize_task(
-    task: str, models: Mapping[str, Sequence[RowResult]], metrics: Sequence[str], trained_ids: Collection[int]
+    task: str,
+    models: Mapping[str, Sequence[RowResult]],
+    metrics: Sequence[str],
+    trained_ids: Collection[int],
+    ending: _Ending,
 ) -> list[TaskResult]:
     scored = [{line["id"]: line for line in lines if "error" not in line} for lines in models.values()]
     common = [row for row in scored[0] if all(row in lines for lines in scored)]
@@ -201,14 +218,21 @@ def _summarize_task(
     results = []
     for name in names:
         metric = METRICS[name]
+        tied = list_tied(metric, old, new) if ending == "worst with ties" else []
+        if ending == "best":
+            new, old = settle_unknown(metric, new, old)
+        elif ending != "as graded":
+            old, new = settle_unknown(metric, old, new, tied)
+        compared = [old, new][-len(models) :]
         result = TaskResult(
             task=task,
             metric=name,
             rows=len(ids),
+            tied=len(tied),
             trained=len(common) - len(ids),
             skipped=len({line["id"] for lines in models.values() for line in lines}) - len(common),
             notes={model: counts for model, lines in models.items() if (counts := _count_notes(lines))},
-            scores={model: estimate_metric(metric, lines) for model, lines in zip(models, aligned, strict=True)},
+            scores={model: estimate_metric(metric, lines) for model, lines in zip(models, compared, strict=True)},
             chance=compute_chance_accuracy(new) if metric.is_accuracy else None,
         )
         if len(models) > 1 or _is_reward_model(new):
@@ -326,7 +350,9 @@ def _add_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
                 result = replace(result, problem="")
             if result.problem:
                 verdict = "cannot tell"
-            judged[index] = replace(result, verdict=verdict, difference=replace(difference, p_value=p_value))
+            is_only_stopping = metric == "finished" and verdict == "better"  # an empty answer finishes, too
+            corrected = replace(difference, p_value=p_value)
+            judged[index] = replace(result, verdict="" if is_only_stopping else verdict, difference=corrected)
     return judged
 
 

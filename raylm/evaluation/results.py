@@ -40,7 +40,7 @@ class RowResult(TypedDict, total=False):
     margin: float
     nats: float
     log_likelihoods: Sequence[float]
-    best_case: dict[str, float | None]  # the scores that finishing a truncated answer could reach; None if unknown
+    unknown: list[str]  # the scores that finishing the answer, or getting its missing judgment, could change
     # What a loss covers
     tokens: int
     bytes: int

@@ -29,13 +29,12 @@ from raylm.evaluation.duplicates import (
     store_near_duplicates,
     summarize_without_duplicates,
 )
+from raylm.evaluation.generative import check_patterns
 from raylm.evaluation.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
-from raylm.evaluation.judge import TRUNCATED_JUDGMENT, Judge
+from raylm.evaluation.judge import Judge
 from raylm.evaluation.measure import Measurement
 from raylm.evaluation.page import add_answers_to_run, write_evaluation_report
 from raylm.evaluation.report import (
-    MAY_BE_WORSE,
-    MAY_NOT_BE_BETTER,
     TaskResult,
     Unused,
     check_results,
@@ -53,7 +52,7 @@ from raylm.evaluation.verdicts import Check, Verdict
 from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.launch import count_local_cpus
 from raylm.runs.resolve import resolve_models
-from raylm.storage.filesystem import as_data_error
+from raylm.storage.filesystem import as_data_error, format_path
 from raylm.utils.display import ReadableResult, shorten_paths
 
 if TYPE_CHECKING:
@@ -90,14 +89,14 @@ class EvaluationResult(ReadableResult):
 
     @property
     def verdict(self) -> Verdict:
-        """The verdict across all results: `worse` if any is, else `cannot tell` if anything wasn't compared, else
+        """The verdict across all results: `worse` if any is, else `cannot tell` if anything could be, else
         `better` if any is, else `cannot tell` if any is, else `within noise`."""
         if self.check.outcome != "passes":
             return "worse" if self.check.outcome == "fails" else "cannot tell"
-        verdicts = {result.verdict for result in self.results}
-        if "better" in verdicts:
+        verdicts = {result.verdict for result in self.results} - {""}
+        if "better" in verdicts and not any(result.tied for result in self.results):
             return "better"
-        return "cannot tell" if "cannot tell" in verdicts else "within noise"
+        return "within noise" if verdicts == {"within noise"} else "cannot tell"
 
     @property
     def rows_dataframe(self) -> "pd.DataFrame":
@@ -164,11 +163,10 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
             judge.add_wins(results[0], results[1], cache)
         folders = [_save_results(config, model, jobs, rows) for model, rows in zip(candidates, results, strict=True)]
 
+    check_patterns(jobs, results, format_path(str(folders[-1])))
     tasks = [job.name for job in jobs]
     comparison = compare_folders(folders, config.metrics, tasks, uses_near_duplicates=config.find_near_duplicates)
-    problems = {result.problem for result in comparison.results}
-    problems |= {line.get("error_kind", "") for lines in results[-1].values() for line in lines}
-    cache.finish(needs_more_tokens=bool(problems & {MAY_BE_WORSE, MAY_NOT_BE_BETTER, TRUNCATED_JUDGMENT}))
+    cache.finish(needs_more_tokens=False)
     if new_model := plans[-1].model:
         add_answers_to_run(explicit, new_model, comparison.completions)
     return comparison

@@ -146,9 +146,9 @@ def compare_with_chance(lines: Sequence[RowResult]) -> Difference:
 def compute_mcnemar_p_value(gained: int, lost: int) -> float:
     """Returns the two-sided p-value of the exact McNemar test: a binomial test of the rows that only one model answers
     correctly."""
-    count = gained + lost
-    tail = sum(math.comb(count, successes) for successes in range(min(gained, lost) + 1))
-    return min(1.0, 2 * tail / 2**count)
+    from scipy import stats
+
+    return float(stats.binomtest(gained, gained + lost).pvalue) if gained + lost else 1.0
 
 
 def correct_p_values(p_values: Sequence[float]) -> list[float]:

@@ -1,29 +1,29 @@
-"""Tells answers that only ran out of tokens from answers that ramble.
+"""Finds the rows whose grade is unknown, and settles them in either model's favor.
 
-Both score as they are. But the first kind could still have turned out right, so a verdict has to hold however they end.
+Every answer is graded as it stands. But one that ran out of tokens may have ended differently, and a missing judgment
+could go either way, so a verdict has to hold however those rows turn out.
 """
 
 import json
 import re
 from collections.abc import Sequence
-from typing import cast
 
-from raylm.evaluation.results import Results, RowResult
+from raylm.evaluation.results import RowResult
+from raylm.evaluation.statistics import Metric
 from raylm.inference.backends.protocol import Completion
 
 TRUNCATED = "truncated"
 """The note on every answer that was cut off."""
+NO_JUDGMENT = "without a judgment"
+"""The note on a new answer whose pair got no verdict from the judge."""
+_MAX_TIED_PERCENT = 5
 _MIN_REPEATED_CHARS = 32
 _ITEM_NUMBER = re.compile(r"(?m)^([#* ]*(?:[^\W\d]+ ?)?)\d+(?=[:.)](?!\d)|\Z)")
 """Base models often number their repeats, as in "Example 7:". Other numbers may be a calculation's progress."""
-_NEW_TURN = re.compile(r"[^:\s]\s*\n(?:Question:|Q:|Human:|[Uu]ser[:\n])|<\|(?:im_start|user|start_header_id)\|>")
-"""Base models also go on to invent the next question."""
 
 
 def is_unfinished(completion: Completion) -> bool:
-    """Returns whether a completion was cut off within its own turn, and its last quarter isn't a repeat."""
-    if _NEW_TURN.search(completion.parsed.answer):
-        return False
+    """Returns whether a completion was cut off, unless it loops: its last quarter repeats earlier text."""
     text = _ITEM_NUMBER.sub(r"\1", completion.parsed.answer or completion.parsed.text)
     ending = text[-max(len(text) // 4, _MIN_REPEATED_CHARS) :]
     return completion.finish_reason == "length" and not (text and ending in text[:-1])
@@ -40,27 +40,44 @@ def may_become(start: str, expected: str) -> bool:
     return re.sub(r"[\s,]", "", expected.lower()).startswith(re.sub(r"[\s,]", "", start.lower()))
 
 
-def finish_in_favor(favored: Results, other: Results) -> tuple[Results, Results]:
-    """Returns two models' results if the first one's unfinished answers all ended well, and the other's badly."""
-    best = {}
-    worst = {}
-    for task in favored.keys() & other.keys():
-        low, high = _estimate_reward_range([*favored[task], *other[task]])
-        best[task] = [_finish(line, high, ends_well=True) for line in favored[task]]
-        worst[task] = [_finish(line, low, ends_well=False) for line in other[task]]
-    return {**favored, **best}, {**other, **worst}
+def list_unknown(metric: Metric, old: Sequence[RowResult], new: Sequence[RowResult]) -> list[int]:
+    """Returns the positions of the rows on which the difference between two models is unknown."""
+    positions = []
+    for position, (before, after) in enumerate(zip(old, new, strict=True)):
+        is_unknown = [metric.value in line.get("unknown", ()) for line in (before, after)]
+        is_tie = all(is_unknown) and before.get("text") and before.get("text") == after.get("text")
+        if any(is_unknown) and not is_tie:
+            positions.append(position)
+    return positions
 
 
-def _estimate_reward_range(lines: Sequence[RowResult]) -> tuple[float, float]:
+def list_tied(metric: Metric, old: Sequence[RowResult], new: Sequence[RowResult]) -> list[int]:
+    """Returns the positions of the unknown rows that `--fail-if worse` counts as ties, since both were cut off."""
+    unknown = list_unknown(metric, old, new)
+    both = [row for row in unknown if all(TRUNCATED in lines[row].get("notes", ()) for lines in (old, new))]
+    return both[: len(new) * _MAX_TIED_PERCENT // 100]
+
+
+def settle_unknown(
+    metric: Metric, favored: Sequence[RowResult], other: Sequence[RowResult], tied: Sequence[int] = ()
+) -> tuple[list[RowResult], list[RowResult]]:
+    """Returns two models' results if every unknown row went the first one's way, apart from the `tied` ones."""
+    low, high = _find_range(metric, [*favored, *other])
+    best = [line.copy() for line in favored]
+    worst = [line.copy() for line in other]
+    for row in list_unknown(metric, favored, other):
+        for line, score in ((best[row], high), (worst[row], low)):
+            if metric.value in line.get("unknown", ()):
+                line[metric.value] = score  # type: ignore[typeddict-item]
+    for row in tied:
+        best[row][metric.value] = worst[row][metric.value]  # type: ignore[typeddict-item]
+    return best, worst
+
+
+def _find_range(metric: Metric, lines: Sequence[RowResult]) -> tuple[float, float]:
     """Rewards have no fixed scale, so this goes by the ones that were given. If they're all equal, any could differ."""
-    rewards = [line.get("reward", 0.0) for line in lines if "error" not in line]
-    low = min(rewards)
-    high = max(rewards)
-    return (low, high) if low < high else (low, high + 1)
-
-
-def _finish(line: RowResult, reward: float, *, ends_well: bool) -> RowResult:
-    scores = line.get("best_case", {})
-    if "reward" in scores:
-        return {**line, "reward": reward}
-    return cast(RowResult, {**line, **scores}) if ends_well else line
+    if metric.value != "reward":
+        return 0, 1 if metric.is_accuracy else metric.high
+    low = min(line["reward"] for line in lines)
+    high = max(line["reward"] for line in lines)
+    return (low, high) if low < high else (low - 1, high + 1)

@@ -17,7 +17,7 @@ Verdict = Literal["better", "worse", "within noise", "cannot tell"]
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """Whether the new model is no worse than the old one, with the reasons if the check didn't pass."""
+    """Whether the new model is no worse than the old one, with the reasons if it didn't pass, or notes if it did."""
 
     outcome: Literal["passes", "fails", "cannot tell"]
     reasons: list[str]

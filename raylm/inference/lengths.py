@@ -15,10 +15,11 @@ def choose_max_tokens(
     plans: Sequence[EnginePlan],
     *,
     task_limit: int | None = None,
+    default: int = AUTO_MAX_TOKENS,
     is_dataset: bool = False,
     is_chat: bool = True,
 ) -> int:
-    """Returns one limit for all the models: the user's, else the task's or the run's, else online training's default.
+    """Returns one limit for all the models: the user's, else the task's or the run's, else the `default`.
 
     Only the user or its own run can give a thinking model a short limit. Backends lower the result to fit the context.
 
@@ -31,7 +32,7 @@ def choose_max_tokens(
         return requested
     new = plans[-1]
     run_limit = new.record.max_tokens if is_dataset else None
-    limit = task_limit or run_limit or AUTO_MAX_TOKENS
+    limit = task_limit or run_limit or default
     if not is_chat or (run_limit and _may_think(new)):
         return limit
     return max(limit, THINKING_MAX_TOKENS) if any(_may_think(plan) for plan in plans) else limit

@@ -26,12 +26,11 @@ def test_the_last_match_of_the_pattern_is_the_answer(text: str, answer: str | No
     assert line["notes"] == ([] if answer else ["without an answer"])
 
 
-def test_a_truncated_completion_is_wrong() -> None:
-    task = TaskConfig(data="d", prompt="p")
-    question = Question(0, ("?",), (), ("the  Answer",), 0)
-    assert grade_completion(task, question, make_completion(" The answer\n"))["correct"]
-    line = grade_completion(task, question, make_completion(" The answer\n", is_truncated=True))
-    assert (line["answer"], line["correct"], line["notes"]) == ("The answer", False, ["truncated"])
+@pytest.mark.parametrize(("text", "unknown"), [("It is 42, as", ["correct"]), ("It is 42. " * 20, [])])
+def test_a_truncated_completion_is_graded_as_it_stands(text: str, unknown: list[str]) -> None:
+    task = TaskConfig(data="d", prompt="p", pattern=NUMBER)
+    line = grade_completion(task, Question(0, ("?",), (), ("42",), 0), make_completion(text, is_truncated=True))
+    assert (line["correct"], line["unknown"]) == (True, unknown)
 
 
 def test_a_task_can_have_its_own_judge() -> None:

@@ -76,9 +76,9 @@ def test_pairs_are_judged_in_both_orders_and_a_rate_limit_loses_nothing(contest:
     assert len(distinct) == 3 + 1 + 2 * 23 - 40
     assert contest.count_requests()[:2] == [1, 0], "only the refused row is asked again"
     (judged,) = result.results
-    assert (judged.metric, judged.rows, len(judged.gained), judged.lost) == ("win_rate", 22, 20, [21])
+    assert (judged.metric, judged.rows, len(judged.gained), judged.lost) == ("win_rate", 23, 20, [21])
     assert (judged.verdict, judged.difference.p_value) == ("better", pytest.approx(2.1e-5, rel=0.01))
-    assert [rows.ids for (rows,) in result.unused["test-judged"].values()] == [[22], [23]]
+    assert [rows.ids for (rows,) in result.unused["test-judged"].values()] == [[22]]
     raylm.evaluate(config)
     assert contest.count_requests() == [24, 24, 2 * 23], "other models may answer at the address now"
 
@@ -86,35 +86,26 @@ def test_pairs_are_judged_in_both_orders_and_a_rate_limit_loses_nothing(contest:
 @pytest.mark.parametrize(
     ("of_first", "of_second", "points"),
     [
-        ("Answer A is better than answer B.", "Answer B is better than answer A.", 1.0),
+        ("B is wrong.\n\n**A**", "Answer A is wrong.\nFinal answer: B.", 1.0),
         ("Verdict: B", "```\nA\n```", 0.0),
-        ("It is a tie between A and B.", "Tie", 0.5),
-        ("Verdict: A (B is too long)", "B", None),
-        ("A or B", "B", None),
+        ("TIE", "Tie", 0.5),
+        ("A", "A", 0.5),
         ("<think>B?</think>A", "<think>A?</think>B", 1.0),
         ("<think>The candidates:\nA", "B", None),
+        ("Verdict: A (B is too long)", "B", None),
+        ("A or B", "B", None),
+        ("A?", "B", None),
         ("B is worse.", "B", None),
-        ("Winner: A. Loser: B", "B", None),
-        ("Better: A, worse: B", "B", None),
         ("Worse answer: B", "B", None),
-        ("The worse answer:\nB", "B", None),
-        ("A is right.\n\n**Worse answer**\nB", "B", None),
-        ("A is right.\n### Loser\nAnswer B", "B", None),
-        ("Since A is better, the wrong one, then, is:\n```\nB\n```", "B", None),
-        ("B has an error, so the more accurate answer is:\n\nA", "Answer A is wrong\nB", 1.0),
-        ("B does not help. Based on this, my pick is:\nA", "The first is wrong, so the better one is:\nB", 1.0),
         ("A > B", "B", None),
-        ("A vs. B", "B", None),
-        ("Verdict: A\nOr maybe not.\n\nVerdict: B", "B", None),
-        ("**Answer B**\nIt is wrong. Final verdict:\nA", "Answer A is wrong. Verdict: B", 1.0),
     ],
 )
-def test_a_sentence_is_understood_or_no_verdict(of_first: str, of_second: str, points: float | None) -> None:
+def test_only_a_last_line_with_a_plain_verdict_counts(of_first: str, of_second: str, points: float | None) -> None:
     """The new answer is A in the first request and B in the second."""
     old: RowResult = {}
-    new: RowResult = {}
+    new: RowResult = {"notes": []}
     _apply_replies(old, new, [make_completion(of_first), make_completion(of_second)])
-    assert (None if "error" in new else (1 + new["wins"] - old["wins"]) / 2) == points
+    assert (None if "unknown" in new else (1 + new["wins"] - old["wins"]) / 2) == points
 
 
 @pytest.mark.parametrize(("columns", "reference"), [({}, "yes"), ({"reference": ["Yes.", "Sure."]}, "Yes.\n\nSure.")])
@@ -173,16 +164,16 @@ def test_wins_against_different_opponents_are_not_compared(contest: Contest) -> 
         (["no"] * 10, ["no"] * 10, 0, "passes"),
         (["no"] * 9, ["yes"] * 9, 4, "too few rows"),
         (["yes"] * 10, ["no"] * 10, 3, "fails"),
-        (["no"] * 11, ["yes"] * 10 + ["?"], 4, "no verdict (id 10)"),
+        (["no"] * 11, ["yes"] * 10 + ["?"], 0, "better (p"),
+        (["no"] * 11, ["no"] * 5 + ["?"] * 6, 4, "new: 6 without a judgment"),
         (["no"] * 10, ["ok"] * 10, 4, "by position"),  # the judge always prefers the first
         (["no"] * 20, ["no"] * 10 + ["ok"] * 10, 4, "by position"),
         (["no"] * 20, ["no"] * 19 + ["ok"], 0, "passes"),
         (["no"] * 20, ["ok"] * 11 + ["n"] * 9, 3, "fails"),
-        ([answer("4.\n\nQuestion: Why", "length")] * 10, ["yes"] * 10, 0, "better (p"),
+        ([answer("4.\n\nUser: Why", "length")] * 10, ["yes"] * 10, 0, "better (p"),
         ([answer("So", "length")] * 10, ["yes"] * 10, 4, "Raise max_tokens"),
         (["yes"] * 10, [answer("So", "length")] * 10, 4, "new: 10 truncated"),
-        ([answer("and so on " * 30, "length")] * 10, ["yes"] * 10, 0, "better (p"),
-        (["yes"] * 10, [answer("and so on " * 30, "length")] * 10, 3, "fails"),
+        ([answer("and so on " * 30, "length")] * 10, ["yes"] * 10, 3, "fails"),  # this judge prefers long answers
     ],
 )
 def test_fail_if_has_three_results(

@@ -1,8 +1,9 @@
-"""Truncated answers never decide a verdict, but rambling loses."""
+"""A verdict holds however the unknown rows turn out. test_behaviors.py has the table of whole evaluations."""
 
 import json
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -11,6 +12,7 @@ from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.evaluation.generative import _grade_reward, grade_answer
 from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.report import check_results, summarize_results
+from raylm.evaluation.results import write_results
 from raylm.evaluation.tasks import Question
 from raylm.evaluation.truncation import is_unfinished
 from raylm.rollouts.scores import Status
@@ -21,6 +23,10 @@ from tests.inference.backends.scripted_server import Reply, answer, listing, ser
 REVERSED = {"better": "worse", "cannot tell": "cannot tell"}
 
 
+def cut_off(score: str, text: str = "") -> dict[str, Any]:
+    return {"unknown": [score], "notes": ["truncated"], "text": text}
+
+
 def solve(text: str) -> Reply:
     """`careful` is always right and usually needs 700 tokens, `hasty` is right half the time, and `base` loops."""
     body = json.loads(text)
@@ -28,7 +34,7 @@ def solve(text: str) -> Reply:
     words = {
         "careful": [*map(str, range(1000, 1700 if number % 6 else 1001)), "####", str(number)],
         "hasty": ["####", str(number + number % 2)],
-        "base": ["She", "has", str(number), "eggs."] * 2000,
+        "base": ["She", "has", "many", "eggs."] * 2000,
     }[body["model"]]
     limit = body["max_tokens"]
     return answer(" ".join(words[:limit]), "length" if len(words) > limit else "stop")
@@ -68,13 +74,12 @@ def test_gsm8k(
         ("exact_match", "card_arrival", "<think>It could be", "cannot tell"),
         ("exact_match", "card_arrival", "<think>" + "Or is it? " * 20, "better"),
         ("exact_match", "card_arrival", "I'm sorry to hear", "better"),
-        ("exact_match", "card_arrival", "card_arrival\nuser: And", "better"),
+        ("exact_match", "card_arrival", "card_arrival, I think", "better"),
         ("exact_match", "12000", "12,0", "cannot tell"),
         ("exact_match", '{"a": 1, "b": 2}', '{"b": 2, "a', "cannot tell"),
         ("exact_match", '{"a": 1}', '{"a": 1} This means', "better"),
         ("chrf", "A pub by the river.", "A pub by", "cannot tell"),
         ("chrf", "A pub by the river.", "A pub by the river. In other news, the", "better"),
-        ("finished", "A pub by the river.", "A pub by", "better"),
     ],
 )
 def test_only_an_answer_that_could_still_match_casts_doubt(
@@ -82,7 +87,8 @@ def test_only_an_answer_that_could_still_match_casts_doubt(
 ) -> None:
     task = TaskConfig(data="d", prompt="p")
     questions = [Question(row, ("?",), (), (reference,), 0) for row in range(10)]
-    cut = {"t": [grade_answer(task, question, make_completion(stump, is_truncated=True)) for question in questions]}
+    completion = make_completion(stump, is_truncated=True)
+    cut = {"t": [grade_answer(task, question, completion) | {"notes": ["truncated"]} for question in questions]}
     right = {"t": [grade_answer(task, question, make_completion(reference)) for question in questions]}
     assert summarize_results({"old": cut, "new": right}, [metric])[0].verdict == verdict
     assert summarize_results({"old": right, "new": cut}, [metric])[0].verdict == REVERSED[verdict]
@@ -95,7 +101,7 @@ def test_only_an_answer_that_could_still_match_casts_doubt(
 def test_a_few_unfinished_answers_leave_a_verdict_standing(
     num_unfinished: int, new_reward: float, verdict: str
 ) -> None:
-    old = [{"id": row, "reward": 0, "best_case": {"reward": None} if row < num_unfinished else {}} for row in range(20)]
+    old = [{"id": row, "reward": 0, **(cut_off("reward") if row < num_unfinished else {})} for row in range(20)]
     new = [{"id": row, "reward": new_reward} for row in range(20)]
     assert summarize_results({"old": {"t": old}, "new": {"t": new}})[0].verdict == verdict
 
@@ -112,10 +118,49 @@ def test_a_few_unfinished_answers_leave_a_verdict_standing(
 def test_the_check_passes_if_no_ending_is_worse(old: str, new: str, verdict: str, outcome: str) -> None:
     models = {}
     for kind in (old, new):
-        line = {"correct": kind == "right", "best_case": {"correct": True} if kind == "cut" else {}}
+        line = {"correct": kind == "right", **(cut_off("correct") if kind == "cut" else {})}
         models[kind] = {"t": [{"id": row, **line} for row in range(10)]}
     results = summarize_results(models)
     assert (results[0].verdict, check_results(results, {}).outcome) == (verdict, outcome)
+
+
+@pytest.mark.parametrize(
+    ("num_cut", "old_text", "new_text", "verdict", "outcome", "tied"),
+    [
+        (40, "So", "So", "within noise", "passes", 0),
+        (40, "", "", "cannot tell", "cannot tell", 0),  # an API that hides the thinking
+        (10, "<think>One", "<think>Two", "cannot tell", "passes", 10),
+        (15, "<think>One", "<think>Two", "cannot tell", "passes", 10),
+        (16, "<think>One", "<think>Two", "cannot tell", "cannot tell", 0),  # six rows remain, and p = 0.03
+        (10, None, "<think>Two", "cannot tell", "cannot tell", 0),
+    ],
+)
+def test_rows_where_both_models_are_cut_off_can_tie(
+    num_cut: int, old_text: str | None, new_text: str, verdict: str, outcome: str, tied: int
+) -> None:
+    """200 rows, on which the models agree otherwise. Without a text, the answer is finished and right."""
+    models = {}
+    for name, text in {"old": old_text, "new": new_text}.items():
+        first = {"correct": True} if text is None else {"correct": False, **cut_off("correct", text)}
+        models[name] = {"t": [{"id": row, **(first if row < num_cut else {"correct": False})} for row in range(200)]}
+    (result,) = summarize_results(models)
+    check = check_results([result], {})
+    assert (result.verdict, check.outcome, result.tied) == (verdict, outcome, tied)
+    assert bool(check.reasons) == (verdict == "cannot tell")
+
+
+def test_ties_never_make_a_model_better(tmp_path: Path) -> None:
+    folders = []
+    for name, is_right in {"old": False, "new": True}.items():
+        cut = [{"id": row, "correct": False, **cut_off("correct", name)} for row in range(10)]
+        results = {
+            "gain": [{"id": row, "correct": is_right} for row in range(20)],
+            "doubt": [*cut, *({"id": row, "correct": True} for row in range(10, 200))],
+        }
+        folders.append(tmp_path / name)
+        write_results(folders[-1], results)
+    result = raylm.compare(*folders)
+    assert (result.results[1].verdict, result.check.outcome, result.verdict) == ("better", "passes", "cannot tell")
 
 
 @pytest.mark.parametrize("finished", ["q0", "no row"])
@@ -138,7 +183,7 @@ def test_continued_text_has_no_end_to_reach(tmp_path: Path, template: str, colum
     (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=data, template=template, rewards="score.py:one"))
     rating = SimpleNamespace(score=SimpleNamespace(status=Status.SCORED, reward=1.0), by_source=[1.0])
     line = _grade_reward(job.task, job.rows[0], make_completion("great, and", is_truncated=True), rating)
-    assert (bool(line["best_case"]), line["notes"]) == (expected, ["truncated"])
+    assert bool(line["unknown"]) == expected
 
 
 @pytest.mark.parametrize(

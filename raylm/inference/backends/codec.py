@@ -85,13 +85,14 @@ class TextCodec:
             return Refusal("template", "it has images, but the model accepts only text with this chat template.")
         return fit_prompt(request, ids, context, images, text)
 
-    def has_ended(self, request: Request, token_ids: Sequence[int]) -> bool:
+    def has_ended(self, request: Request, prompt_ids: Sequence[int], token_ids: Sequence[int]) -> bool:
         """Returns whether the last generated token is an end token or completes a stop string."""
         if token_ids and token_ids[-1] in self.end_token_ids:
             return True
-        stops = request.sampling.stop
+        stops = [*request.sampling.stop, *request.answer_stop]
         num_recent = 1 + max((len(stop.encode()) for stop in stops), default=0)  # a token has at least one byte
-        return bool(stops and _find_first_stop(self._detokenize(token_ids[-num_recent:]), stops))
+        has_stop = bool(stops and _find_first_stop(self._detokenize(token_ids[-num_recent:]), stops))
+        return has_stop and self.decode(request, prompt_ids, token_ids).finish_reason == "stop"
 
     def decode(self, request: Request, prompt_ids: Sequence[int], token_ids: Sequence[int]) -> Completion:
         """Returns the completion that the generated tokens make up."""
@@ -107,9 +108,8 @@ class TextCodec:
         opening_ids = [] if request.structured_outputs else prompt_ids
         with self._lock:
             parsed = self._reader.read(opening_ids, token_ids, text, stop=stop)
-        return Completion(
-            text, parsed, "stop" if has_end_token or stop else "length", len(prompt_ids), len(token_ids), token_ids
-        )
+        has_ended = has_end_token or stop or _find_first_stop(parsed.answer, request.answer_stop)
+        return Completion(text, parsed, "stop" if has_ended else "length", len(prompt_ids), len(token_ids), token_ids)
 
     def stream(
         self, request: Request, prompt_ids: Sequence[int], tokens: Iterable[int]
@@ -119,7 +119,7 @@ class TextCodec:
         reply = Reply()
         for token in tokens:
             token_ids.append(token)
-            if self.has_ended(request, token_ids):
+            if self.has_ended(request, prompt_ids, token_ids):
                 break
             if not self._reader.is_incomplete(token_ids, request.sampling.stop):
                 parsed = self.decode(request, prompt_ids, token_ids).parsed

@@ -25,6 +25,8 @@ class Request:
             conversation has none.
         chat_template_kwargs: Variables that override the engine's.
         file: The dataset file that the messages' image paths are relative to.
+        answer_stop: Strings after which the rest of the answer isn't needed, so an engine may stop there. They don't
+            apply to thinking, and stay in the text.
         logprobs: How many top candidates to return with each token's log-probability. Needs vLLM or a server.
         structured_outputs: A constraint, such as {regex: PATTERN}. Needs vLLM or a server.
     """
@@ -34,6 +36,7 @@ class Request:
     tools: Sequence[Tool] = ()
     chat_template_kwargs: Mapping[str, JsonValue] = field(default_factory=dict)
     file: str = ""
+    answer_stop: Sequence[str] = ()
     logprobs: int | None = None
     structured_outputs: Mapping[str, JsonValue] = field(default_factory=dict)
 

@@ -172,7 +172,8 @@ class TransformersBackend:
                 if not has_ended[position]:
                     ids = outputs[position]
                     ids.append(token)
-                    has_ended[position] = len(ids) == row.prompt.max_tokens or self._codec.has_ended(row.request, ids)
+                    is_full = len(ids) == row.prompt.max_tokens
+                    has_ended[position] = is_full or self._codec.has_ended(row.request, row.prompt.ids, ids)
                     on_token(token)
             self._check_open()
             return torch.tensor(has_ended, device=input_ids.device)

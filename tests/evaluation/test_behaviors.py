@@ -1,0 +1,189 @@
+"""The verdict and the exit code for every pair of scripted models, however their answers are graded."""
+
+import itertools
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raylm
+from raylm.cli import main
+from tests.data.support import write_rows
+from tests.inference.backends.scripted_server import Reply, answer, listing, serve_script
+
+NUM_ROWS = 12
+MAX_TOKENS = 60
+ENDLESS = " ".join(f"word{number}" for number in range(1000, 1100))
+BEHAVIORS = {
+    "right": "{right}",
+    "goes_on": "{right}\n\nQuestion: What comes after 77?\nAnswer: 78\n\nQuestion: " + ENDLESS,
+    "thinks": "<think>To restate it:\nQuestion: What comes after 77?</think>{right}",
+    "wordy": "Let me count. It must be {right}",
+    "damaged": "{sometimes}",
+    "wrong": "0",
+    "empty": "",
+    "loops": "and so on " * 100,
+    "overthinks": "<think>To restate it:\nQuestion: " + ENDLESS + "</think>{right}",
+}
+OUTCOMES = {
+    "+": ("better", 0),
+    "=": ("within noise", 0),
+    "-": ("worse", 3),
+    "?": ("cannot tell", 4),
+    "~": ("cannot tell", 0),  # it's not worse, however the answers end
+}
+# A line for each old model, and a column for each new one, both in the order of BEHAVIORS.
+EXPECTED = {
+    "exact_match": """
+        right       = = = - - - - - ?
+        goes_on     = = = - - - - - ?
+        thinks      = = = - - - - - ?
+        wordy       + + + = = = = = =
+        damaged     + + + = = = = = =
+        wrong       + + + = = = = = =
+        empty       + + + = = = = = =
+        loops       + + + = = = = = =
+        overthinks  ~ ~ ~ ? ? ? ? ? =
+    """,
+    "pattern": """
+        right       = = = = - - - - ?
+        goes_on     = = = = - - - - ?
+        thinks      = = = = - - - - ?
+        wordy       = = = = - - - - ?
+        damaged     + + + + = = = = =
+        wrong       + + + + = = = = =
+        empty       + + + + = = = = =
+        loops       + + + + = = = = =
+        overthinks  ~ ~ ~ ~ ? ? ? ? =
+    """,
+    # If all rewards are equal, their range is unknown, so an unfinished answer could end below the others.
+    "reward": """
+        right       = = = = - - - - ?
+        goes_on     = = = = - - - - ?
+        thinks      = = = = - - - - ?
+        wordy       = = = = - - - - ?
+        damaged     + + + + = = = = =
+        wrong       + + + + = = = = ?
+        empty       + + + + = = = = ?
+        loops       + + + + = = = = ?
+        overthinks  ~ ~ ~ ~ ? ? ? ? =
+    """,
+    "judge": """
+        right       = = = = - - - - ?
+        goes_on     = = = = - - - - ?
+        thinks      = = = = - - - - ?
+        wordy       = = = = - - - - ?
+        damaged     + + + + = = = = ?
+        wrong       + + + + = = = = ?
+        empty       + + + + = = = = ?
+        loops       + + + + = = = = ?
+        overthinks  ? ? ? ? ? ? ? ? =
+    """,
+}
+REWARD = """
+def ends_right(completions, solution, **columns):
+    return [float(text.strip().endswith(right)) for text, right in zip(completions, solution)]
+"""
+
+
+def reply(text: str) -> Reply:
+    """One word is one token. The judge prefers an answer that ends with the reference."""
+    body = json.loads(text)
+    prompt = body.get("prompt") or body["messages"][-1]["content"]
+    if "Say hi" in prompt:
+        return answer("tie")
+    right = int(re.findall(r"after (\d+)", prompt)[0]) + 1
+    if body["model"] == "judge":
+        first, second = prompt.partition("Answer A:")[2].partition("Give your reason")[0].split("Answer B:")
+        return answer(["tie", "A", "B"][first.strip().endswith(str(right)) - second.strip().endswith(str(right))])
+    words = BEHAVIORS[body["model"]].format(right=right, sometimes=0 if right % 4 else right).split(" ")
+    completion = " ".join(words[: body["max_tokens"]])
+    for stop in body.get("stop", ()):
+        if stop in completion:
+            return answer(completion.partition(stop)[0])
+    return answer(completion, "length" if len(words) > body["max_tokens"] else "stop")
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    with serve_script() as script:
+        script.models = listing(*BEHAVIORS, "judge")
+        script.reply = reply
+        yield script.url
+
+
+def prepare(grader: str, folder: Path, url: str) -> dict[str, Any]:
+    """Returns the settings for a grader. Only the pattern's task is plain text rather than a chat."""
+    rows = [
+        {"prompt": f"Question: What comes after {number}?\nAnswer:", "solution": str(number + 1)}
+        for number in range(100, 100 + NUM_ROWS)
+    ]
+    data = write_rows(folder / "test.jsonl", rows)
+    task = {"data": str(data), "prompt": "{{ prompt }}", "answer": "solution", "pattern": r"\b\d+"}
+    (folder / "tasks.yaml").write_text(json.dumps({"tasks": {"counting": task}}))
+    (folder / "score.py").write_text(REWARD)
+    settings = {
+        "exact_match": {"data": data, "metrics": "exact_match", "columns.completion": "solution"},
+        "pattern": {"tasks": folder / "tasks.yaml"},
+        "reward": {"data": data, "rewards": f"{folder}/score.py:ends_right"},
+        "judge": {"data": data, "judge": f"{url}#judge", "columns.completion": "solution"},
+    }
+    return {**settings[grader], "max_tokens": MAX_TOKENS, "output": folder / "evals"}
+
+
+def read_table(grader: str) -> dict[tuple[str, str], tuple[str, int]]:
+    table = {}
+    for old, *signs in map(str.split, EXPECTED[grader].strip().splitlines()):
+        table |= {(old, new): OUTCOMES[sign] for new, sign in zip(BEHAVIORS, signs, strict=True)}
+    return table
+
+
+def run_check(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> tuple[str, int]:
+    capsys.readouterr()
+    code = main(["evaluate", *arguments, "--fail-if", "worse", "--json"])
+    (result,) = json.loads(capsys.readouterr().out)["results"]
+    return result["verdict"], code
+
+
+@pytest.mark.parametrize("grader", ["exact_match", "judge"])
+@pytest.mark.parametrize(
+    "old", ["goes_on", *(pytest.param(name, marks=pytest.mark.integration) for name in BEHAVIORS if name != "goes_on")]
+)
+def test_evaluations(old: str, grader: str, url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    settings = [f"{key}={value}" for key, value in prepare(grader, tmp_path, url).items()]
+    for new in BEHAVIORS:
+        found = run_check([f"{url}#{new}", f"against={url}#{old}", *settings], capsys)
+        assert found == read_table(grader)[old, new], new
+
+
+@pytest.mark.parametrize("grader", ["pattern", pytest.param("reward", marks=pytest.mark.integration)])
+def test_saved_results(
+    grader: str, url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest
+) -> None:
+    if grader == "reward":
+        request.getfixturevalue("ray_cluster")
+    settings = prepare(grader, tmp_path, url)
+    names = list(BEHAVIORS)
+    folders = {}
+    for old, new in zip(names[:5], names[4:], strict=True):
+        folders |= raylm.evaluate(f"{url}#{new}", settings, against=f"{url}#{old}").folders
+    pairs = itertools.product(names, names)
+    found = {(old, new): run_check(["--compare", folders[old], folders[new]], capsys) for old, new in pairs}
+    assert found == read_table(grader)
+
+
+def test_finished_is_reported_but_makes_no_model_better(url: str, tmp_path: Path) -> None:
+    settings = prepare("exact_match", tmp_path, url) | {"metrics": ["exact_match", "finished"]}
+    result = raylm.evaluate(f"{url}#right", settings, against=f"{url}#goes_on")
+    assert [[score.value for score in each.scores.values()] for each in result.results] == [[1, 1], [0, 1]]
+    assert [result.verdict, *(each.verdict for each in result.results)] == ["within noise", "within noise", ""]
+    assert raylm.compare(result.folders["right"], result.folders["goes_on"]).verdict == "worse"
+
+
+def test_a_pattern_that_no_answer_of_either_model_matches_is_a_faulty_task(url: str, tmp_path: Path) -> None:
+    with pytest.raises(raylm.DataError) as caught:
+        raylm.evaluate(f"{url}#loops", prepare("pattern", tmp_path, url), against=f"{url}#empty")
+    assert caught.value.where == "task counting"
