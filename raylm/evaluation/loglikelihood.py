@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 SHOWN_CHARS = 300
 """Number of leading characters from a row to include in its result."""
+_OTHER_ANSWER = "(something else)"
 _BRANCH_ROOM = 0.25
 """A micro-batch may be this much larger than the longest sequence, so a long question fits with all its choices."""
 
@@ -302,18 +303,21 @@ class LoglikelihoodScorer(ABC):
 
 
 def _choose_answer(task: TaskConfig, question: Question, likelihoods: Sequence[Likelihood]) -> RowResult:
-    """Returns the result of a question: the choice with the highest log-likelihood, and whether it is correct."""
+    """Returns the result of a question: the choice with the highest log-likelihood, and whether it is correct.
+
+    A lone choice is the answer only if the model would write it. Scoring doesn't reveal what it would write instead.
+    """
     values = [likelihood.log_likelihood for likelihood in likelihoods]
     sizes = [len(choice) if task.per_character else 1 for choice in question.choices]
-    answer = max(range(len(values)), key=lambda index: values[index] / sizes[index])
-    is_correct = answer == question.expected if len(values) > 1 else likelihoods[0].is_greedy
+    best = max(range(len(values)), key=lambda index: values[index] / sizes[index])
+    answer = best if len(values) > 1 or likelihoods[0].is_greedy else _OTHER_ANSWER
     return {
         "id": question.id,
         "question": question.text,
         "choices": question.choices,
         "expected": question.expected,
         "answer": answer,
-        "correct": is_correct,
+        "correct": answer == question.expected,
         "log_likelihoods": values,
         "nats": -values[question.expected],
         "bytes": len(question.completions[question.expected].encode()),

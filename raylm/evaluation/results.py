@@ -20,7 +20,7 @@ class RowResult(TypedDict, total=False):
     error: str
     error_kind: str
     notes: list[str]
-    # What the report shows. With `choices`, `expected` and `answer` are indices.
+    # What the report shows. With `choices`, `expected` and `answer` are indices, unless the answer isn't a choice.
     question: str
     prompt: str
     choices: Sequence[str]

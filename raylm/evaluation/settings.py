@@ -79,7 +79,7 @@ def _suggest_rewards(sources: RewardSources) -> str:
 def _add_validation_set(config: EvaluateConfig, run: TrainConfig | None) -> EvaluateConfig:
     if run is None or not run.data.eval:
         remedy = "Pass test rows with data=FILE, or train with data.eval_ratio=0.1 to hold some out. Or set tasks."
-        if run and run.data.eval_ratio:  # labeled completions aren't saved
+        if run and run.data.eval_ratio:  # nothing was held out, or only labeled completions, which aren't saved
             remedy = "Pass test rows with data=FILE, or set tasks."
         raise ConfigError("raylm evaluate", "has nothing to measure.", remedy)
     warn_about_job_files(source.path for source in run.data.eval)

@@ -19,7 +19,7 @@ from raylm.errors import DataError
 ROWS = [{"question": f"wie {number}?", "answer": "ja " * (1 + number % 3)} for number in range(20)]
 LINES = "".join(json.dumps(row) + "\n" for row in ROWS).encode()
 TEXTS = [{"text": row["question"]} for row in ROWS]
-PARAGRAPH = "  a line" * 1100 + "\n"
+PARAGRAPH = "  a line" * 900 + "\n"
 BLOCK = {"text": PARAGRAPH, "document_hash": ANY}
 LMFLOW = {"type": "text_only", "instances": TEXTS}
 SECRET = "raylm-test-secret"

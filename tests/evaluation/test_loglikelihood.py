@@ -16,6 +16,7 @@ from raylm.config.load import load_config
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.errors import ModelError
 from raylm.evaluation.local_scorer import LocalScorer
+from raylm.evaluation.report import collect_answers
 from raylm.evaluation.tasks import Question
 from tests.support.families import build_family
 
@@ -61,6 +62,14 @@ def test_choices_that_share_a_question_have_the_likelihoods_of_separate_texts(ti
             assert line["answer"] == expected.index(max(expected))
             assert line["correct"] == (line["answer"] == 1)
             assert line["nats"] == -line["log_likelihoods"][1]
+
+
+def test_a_lone_choice_is_not_shown_as_the_answer_of_a_model_that_missed_it(tiny_model_dir: Path) -> None:
+    question = Question(0, ("who are you?",), (" the answer",), ("the answer",), 0)
+    lines = _scorer(tiny_model_dir).score_questions(TASK, [question])
+    assert not lines[0]["correct"]
+    [shown] = collect_answers({"model": {"task": lines}})["task"]
+    assert shown["expected"] == "the answer" != shown["model"]
 
 
 def test_a_model_that_cannot_pack_scores_each_choice_alone(tmp_path: Path) -> None:

@@ -52,7 +52,7 @@ def select_held_out(
 ) -> tuple[HeldOutRows, TokenTable]:
     """Returns the rule for all windows, and the rows to evaluate: the held-out rows of the first window that has any.
 
-    If a side would be empty, the limit moves just far enough to give it one prompt.
+    If a side would be empty, the limit moves just far enough to give it one prompt. A lone prompt isn't held out.
 
     Args:
         first: The first window.
@@ -71,7 +71,7 @@ def select_held_out(
         highest = max([highest, *hashes])
         if lowest < rule.limit <= highest:
             break
-    rule = replace(rule, limit=max(lowest + 1, min(rule.limit, highest)))
+    rule = replace(rule, limit=max(lowest + 1, min(rule.limit, highest)) if lowest < highest else 0)
     return rule, evaluated.take(rule.find(evaluated))
 
 

@@ -38,18 +38,21 @@ class SignedRows:
 
     Attributes:
         keys: (rows,) int64 of `make_row_keys`, ascending.
-        digests: (rows,) uint64, see `RowText.digest`.
         signatures: See minhash.py.
+        digests: (n,) uint64, all rows' `RowText.digests`.
+        digest_keys: (n,) int64, the key of each digest's row.
     """
 
     keys: np.ndarray
-    digests: np.ndarray
     signatures: np.ndarray
+    digests: np.ndarray
+    digest_keys: np.ndarray
 
     def select(self, keys: np.ndarray) -> "SignedRows":
         """Returns a copy of the rows that have one of these keys."""
-        is_selected = np.isin(self.keys, keys)
-        return SignedRows(self.keys[is_selected], self.digests[is_selected], self.signatures[is_selected])
+        rows = np.isin(self.keys, keys)
+        digests = np.isin(self.digest_keys, keys)
+        return SignedRows(self.keys[rows], self.signatures[rows], self.digests[digests], self.digest_keys[digests])
 
 
 @contextmanager
@@ -84,7 +87,7 @@ class DatasetTexts:
 
     def exclude(self, rows: Sequence[ComparedRow]) -> None:
         """From now on, signs no row that has the same text as one of these."""
-        self._excluded = np.array([row.text.digest for row in rows], np.uint64)
+        self._excluded = np.array([digest for row in rows for digest in row.text.digests], np.uint64)
 
     def restrict(self, keys: np.ndarray) -> None:
         """From now on, signs only the rows with these ascending keys, and reads only the pieces that contain them."""
@@ -121,9 +124,10 @@ class DatasetTexts:
             ClusterError: The data is large enough to need Ray, and Ray can't be started or reached.
         """
         rows = np.concatenate([np.zeros(0, _SIGNED), *self._sign_pieces(shared)])
-        order = np.argsort(rows["key"])
-        order = order[~np.isin(rows["digest"][order], self._excluded)]
-        return SignedRows(rows["key"][order], rows["digest"][order], rows["signature"][order])
+        kept = np.flatnonzero(~np.isin(rows["digest"], self._excluded))
+        digest_keys = rows["key"][kept]
+        keys, first = np.unique(digest_keys, return_index=True)
+        return SignedRows(keys, rows["signature"][kept[first]], rows["digest"][kept], digest_keys)
 
     def _sign_pieces(self, shared: SharedText) -> Iterator[np.ndarray]:
         """Yields the result of `_sign_piece` for each piece, in any order."""
@@ -160,13 +164,15 @@ class DatasetTexts:
 def _sign_piece(
     piece: DataPiece, table: pa.Table, file: SourceFile, role_map: Mapping[str, str], shared: SharedText
 ) -> np.ndarray:
-    """Computes signatures for a piece's RAW_SCHEMA table, and returns them as a (rows,) _SIGNED array."""
+    """Computes signatures for a piece's RAW_SCHEMA table, and returns a _SIGNED entry for each digest."""
     raw_rows = _list_raw_rows(table)
     texts = {raw.index: text for raw in raw_rows if (text := read_row_text(raw, file, role_map))}
     rows = np.empty(len(texts), _SIGNED)
     rows["key"] = make_row_keys([piece.file], list(texts))
-    rows["digest"] = np.array([text.digest for text in texts.values()], np.uint64)
     rows["signature"] = compute_signatures(list(texts.values()), shared)
+    digests = [text.digests for text in texts.values()]
+    rows = np.repeat(rows, list(map(len, digests)))
+    rows["digest"] = np.fromiter(chain.from_iterable(digests), np.uint64)
     return rows
 
 

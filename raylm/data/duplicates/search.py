@@ -2,13 +2,14 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 
 import numpy as np
 
 from raylm.data.duplicates.datasets import DatasetTexts, SignedRows
 from raylm.data.duplicates.minhash import NO_MATCH, compute_signatures, find_matches
 from raylm.data.duplicates.texts import ComparedRow
-from raylm.data.duplicates.words import find_shared_text, remove_shared_start
+from raylm.data.duplicates.words import RowHashes, find_frequent, find_shared_text, remove_shared_start
 from raylm.data.sources.raw_tables import BATCH_ROWS
 from raylm.errors import RaylmError
 from raylm.utils.formatting import format_count
@@ -39,7 +40,8 @@ class NearDuplicates:
         num_rows: Number of rows that were checked.
         ids: The near duplicates' ids, ascending.
         problem: Why the rows were not checked. Empty if they were.
-        exact_ids: Ids of the evaluation rows that equal a training row, including its completion.
+        exact_ids: Ids of the evaluation rows that equal a training row, including its completion, or share a block
+            of plain text with one.
     """
 
     num_rows: int = 0
@@ -111,8 +113,9 @@ class DuplicateSearch:
         shown = _choose_examples(matches)
         examples = self._build_examples([rows[index] for index in shown], signed.keys[matches[shown]])
         ids = np.array([row.id for row in rows])
-        is_exact = np.isin(np.array([row.text.digest for row in rows], np.uint64), signed.digests)
-        return NearDuplicates(len(rows), ids[matches != NO_MATCH].tolist(), examples, exact_ids=ids[is_exact].tolist())
+        is_exact = _find_trained(rows, signed)
+        is_near = is_exact | (matches != NO_MATCH)
+        return NearDuplicates(len(rows), ids[is_near].tolist(), examples, exact_ids=ids[is_exact].tolist())
 
     def _select(self, keys: np.ndarray | None) -> SignedRows:
         return self._signed if keys is None else self._signed.select(keys)
@@ -129,6 +132,15 @@ class DuplicateSearch:
         line = " ".join(remove_shared_start(row.text, self._shared).split())
         line = line if len(line) <= _EXAMPLE_CHARS else f"{line[:_EXAMPLE_CHARS]}…"
         return "".join(character if character.isprintable() else "\ufffd" for character in line)
+
+
+def _find_trained(rows: Sequence[ComparedRow], signed: SignedRows) -> np.ndarray:
+    """Returns (rows,) bool: whether all of a row was trained on, or any block that isn't boilerplate like a license."""
+    by_row = [row.text.digests for row in rows]
+    digests = RowHashes(np.fromiter(chain.from_iterable(by_row), np.uint64), np.array(list(map(len, by_row))))
+    is_trained = np.isin(digests.values, signed.digests)
+    is_boilerplate = np.isin(digests.values, find_frequent(signed.digests, len(signed.keys)))
+    return np.asarray((digests.count(~is_trained) == 0) | (digests.count(is_trained & ~is_boilerplate) > 0))
 
 
 def _choose_examples(matches: np.ndarray) -> np.ndarray:

@@ -4,12 +4,12 @@ Completions are ignored. Different questions often share a canned completion, an
 a question new to the model.
 """
 
-import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from raylm.data.formats.documents import hash_block, hash_blocks
 from raylm.data.formats.images import locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
@@ -30,6 +30,7 @@ class RowText:
         images: Absolute paths or URLs of the row's images. Rows with different images never match.
         is_tokens: Whether the row has only token ids. The texts then have these as words.
         system: The system prompt. It is compared only in place of a fixed prompt, and only if it is not fixed too.
+        is_plain_text: Whether the row is a document or a part of one.
     """
 
     prompt: str
@@ -37,12 +38,16 @@ class RowText:
     images: str = ""
     is_tokens: bool = False
     system: str = ""
+    is_plain_text: bool = False
 
     @property
-    def digest(self) -> int:
-        """A 64-bit hash, which is the same for exact copies of a row in any format."""
-        content = json.dumps([self.system, self.prompt, self.completion, self.images]).encode()
-        return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
+    def digests(self) -> list[int]:
+        """64-bit hashes that are the same for exact copies in any format: one per block of plain text, or else one."""
+        if self.is_plain_text and (blocks := hash_blocks(self.prompt)):
+            return blocks
+        if self.system or self.completion or self.images:
+            return [hash_block(json.dumps([self.system, self.prompt, self.completion, self.images]))]
+        return [hash_block(self.prompt)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +89,7 @@ def join_user_messages(messages: Sequence[Mapping[str, Any]]) -> str:
 
 def _extract_text(row: ParsedRow, path: str) -> RowText:
     if row.kind == "text":
-        return RowText(row.text)
+        return RowText(row.text, is_plain_text=True)
     if row.kind == "text2text":
         return RowText(*row.text_pair)
     if row.kind == "tokens":

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
+from raylm.data.formats.documents import hash_block, hash_blocks
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preferences import build_exchange
 from raylm.data.formats.transcripts import parse_transcript
@@ -21,19 +22,20 @@ class SplitHashes(NamedTuple):
         prompt: Covers everything before the last assistant turn. Plain text and token ids are all prompt.
         prefixes: Cover ever longer parts of the row, from the conversation's opening prompt to the whole row. The first
             leaves out the system prompt, which can change during a conversation, say with the time or retrieved text.
-            For a block of a document, the first covers the document.
+            For a long document and each of its blocks, the first covers the document's first block.
+        blocks: For plain text, one for each block (documents.py).
     """
 
     prompt: int = 0
     prefixes: tuple[int, ...] = ()
+    blocks: tuple[int, ...] = ()
 
 
 def hash_row(row: ParsedRow, images: Sequence[str] = ()) -> SplitHashes:
     """Returns a row's hashes, which also cover the image digests in `images`."""
-    hashes = hash_conversation(*_split_row(row), images)
-    if row.document_hash:
-        return SplitHashes(hashes.prompt, (*_hash_prefixes([[row.document_hash]]), *hashes.prefixes))
-    return hashes
+    if row.kind == "text":
+        return _hash_text(row)
+    return hash_conversation(*_split_row(row), images)
 
 
 def hash_conversation(
@@ -57,6 +59,22 @@ def hash_conversation(
     return SplitHashes(prompt_hash, prefixes)
 
 
+def _hash_text(row: ParsedRow) -> SplitHashes:
+    """Returns hashes that put a document on the same side whether it's a file or a `text` row."""
+    blocks = tuple(hash_blocks(row.text))
+    document_hash = row.document_hash
+    if transcript := parse_transcript(row.text):
+        prompt, prefixes, _ = hash_conversation(transcript, [])
+    else:
+        prompt = hash_block(row.text.replace("\r\n", "\n"))
+        prefixes = (prompt,)
+        if len(blocks) > 1 and not document_hash:
+            document_hash = str(blocks[0])
+    if document_hash:
+        prefixes = (*_hash_prefixes([[document_hash]]), *prefixes)
+    return SplitHashes(prompt, prefixes, blocks)
+
+
 def _hash_prefixes(parts: Iterable[Sequence[str]]) -> Iterator[int]:
     """After each part, yields a uniformly distributed hash of all texts so far."""
     digest = hashlib.blake2b(digest_size=8)
@@ -77,8 +95,6 @@ def _list_texts(messages: Iterable[Mapping[str, Any]]) -> list[str]:
 
 def _split_row(row: ParsedRow) -> tuple[Sequence[Mapping[str, Any]], list[str]]:
     """Returns the prompt, which ends before the last assistant turn, and all other texts."""
-    if row.kind == "text":
-        return parse_transcript(row.text) or _as_prompt(row.text), []
     if row.kind == "tokens":
         return _as_prompt(str(row.tokens[0])), []
     if texts := row.find_prompt_and_completion():

@@ -44,7 +44,7 @@ from raylm.storage.remote_path import parse_path, read_file_size
 
 READ_THREADS = 8
 """Number of concurrent file or piece reads, to hide object storage latency."""
-_VERSION = 10
+_VERSION = 11
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
 """Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""

@@ -6,7 +6,6 @@ rows too, so the driver can report the first one in file order, no matter which 
 """
 
 import csv
-import hashlib
 import io
 import itertools
 import json
@@ -16,9 +15,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from raylm.data.formats.documents import cut_blocks, hash_block
 from raylm.data.formats.parse import LINES, LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
-from raylm.data.sources.documents import cut_blocks
 from raylm.data.sources.files import get_suffix, open_bytes
 from raylm.data.sources.spreadsheets import read_sheet
 from raylm.data.sources.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
@@ -48,8 +47,6 @@ _LMFLOW_END = re.compile(rf"\]\s*(?:,{_MEMBER})*\}}")
 _LIST = re.compile(r"\s*\[")
 _LIST_END = re.compile(r"\]")
 _END = re.compile(r"\Z")
-_CORPUS_BLOCKS = 128
-"""A text file with this many blocks (about 1 MB) is too large to hold out as a whole."""
 _INVALID_BYTE = re.compile(r"[\udc80-\udcff]")
 _VISIBLE = re.compile(r"\S")
 
@@ -276,12 +273,11 @@ def _read_text(path: str, options: ReadOptions) -> Iterator[RawRow]:
         return
     with open_bytes(path) as stream:
         blocks = cut_blocks(io.TextIOWrapper(stream, "utf-8-sig", errors="surrogateescape"))
-        head = list(itertools.islice(blocks, _CORPUS_BLOCKS))
         shared = {}
-        if 1 < len(head) < _CORPUS_BLOCKS:
-            shared["document_hash"] = hashlib.blake2b(json.dumps(head).encode(), digest_size=8).hexdigest()
-        pairs = itertools.pairwise(itertools.chain(head, blocks, [(0, "")]))
+        pairs = itertools.pairwise(itertools.chain(blocks, [(0, "")]))
         for index, ((line, text), (_, following)) in enumerate(pairs):
+            if index == 0 and following:
+                shared["document_hash"] = str(hash_block(text))
             if invalid := _INVALID_BYTE.search(text):
                 bad_line = line + text.count("\n", 0, invalid.start())
                 yield RawRow(index, bad_line, None, "is not UTF-8 text. Save the file as UTF-8.")

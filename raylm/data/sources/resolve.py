@@ -274,7 +274,7 @@ def log_layouts(files: Sequence[SourceFile]) -> None:
         logger.info("%s", format_labeled([("columns", mapping)]))
     texts = [file.options for file in files if get_suffix(file.path) in TEXT_SUFFIXES]
     if count := sum(not (options.by_line or options.image) for options in texts):
-        text = f"{format_count(count, 'document')}, read in blocks. For one example per line, use"
+        text = f"{format_count(count, 'document')}, cut into blocks if long. For one example per line, use"
         logger.info("%s", format_labeled([("text", text), ("", "'data={path: FILE, format: lines}'")]))
 
 

@@ -23,7 +23,7 @@ from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer,
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-TOKENS_VERSION = 47
+TOKENS_VERSION = 48
 """Part of the cache key. Bump it whenever a change affects a row's tokens or columns."""
 
 

@@ -36,7 +36,7 @@ _FIX_LENGTH = "To use longer rows, raise data.max_seq_len or change data.truncat
 _MAX_DROPPED_RATIO = 0.05
 _MIN_JUDGED_ROWS = 100
 """A partly read dataset counts as at least this large, so that one bad row among its first few can't stop a run."""
-_STORED_METADATA = ("file", "index", "line", "prefixes", "first", "value", "loss_tokens")
+_STORED_METADATA = ("file", "index", "line", "prefixes", "blocks", "first", "value", "loss_tokens")
 """The columns of METADATA_SCHEMA that `TokenTable.stored` keeps."""
 _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
 

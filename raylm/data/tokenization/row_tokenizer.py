@@ -42,6 +42,7 @@ METADATA_SCHEMA = pa.schema(
         ("digest", pa.uint64()),
         ("prompt", pa.uint64()),
         ("prefixes", pa.list_(pa.uint64())),
+        ("blocks", pa.list_(pa.uint64())),
         ("kind", pa.string()),
         ("first", pa.int32()),
         ("value", pa.float32()),
@@ -58,7 +59,7 @@ METADATA_SCHEMA = pa.schema(
 length: number of tokens, even for an overlong row whose tokens aren't stored.
 unit_length: see `TokenTable.example_lengths`. Null for a sequence that's a whole example.
 digest: equal for equal tokens.
-prompt, prefixes: see SplitHashes.
+prompt, prefixes, blocks: see SplitHashes. `blocks` is set only for the first sequence of a row.
 kind, value: see RowConversations.
 first: length of the first of two sequences that are stored as one; 0 for a single sequence.
 uses_fallback_template: see `ChatTemplate.is_fallback`. Set only for the first sequence of a row.
@@ -370,6 +371,7 @@ def _build_metadata(
         }
         for tokens in tokenized.sequences
     ]
+    metadata[0]["blocks"] = tokenized.hashes.blocks
     metadata[0]["omitted"] = list(map(as_utf8, tokenized.omitted)) or None
     if tokenized.has_split_turns:
         metadata[0]["unit_length"] = count_tree_tokens([tokens.input_ids for tokens in tokenized.sequences])

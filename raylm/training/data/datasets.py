@@ -13,6 +13,7 @@ from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
+import pyarrow.compute as pc
 
 from raylm.config.objective import PAIRS, PROMPTS, ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
@@ -212,8 +213,9 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, run: Run
         logger.info("data.train_ratio: training on %.3g%% of the training rows", 100 * data_config.train_ratio)
     if held_out is None:
         return _read_evaluation(resolved, folder, data)
-    if data.is_fully_read and data.report.for_evaluation == data.report.used:
-        raise DataError("data.eval_ratio", "leaves no rows to train on.", "Add data, or use data.eval.")
+    if not len(eval_table.rows):
+        _report_missing_validation_set(config)
+        return data
     num_rows = format_count(len(np.unique(eval_table.rows)), "row")
     logger.info("%s", format_labeled([("validation", f"{num_rows}, held out from the data")]))
     if config.objective.spec.row_kind in (SUPERVISED, PAIRS, PROMPTS):
@@ -277,6 +279,15 @@ def fingerprint_unordered_rows(dataset: WindowedDataset, table: TokenTable) -> s
 
 def _show_progress(folder: Path, text: str) -> None:
     EventsWriter(folder).write(Phase.TOKENIZING, label=f"{Phase.TOKENIZING} {text}")
+
+
+def _report_missing_validation_set(config: TrainConfig) -> None:
+    """Warns that nothing was held out, or raises DataError if the run can't do without a validation set."""
+    problem = "can't hold anything out: the data is a single prompt, `text` row or short document, which isn't split."
+    remedy = "Add data, or use data.eval. If each line of a text file is an example, set `format: lines`."
+    if config.training.early_stopping_patience or config.exports_best or config.rollout:
+        raise DataError("data.eval_ratio", problem, remedy)
+    logger.warning("data.eval_ratio %s This run has no validation set. %s", problem, remedy)
 
 
 def _write_held_out(
@@ -377,10 +388,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
     report.check_kind("data.eval", config.objective)
     logger.info("%s", format_labeled([("validation", report.describe())]))
     write_atomically(folder / EVAL_SUMMARY_FILE, json.dumps(report.summarize(), indent=1))
-    if config.objective.spec.row_kind == SUPERVISED:
-        _warn_about_overlap(table.digests, data.table.digests, "sequences")
-    else:  # a labeled completion is stored with the completion of another row, so its copies differ
-        _warn_about_overlap(table.prompts, data.table.prompts, "prompts")
+    _warn_about_overlap(config, table, data.table)
     if config.rollout and not config.objective.is_online:
         prompts, report = _tokenize_evaluation(resolved, folder, as_prompts=True)
         if not len(prompts.lengths):
@@ -391,9 +399,19 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
     return _add_evaluation(config, data, table)
 
 
-def _warn_about_overlap(eval_digests: np.ndarray, train_digests: np.ndarray, unit: str) -> None:
-    if num_copies := int(np.isin(eval_digests, train_digests).sum()):
-        overlap = f"{num_copies} of {len(eval_digests)} {unit}"
+def _warn_about_overlap(config: TrainConfig, evaluation: TokenTable, training: TokenTable) -> None:
+    if config.objective.spec.row_kind == SUPERVISED:
+        eval_blocks = pc.list_flatten(evaluation.stored["blocks"])
+        train_blocks = pc.list_flatten(training.stored["blocks"])
+        copies = {
+            "sequences": np.isin(evaluation.digests, training.digests),
+            "blocks of text": np.isin(eval_blocks, train_blocks),  # a page's tokens depend on its container
+        }
+    else:  # a labeled completion is stored with the completion of another row, so its copies differ
+        copies = {"prompts": np.isin(evaluation.prompts, training.prompts)}
+    unit = max(copies, key=lambda unit: copies[unit].sum())
+    if copies[unit].any():
+        overlap = f"{copies[unit].sum()} of {len(copies[unit])} {unit}"
         logger.warning("%s of data.eval are also in data.train, so eval/loss is too low", overlap)
 
 

@@ -17,7 +17,6 @@ from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.data.tokenization.window_reader import tokenize_files
-from raylm.errors import DataError
 from raylm.training.data.datasets import open_reader, prepare_data, select_training_rows
 from raylm.training.resolve import resolve
 from tests.data.support import bot, chat, user, write_rows
@@ -243,9 +242,10 @@ def test_the_stored_rows_are_text_that_gives_the_evaluated_tokens(
     assert stored.stored.select(columns).to_pylist() == evaluation.stored.select(columns).to_pylist()
 
 
-def test_a_single_row_cannot_be_split(tiny_model_dir: Path, tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"data\.eval_ratio: leaves no rows to train on"):
-        _list_rows(_configure(tiny_model_dir, write_rows(tmp_path / "a.jsonl", [chat("a", "b")] * 3)), tmp_path)
+def test_a_single_prompt_is_not_split(tiny_model_dir: Path, tmp_path: Path) -> None:
+    config = _configure(tiny_model_dir, write_rows(tmp_path / "a.jsonl", [chat("a", "b")] * 3))
+    data = prepare_data(resolve(config), tmp_path, tmp_path)
+    assert (len(data.table.rows), data.evaluation) == (3, None)
 
 
 def _list_rows(config: TrainConfig, folder: Path) -> tuple[Rows, Rows]:

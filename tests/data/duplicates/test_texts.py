@@ -24,7 +24,7 @@ from tests.data.support import bot, call, chat, result, user
         ({"prompt": "a", "completion": "b"}, RowText("a", "b")),
         ({"prompt": "a", "chosen": "b", "rejected": "c"}, RowText("a", "b")),
         ({"prompt": "a", "completion": "b", "label": True}, RowText("a", "b")),
-        ({"text": "a b"}, RowText("a b")),
+        ({"text": "a b"}, RowText("a b", is_plain_text=True)),
         ({"input_ids": [5, 6, 7], "labels": [-100, -100, 7]}, RowText("5 6", "7", is_tokens=True)),
         ({**chat("<image>a", "b"), "images": ["cat.png"]}, RowText("\ufdd0a", "b", "/data/cat.png")),
         ({**chat("<image>a", "b"), "images": ["/data/cat.png"]}, RowText("\ufdd0a", "b", "/data/cat.png")),

@@ -2,32 +2,58 @@
 
 import gzip
 import io
+import random
 from pathlib import Path
 
 import pytest
 
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
 from raylm.data.convert import convert_dataset, format_prompt_rows
+from raylm.data.duplicates.datasets import open_texts
+from raylm.data.duplicates.search import DuplicateSearch
+from raylm.data.duplicates.texts import ComparedRow, RowText
 from raylm.data.estimate import estimate_dataset
+from raylm.data.formats.documents import cut_blocks, hash_blocks
 from raylm.data.preview import preview_rows
-from raylm.data.sources.documents import cut_blocks
 from raylm.data.sources.raw_tables import build_raw_table
+from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource
+from raylm.errors import DataError
 from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.training_rows import convert_rows, search_training_rows
 from raylm.runs.resolve import resolve_model
-from raylm.runs.run_dir import RunDir
+from raylm.runs.run_dir import HELD_OUT_FILE
+from raylm.training.data.datasets import prepare_data
+from raylm.training.resolve import resolve
 from tests.data.remote_support import read, values_of
+from tests.data.support import write_rows
 from tests.support.in_process import train
+from tests.training.support import make_config
 
 DIALOGUE = "".join(f"User: When does shop {number} open?\nChatbot: At nine.\n\n" for number in range(60))
 LAYOUTS = {
-    "dialogue.txt": DIALOGUE,
+    "dialogue.txt": DIALOGUE * 4,
     "book.txt": "The ferry left before the fog had lifted, and nobody on the\npier knew why.\n" * 9,
     "code.txt": "def double(x):\n    return 2 * x\n" * 20,
     "tides.md": "# Tides\n\nHigh water is at noon.\n",
 }
+
+SHORT_SEQUENCES = ("data.truncation=keep_start", "max_seq_len=32")
+"""A row counts as trained even if its later blocks were cut off."""
+
+
+def make_page(number: int, num_chars: int) -> str:
+    return "".join(f"Shop {number} has item {item}.\n" for item in range(num_chars))[:num_chars].strip()
+
+
+def write_pages(folder: Path, pages: list[str]) -> tuple[str, str]:
+    """Writes the pages as `text` rows and as files from a Windows editor, and returns both paths."""
+    for number, page in enumerate(pages):
+        (folder / f"page{number}.txt").write_text(page + "\n", "utf-8-sig", newline="\r\n")
+    return str(write_rows(folder / "pages.jsonl", [{"text": page} for page in pages])), str(folder / "page*.txt")
 
 
 @pytest.fixture
@@ -65,39 +91,28 @@ def test_lines_are_examples_on_request_and_prompts_always(source: TokenizerSourc
 
 
 @pytest.mark.parametrize(
-    "unit",
+    ("text", "sizes"),
     [
-        "User: Hello.\nChatbot: Hi.\n",
-        "Q: Hello.\n\nA: Hi.\n\nCome in.\n\n",
-        "User: Hello.\nBot: Hi.\nUser: Bye.\nBot: Bye.\n\n",
-        "When do you open?\nAt nine.\n",
-        "    A wrapped\nparagraph.\n\n\n",
-        "A: Hello.\nB: Hi.\n",
-        "<|im_start|>user\nHello.<|im_end|>\n<|im_start|>assistant\nHi.<|im_end|>\n",
-        "<|user|>\nHello.\n<|end|>\n<|assistant|>\nHi.\n<|end|>\n",
-        "[INST] Hello. [/INST]\nHi.\n\nCome in.\n",
-        "<s>[INST] Hello. [/INST]\nHi.</s>\n",
-        "## Hours\n\nFrom nine.\n\nUntil five.\n\n",
-        "**When do you open?**\n\nAt nine.\n\n",
-        "Only questions?\n",
+        ("a\n\n" * 2730 + "aa\n", [8193]),
+        ("a" * 5000 + "\n \n" + "a\n" * 3000, [5003, 6000]),
+        ("a" * 5000 + "\n" + "a" * 6000, [5001, 6000]),
+        ("a" * 12_000, [8192, 3808]),
+        ("Title\n\n" + "a" * 12_000, [8192, 3815]),
+        ("a" * 8190 + "\n\nThe end", [6151, 2048]),
     ],
+    ids=["whole", "blank line", "newline", "limit", "no short head", "no short tail"],
 )
-def test_blocks_keep_exchanges_and_paragraphs_whole(unit: str) -> None:
-    for padding in range(len(unit)):
-        text = f"Title: {'a' * padding}\n\n{unit * 250}"
-        first, *blocks = cut_blocks(io.StringIO(text))
-        assert len(blocks) == 2
-        assert not any(block.replace(unit, "") for _, block in blocks)
-        assert blocks[0][0] == 1 + first[1].count("\n")
+def test_a_long_text_is_cut_at_the_best_boundary(text: str, sizes: list[int]) -> None:
+    assert [len(block) for _, block in cut_blocks(io.StringIO(text))] == sizes
 
 
-@pytest.mark.parametrize("question", ["User: Shop {}.", "Q{}: Hours.", "{}. When?", "\n{}. Name the hours."])
-@pytest.mark.parametrize("answer", ["Chatbot: Hello!\n", "Answer: At nine.\n"])
-def test_a_greeting_or_numbering_does_not_separate_answers(question: str, answer: str) -> None:
-    text = answer + "".join(f"{question.format(number)}\n{answer}" for number in range(200))
-    blocks = [block for _, block in cut_blocks(io.StringIO(text))]
-    assert len(blocks) == 3
-    assert all(block.strip().endswith(answer.strip()) for block in blocks)
+def test_blocks_are_not_cut_again_and_ignore_what_a_container_adds() -> None:
+    rng = random.Random(0)
+    for _ in range(100):
+        text = "".join(rng.choice("ab") * rng.randrange(3000) + rng.choice([" ", "\n", "\n\n "]) for _ in range(20))
+        hashes = hash_blocks(text.strip())
+        assert hash_blocks("\ufeff" + f"{' ' * 900}\n{text}{' ' * 900}\n".replace("\n", "\r\n")) == hashes
+        assert [hash_blocks(block) for _, block in cut_blocks(io.StringIO(text))] == [[value] for value in hashes]
 
 
 @pytest.mark.parametrize("unit", ["word ", "潮", "a line\n"])
@@ -110,11 +125,25 @@ def test_a_large_document_is_streamed_even_if_it_is_one_line(unit: str) -> None:
     assert first + "".join(blocks) == text
 
 
-def test_a_small_file_has_a_validation_split(source: TokenizerSource, tmp_path: Path) -> None:
-    (tmp_path / "a.txt").write_text(DIALOGUE)
+def test_a_lone_long_file_is_held_out_by_block(source: TokenizerSource, tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text(make_page(0, 20_000))
     config = DataConfig(train=str(tmp_path / "a.txt"), eval_ratio=0.1, cache=False)
     estimate = estimate_dataset(config.train, config, source, where="data.train")
-    assert (len(estimate.table.lengths), estimate.report.used) == (2, 3)
+    assert (len(set(estimate.table.rows)), estimate.report.used) == (2, 3)
+
+
+def test_a_lone_short_file_trains_without_a_validation_set(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "a.txt").write_text(make_page(0, 1000))
+    settings = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.txt"), "eval_ratio": 0.1, "max_steps": 1}
+    train(settings, [f"output={tmp_path / 'run'}", "use_gpu=false"])
+    assert any(record.levelname == "WARNING" and "data.eval_ratio" in record.message for record in caplog.records)
+    assert (tmp_path / "run" / "export").is_dir()
+    config = load_config(TrainConfig, settings, ["training.early_stopping_patience=1"])
+    with pytest.raises(DataError) as error:
+        prepare_data(resolve(config), tmp_path, tmp_path)
+    assert error.value.where == "data.eval_ratio"
 
 
 def test_a_document_has_the_same_rows_whatever_is_beside_it(source: TokenizerSource, tmp_path: Path) -> None:
@@ -126,38 +155,45 @@ def test_a_document_has_the_same_rows_whatever_is_beside_it(source: TokenizerSou
     assert values_of([row.raw for row in job.source_rows]) == alone * 11
 
 
-@pytest.mark.parametrize(("length", "count"), [(300, 1), (540, 2), (1000, 3), (6704, 3), (24_600, 3), (500_000, 61)])
-def test_blocks_are_few_and_leave_no_short_tail(length: int, count: int) -> None:
-    sizes = [len(block) for _, block in cut_blocks(io.StringIO("abc\n" * (length // 4)))]
-    assert (len(sizes), sum(sizes)) == (count, length)
-    assert min(sizes) > max(sizes) / 2
+def test_the_same_whole_pages_are_held_out_in_any_container(tiny_model_dir: Path, tmp_path: Path) -> None:
+    pages = [make_page(number, 9000 if number % 2 else 100) for number in range(24)]
+    held_out = []
+    for data in write_pages(tmp_path, pages):
+        config = make_config(tiny_model_dir, tmp_path, f"data.train={data}", "eval_ratio=0.3")
+        prepare_data(resolve(config), tmp_path, tmp_path)
+        texts = [row["text"] for row in values_of(read(str(tmp_path / HELD_OUT_FILE)))]
+        held_out.append(sorted(line for text in texts for line in text.split("\n") if line))
+    assert held_out[0] == held_out[1]
+    assert 200 < len(held_out[0]) < sum(page.count("Shop") for page in pages) / 2
 
 
-def test_a_corpus_in_one_file_is_held_out_by_block(tmp_path: Path) -> None:
-    (tmp_path / "a.txt").write_text(DIALOGUE * 400)
-    assert not any("document_hash" in row for row in values_of(read(str(tmp_path / "a.txt"))))
-
-
-def test_a_folder_holds_out_whole_pages_and_copies_of_the_others_count_as_trained(
-    source: TokenizerSource, tmp_path: Path
+@pytest.mark.parametrize("trains_on_files", [False, True])
+def test_trained_pages_are_recognized_in_the_other_container(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, trains_on_files: bool
 ) -> None:
-    pages = ["".join(f"Shop {number} has {item}.\n" for item in range(30)) for number in range(12)]
-    for number, page in enumerate(pages):
-        (tmp_path / f"page{number}.txt").write_text(page)
-    settings = {"model": source.folder, "data": str(tmp_path / "page*.txt"), "output": str(tmp_path / "run")}
-    train(settings, ["eval_ratio=0.3", "num_epochs=1", "global_batch_size=2", "use_gpu=false"])
-    held_out = {row["text"] for row in values_of(read(RunDir(tmp_path / "run").read_config().data.eval[0].path))}
-    counts = {page: sum(block in page for block in held_out) for page in pages}
-    assert set(counts.values()) == {0, 2}
-
-    for number, page in enumerate([page for page in pages if not counts[page]][:5]):
-        (tmp_path / f"copy{number}.txt").write_text(page)
-    (job,) = read_dataset_jobs(EvaluateConfig(model=source.folder, data=str(tmp_path / "copy*.txt"), metrics="nll"))
+    pages = [make_page(0, 500), make_page(1, 9000), DIALOGUE * 4]
+    rows, files = write_pages(tmp_path, pages)
+    trained, evaluated = (files, rows) if trains_on_files else (rows, files)
+    settings = {"model": str(tiny_model_dir), "data.train": trained, "data.eval": evaluated, "num_epochs": 1}
+    train(settings, [f"output={tmp_path / 'run'}", "use_gpu=false", "global_batch_size=1", *SHORT_SEQUENCES])
+    assert "5 of 5 blocks of text of data.eval" in caplog.text
+    (job,) = read_dataset_jobs(EvaluateConfig(model=str(tiny_model_dir), data=evaluated, metrics="nll"))
     tasks = {"copies": convert_rows(job.source_rows, job.files, {})}
     found = search_training_rows(resolve_model(str(tmp_path / "run")).ancestors[0], tasks, None)["copies"]
-    assert len(found.exact_ids) == found.num_rows == 10
+    assert len(found.exact_ids) == found.num_rows == (3 if trains_on_files else 5)
+
+
+def test_one_trained_block_marks_a_row_unless_it_is_boilerplate(tmp_path: Path) -> None:
+    notice, *blocks = (make_page(number, 5000) + "\n\n" for number in range(9))
+    rows, _ = write_pages(tmp_path, [notice + block for block in blocks[:6]])
+    config = DataConfig(train=rows, cache=False)
+    texts = [notice + blocks[6], blocks[6] + blocks[0], notice, blocks[6] + blocks[7]]
+    evaluated = [ComparedRow(number, "", RowText(text, is_plain_text=True)) for number, text in enumerate(texts)]
+    with open_texts(list_files(config.train), config) as trained:
+        assert DuplicateSearch(trained).find(evaluated).exact_ids == [1, 2]
 
 
 def test_an_invalid_byte_spoils_only_its_block(tmp_path: Path) -> None:
-    (tmp_path / "a.txt").write_bytes(f"{DIALOGUE}a\ncafé\n{DIALOGUE}".encode("cp1252"))
+    (tmp_path / "a.txt").write_bytes(f"{DIALOGUE}a\ncafé\n{DIALOGUE * 4}".encode("cp1252"))
     assert [row.line for row in read(str(tmp_path / "a.txt")) if row.problem] == [182]
+    assert len(read(str(tmp_path / "a.txt"))) == 2
