@@ -109,9 +109,6 @@ class SweepData:
     def _check_rows(self, settings: Settings, config: TrainConfig, data: PreparedData) -> None:
         metric = config.checkpoint.metric
         digest = digest_scored_rows(config, data)
-        if metric.startswith("eval/") and not digest:
-            problem = f"holds out no rows, so trials can't be ranked by {metric}."
-            raise ConfigError("data.eval_ratio", problem, "Add data, or use data.eval.")
         if metric.startswith("train/") and metric not in _SPEED_METRICS:  # it's measured on single batches
             steps = choose_steps(config, data.table, scale=data.scale)
             length = (steps.batch_size, steps.num_epochs, steps.max_steps)

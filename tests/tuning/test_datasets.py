@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 import raylm
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, DataError
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.run import outline_sweep
 from tests.support import in_process
@@ -61,6 +61,14 @@ def test_a_space_is_refused_if_it_changes_the_scored_rows(
     else:
         with pytest.raises(ConfigError, match=f"different rows or tokens for {key}=.* and for {key}="):
             outline_sweep(config)
+
+
+def test_a_sweep_is_refused_if_nothing_can_be_held_out(sweep: dict[str, Any], tmp_path: Path) -> None:
+    (tmp_path / "page.txt").write_text("The ferry left at noon.")
+    samples = load_sweep(sweep, {**HELD_OUT, "data.train": str(tmp_path / "page.txt")}).check()
+    with pytest.raises(DataError) as error:
+        SweepData(samples, tmp_path)
+    assert error.value.where == "data.eval_ratio"
 
 
 def test_a_trial_gets_the_held_out_rows_and_fails_if_its_own_differ(sweep: dict[str, Any], tmp_path: Path) -> None:

@@ -282,10 +282,12 @@ def _show_progress(folder: Path, text: str) -> None:
 
 
 def _report_missing_validation_set(config: TrainConfig) -> None:
-    """Warns that nothing was held out, or raises DataError if the run can't do without a validation set."""
+    """Warns that nothing was held out, or raises DataError if the run's settings rely on a validation set."""
     problem = "can't hold anything out: the data is a single prompt, `text` row or short document, which isn't split."
     remedy = "Add data, or use data.eval. If each line of a text file is an example, set `format: lines`."
-    if config.training.early_stopping_patience or config.exports_best or config.rollout:
+    training = config.training
+    has_own_schedule = not config.has_auto_eval_interval or training.eval_on_start is True
+    if has_own_schedule or training.early_stopping_patience or config.exports_best or config.rollout:
         raise DataError("data.eval_ratio", problem, remedy)
     logger.warning("data.eval_ratio %s This run has no validation set. %s", problem, remedy)
 

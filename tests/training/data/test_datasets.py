@@ -316,12 +316,11 @@ def test_the_reference_cache_follows_its_setting_and_the_models_numerics(tiny_mo
     assert len({make("method=lora", f"lora.adapter={adapter}")[0].key for adapter in adapters}) == 2
 
 
-@pytest.mark.parametrize(("key", "ratio"), [("data.eval_ratio", 0.9999), ("data.train_ratio", 0.0001)])
-def test_a_ratio_must_leave_rows_to_train_on(key: str, ratio: float, tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_train_ratio_must_leave_rows_to_train_on(tiny_model_dir: Path, tmp_path: Path) -> None:
     file = write_rows(tmp_path / "rows.jsonl", make_texts(range(1)))
     with pytest.raises(DataError) as caught:
-        prepare(make_config(tiny_model_dir, tmp_path, f"data.train={file}", f"{key}={ratio}"), tmp_path)
-    assert caught.value.where == key
+        prepare(make_config(tiny_model_dir, tmp_path, f"data.train={file}", "data.train_ratio=0.0001"), tmp_path)
+    assert caught.value.where == "data.train_ratio"
 
 
 def test_the_fingerprints_tell_reordered_rows_from_changed_ones(tiny_model_dir: Path, tmp_path: Path) -> None:
