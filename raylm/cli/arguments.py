@@ -232,7 +232,7 @@ def _take_setting_value(config_class: "type[BaseConfig]", name: str, remaining: 
     types = collect_types(field.annotation) if field else {bool}
     following = remaining[0] if remaining else ""
     has_value = bool(remaining) and not (_OPTION.fullmatch(following) or _ASSIGNMENT.fullmatch(following))
-    if name.endswith("resume") and not (field and field.annotation == bool | None):
+    if name.endswith("resume") and not (field and field.annotation is bool):
         return remaining.popleft() if has_value and not is_yaml_file(following) else "auto"
     if bool not in types:
         return _take_value(name, remaining)

@@ -159,9 +159,9 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Maximum rows per task or dataset, sampled evenly across the file."""
     output: LocalPath = "runs/evals"
     """Folder for the reports, each model's results, and the cache."""
-    resume: bool | None = None
-    """Reuse a server's answers from an evaluation that was interrupted or needs a higher `max_tokens`. Default: for a
-    day. Turn it off if the URL now serves a different model."""
+    resume: bool = False
+    """Reuse the answers and judgments that servers gave the last time this evaluation ran, finished or not. Only set it
+    if their models haven't changed since."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"

@@ -9,7 +9,6 @@ from raylm.config.data import ColumnNames, Sources, Texts
 from raylm.config.inference import BatchSamplingConfig, InferenceConfig
 
 STRUCTURES = ("json", "regex", "choice", "grammar")
-BATCH_HINTS = {"limit": "Did you mean max_rows?", "resume": "Remove it: running the same command again resumes."}
 
 
 class GenerateConfig(BatchSamplingConfig, InferenceConfig):
@@ -21,7 +20,7 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
 
     HINTS = {
         **BatchSamplingConfig.HINTS,
-        **BATCH_HINTS,
+        "limit": "Did you mean max_rows?",
         "overrides": "Pass them as keywords: **overrides.",
     }
 
@@ -45,7 +44,11 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
     on_error: Literal["keep", "stop"] = "keep"
     """How to handle a failed row. `keep`: count it and write its error to the output. `stop`: stop the run."""
     overwrite: bool = False
-    """Replace a finished output, or one from different settings or input. An interrupted run still resumes."""
+    """Replace a finished output, or one from different settings or input. It never discards a server's unfinished
+    answers."""
+    resume: bool = False
+    """Reuse a server's answers, to continue an interrupted run or to finish cut-off rows with a higher `max_tokens`.
+    Only set it if the server's model hasn't changed. A local model doesn't need it."""
 
     n: int = Field(default=1, ge=1)
     """Number of completions per prompt."""

@@ -6,7 +6,6 @@ from pydantic import Field
 
 from raylm.config.base import Location, Mark
 from raylm.config.data import ColumnNames, Sources
-from raylm.config.generate import BATCH_HINTS
 from raylm.config.placement import ActorPlacementConfig
 
 
@@ -18,7 +17,7 @@ class ScoreConfig(ActorPlacementConfig):
         config = raylm.ScoreConfig(model="runs/reward", data=data, output="scores.jsonl")
     """
 
-    HINTS = BATCH_HINTS
+    HINTS = {"limit": "Did you mean max_rows?", "resume": "Remove it: running the same command again resumes."}
 
     model: Annotated[Location, Mark.MODEL] = Field(min_length=1)
     """Reward model: run directory, exported folder, or Hub ID."""

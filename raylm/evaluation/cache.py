@@ -2,34 +2,41 @@
 
 An entry is a folder in which each process appends finished rows to its own file. That way, an interrupted evaluation
 resumes, and concurrent evaluations need no lock. At worst, they compute the same row twice.
+
+A server's model can change unseen, so its entries belong to one evaluation, and are only read with `resume=true`.
 """
 
 import json
 import logging
+import shutil
 import time
 import uuid
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from pydantic import TypeAdapter
 
+from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig
 from raylm.data.cache import compute_key
+from raylm.errors import RunDirError
 from raylm.evaluation.candidates import Candidate
 from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.fingerprint import RULES_VERSION
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
 from raylm.storage.filesystem import as_data_error
-from raylm.utils.display import warn_once
+from raylm.storage.locks import lock_file
+from raylm.storage.urls import hide_secrets
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
 ValueT = TypeVar("ValueT")
 
-_SERVED_SECONDS = 24 * 3600
+_SAME_EVALUATION = {"adapter", "data", "tasks", "suite", "max_rows", "system", "temperature", "seed"}
 _LOCATIONS = {"model", "adapter", "revision", "template"}
 _WITHOUT_EFFECT = {"num_replicas", "num_cpus", "cluster_address", "api_key_env", "concurrency"}
 _FOR_GENERATION = {"backend", "engine", "speculation", "kv_cache_gib"}
@@ -43,17 +50,15 @@ class CacheEntry(Generic[ValueT]):
         rows: Row id -> its value.
     """
 
-    def __init__(self, output: str, value_type: TypeAdapter[ValueT], *key: object, since: float = 0) -> None:
-        """Reads what earlier evaluations with this `output` setting have stored after the time `since`."""
-        self.folder = Path(output).expanduser() / ".cache" / compute_key(__version__, RULES_VERSION, *key)
+    def __init__(self, parent: Path, value_type: TypeAdapter[ValueT], *key: object) -> None:
+        self.folder = parent / compute_key(__version__, RULES_VERSION, *key)
         self.rows: dict[int, ValueT] = {}
         self._value_type = value_type
         self._own_file = self.folder / f"{time.time_ns()}-{uuid.uuid4().hex}.jsonl"
         for file in sorted(self.folder.glob("*.jsonl")):
             with suppress(FileNotFoundError, ValueError, TypeError), file.open("rb") as lines:  # damage is a miss too
-                if file.stat().st_mtime >= since:
-                    for row, value in map(json.loads, lines):
-                        self.rows[row] = value_type.validate_python(value)
+                for row, value in map(json.loads, lines):
+                    self.rows[row] = value_type.validate_python(value)
 
     def add(self, rows: Mapping[int, ValueT]) -> None:
         """Stores finished rows. Raises DataError if the disk is full."""
@@ -71,36 +76,52 @@ class CacheEntry(Generic[ValueT]):
             file.unlink(missing_ok=True)
 
 
+@dataclass(frozen=True, slots=True)
 class EvaluationCache:
-    """One evaluation's entries. A server's model can change unseen, so its entries only serve to continue the work."""
+    """One evaluation's entries, in a folder for `local` models and another for `served` ones."""
 
-    def __init__(self, output: str, limits: object, *, resume: bool | None) -> None:
-        """Takes the settings of the same names, and the `limits` on the length of answers and judgments."""
-        self._output = output
-        self._resume = resume
-        self._marker = f"{compute_key(limits)}.finished"
-        self._entries: dict[Path, CacheEntry[Any]] = {}
-        self._served: list[CacheEntry[Any]] = []
+    local: Path
+    served: Path
+    _entries: dict[Path, CacheEntry[Any]] = field(default_factory=dict)
 
     def open(self, value_type: TypeAdapter[ValueT], model: Candidate, *key: object) -> CacheEntry[ValueT]:
         """Returns the entry for a key. Jobs with the same requests share one, so they're only answered once."""
-        since = time.time() - _SERVED_SECONDS if model.deployment and not self._resume else 0
-        entry = CacheEntry(self._output, value_type, model.deployment, *key, since=since)
-        if model.deployment:
-            self._served.append(entry)
-            if self._resume is False or (self._resume is None and (entry.folder / self._marker).exists()):
-                entry.clear()
-            if entry.rows:
-                warn_once(logger, f"Reusing earlier answers from {model.name}. If it has changed, set resume=false.")
+        if model.plan.config.is_server:
+            entry = CacheEntry(self.served, value_type, model.name, *key)
+        else:
+            entry = CacheEntry(self.local, value_type, *key)
         return self._entries.setdefault(entry.folder, entry)
 
-    def finish(self, *, needs_more_tokens: bool) -> None:
-        """Deletes what servers have answered, or reserves it for an evaluation with other limits."""
-        for entry in self._served:
-            if not needs_more_tokens:
-                entry.clear()
-            elif entry.folder.exists():
-                (entry.folder / self._marker).touch()
+
+@contextmanager
+def open_cache(config: EvaluateConfig) -> Iterator[EvaluationCache]:
+    """Yields the cache. If the block succeeds, its served answers replace those of the last finished evaluation.
+
+    Raises:
+        RunDirError: The same evaluation is running, or it left a server's answers and `resume` isn't set.
+    """
+    root = Path(config.output).expanduser() / ".cache"
+    models = [strip_url_secrets(model or "") for model in (config.model, config.against)]
+    folder = root / compute_key(models, hide_secrets(config.model_dump(mode="json", include=_SAME_EVALUATION)))
+    unfinished = folder / "unfinished"
+    finished = folder / "finished"
+    if not config.has_server and not (config.judge and config.judge.is_server):
+        yield EvaluationCache(root, unfinished)
+        return
+    with closing(lock_file(folder / "lock")):
+        if _has_rows(unfinished) and not config.resume:
+            remedy = "Set resume=true to continue with them, or delete this folder if the server's model has changed."
+            raise RunDirError(str(unfinished), "has a server's answers from an evaluation that didn't finish.", remedy)
+        # Never both: the server's model may have changed between the finished evaluation and the unfinished one.
+        if config.resume and not _has_rows(unfinished):
+            _move(finished, unfinished)
+        try:
+            yield EvaluationCache(root, unfinished)
+        except BaseException:
+            if _has_rows(unfinished):
+                logger.warning("The server's answers so far are saved. To continue with them, set resume=true.")
+            raise
+        _move(unfinished, finished)
 
 
 def compute_model_key(config: InferenceConfig, *, generates: bool, is_chat: bool) -> str:
@@ -117,3 +138,13 @@ def compute_model_key(config: InferenceConfig, *, generates: bool, is_chat: bool
         generates and fingerprint_engine_files(config.engine),
         config.model_dump(mode="json", exclude=ignored),
     )
+
+
+def _has_rows(folder: Path) -> bool:
+    return any(folder.glob("*/*.jsonl"))
+
+
+def _move(source: Path, target: Path) -> None:
+    if source.exists():
+        shutil.rmtree(target, ignore_errors=True)
+        source.rename(target)

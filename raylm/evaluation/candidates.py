@@ -43,7 +43,6 @@ class Candidate:
         name: What the report calls it.
         tokenizer_folder: None for a server that only generates.
         key_setting: The setting that names its API key.
-        deployment: What identifies a served model. None for a local one.
     """
 
     name: str
@@ -53,7 +52,6 @@ class Candidate:
     accepts_template_variables: bool = True
     served: ServedModel | None = None
     server_scorer: ServerScorer | None = None
-    deployment: str | None = None
 
 
 def locate_models(config: EvaluateConfig) -> list[EnginePlan]:
@@ -84,7 +82,7 @@ def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) 
     served = locate_served_model(config, client) if is_scored else None
     folder = find_tokenizer_folder(served.tokenizer_folder, {}) if served else None
     name = client.model.rpartition("/")[2]
-    return Candidate(name, plan, folder, key_setting, client.is_vllm, served, deployment=client.identify_deployment())
+    return Candidate(name, plan, folder, key_setting, client.is_vllm, served)
 
 
 def share_prompts(

@@ -7,7 +7,6 @@ are a tie.
 import re
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import replace
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
@@ -21,7 +20,6 @@ from raylm.evaluation.measure import COMPLETION, generate_with_cache
 from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.tasks import Question
 from raylm.evaluation.truncation import TRUNCATED
-from raylm.inference.backends.client import ApiClient, strip_url_secrets
 from raylm.inference.backends.protocol import Completion, Refusal, Request, make_row_sampling
 from raylm.inference.backends.server_backend import ServerBackend
 from raylm.inference.lengths import choose_max_tokens
@@ -79,8 +77,6 @@ class Judge:
         max_tokens = choose_max_tokens(config.judge.max_tokens, [located])
         self._config = config.judge.model_copy(update={"max_tokens": max_tokens})
         self._jobs = [job for job in jobs if job.is_judged]
-        # Finishing another comparison mustn't delete this one's judgments.
-        self._contest = [strip_url_secrets(config.model), strip_url_secrets(config.against or "")]
         num_requests = 2 * sum(len(job.rows) for job in self._jobs)
         (plan,) = complete_plans([located], GenerationLoad(num_requests, num_requests * max_tokens))
         self._model = Candidate("the judge", plan, key_setting="judge.api_key_env")
@@ -89,8 +85,6 @@ class Judge:
                 ((_, reply),) = server.generate([self._build_request(_TRIAL, _TRIAL)])
             if isinstance(reply, Refusal):
                 raise ConfigError("judge", f"failed a trial request: {reply.problem}", "Try a lower judge.max_tokens.")
-            with closing(ApiClient(plan.config)) as client:
-                self._model = replace(self._model, deployment=client.identify_deployment())
         check_image_support(self._model, self._jobs, self._config.sampling)
 
     def add_wins(self, old: Results, new: Results, cache: EvaluationCache) -> None:
@@ -109,7 +103,7 @@ class Judge:
                 requests[2 * index + 1] = self._build_request(before, after, questions[index])
         model_key = compute_model_key(self._model.plan.config, generates=True, is_chat=True)
         datasets = [(job.name, job.image_digests) for job in self._jobs]
-        entry = cache.open(COMPLETION, self._model, model_key, self._contest, datasets)
+        entry = cache.open(COMPLETION, self._model, model_key, datasets)
         (replies,) = generate_with_cache(self._model, [(entry, requests)])
         for index, (before, after) in enumerate(pairs):
             if 2 * index in replies:

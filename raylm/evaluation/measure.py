@@ -70,7 +70,8 @@ class Measurement:
 
     def _finish(self, job: Job, lines: Sequence[RowResult]) -> list[RowResult]:
         if all("error" in line for line in lines):
-            (self._completions if job.is_generative else self._scores)[job].clear()  # the cause may be temporary
+            if not (job.is_generative and self._plan.config.is_server):  # its refusals aren't stored
+                (self._completions if job.is_generative else self._scores)[job].clear()  # the cause may be temporary
             raise DataError(f"task {job.name}", f"no row could be scored: {lines[0]['error']} ({self._candidate.name})")
         return [{**line, "row_digest": job.digests[line["id"]]} for line in lines]
 
@@ -171,7 +172,9 @@ def _generate(
             if isinstance(result, Completion) and result.finish_reason == "stop":  # holds for any limit that it fits
                 length = min(filter(None, (result.completion_tokens, limit)))
                 entry.add({_identify(row, request, None): replace(result, completion_tokens=length)})
-            elif isinstance(result, Completion) or not model.deployment:  # a server may not refuse it next time
+            elif (
+                isinstance(result, Completion) or not model.plan.config.is_server
+            ):  # a server may not refuse it next time
                 entry.add({key: result})
             progress.add(1, result.completion_tokens if isinstance(result, Completion) else 0)
 

@@ -13,7 +13,7 @@ from raylm.cluster.connection import connect_when_needed
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import ConfigError
-from raylm.evaluation.cache import EvaluationCache
+from raylm.evaluation.cache import EvaluationCache, open_cache
 from raylm.evaluation.candidates import (
     Candidate,
     inspect_model,
@@ -30,12 +30,10 @@ from raylm.evaluation.duplicates import (
     summarize_without_duplicates,
 )
 from raylm.evaluation.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
-from raylm.evaluation.judge import TRUNCATED_JUDGMENT, Judge
+from raylm.evaluation.judge import Judge
 from raylm.evaluation.measure import Measurement
 from raylm.evaluation.page import add_answers_to_run, write_evaluation_report
 from raylm.evaluation.report import (
-    MAY_BE_WORSE,
-    MAY_NOT_BE_BETTER,
     TaskResult,
     Unused,
     check_results,
@@ -122,6 +120,11 @@ class EvaluationResult(ReadableResult):
 
 def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     """Scores the models and compares them. Raises RaylmError, before loading a model where possible."""
+    with open_cache(explicit) as cache:
+        return _evaluate(explicit, cache)
+
+
+def _evaluate(explicit: EvaluateConfig, cache: EvaluationCache) -> EvaluationResult:
     # Resolve the models, and take what the user left out from the new model's run.
     plans = locate_models(explicit)
     if explicit.judge and len(plans) < 2:
@@ -154,8 +157,6 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
         Path(config.output).expanduser().mkdir(parents=True, exist_ok=True)
 
     # Compute what isn't cached, one model at a time.
-    limits = [each.max_tokens for each in (config.judge, *(job.task for job in jobs)) if each]
-    cache = EvaluationCache(config.output, [*limits, config.max_model_len], resume=config.resume)
     measurements = [Measurement(config, candidate, jobs, cache) for candidate in candidates]
     num_cpus = max(count_local_cpus(config), count_local_cpus(config.judge or config))
     with connect_when_needed(config.cluster_address, num_cpus=num_cpus):
@@ -166,9 +167,6 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
 
     tasks = [job.name for job in jobs]
     comparison = compare_folders(folders, config.metrics, tasks, uses_near_duplicates=config.find_near_duplicates)
-    problems = {result.problem for result in comparison.results}
-    problems |= {line.get("error_kind", "") for lines in results[-1].values() for line in lines}
-    cache.finish(needs_more_tokens=bool(problems & {MAY_BE_WORSE, MAY_NOT_BE_BETTER, TRUNCATED_JUDGMENT}))
     if new_model := plans[-1].model:
         add_answers_to_run(explicit, new_model, comparison.completions)
     return comparison

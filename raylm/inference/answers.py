@@ -1,16 +1,48 @@
-"""Counts the answers in `generate`'s output lines, and decides which ones survive a new length limit."""
+"""Batches of output lines: how `generate` counts their answers, and which ones survive a new length limit."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any, TypedDict
 
 from raylm.config.generate import GenerateConfig
-from raylm.inference.result_log import Line, ResultBatch, StoredRow
+
+Line = dict[str, Any]
+"""The JSON object in one line of an input or output file."""
+
+
+class ResultBatch(TypedDict):
+    """The results for the rows [start, stop) of an input file, as one line of the log."""
+
+    file: int
+    start: int
+    stop: int
+    num_rows: int
+    """The file's number of rows, or -1 if it isn't known yet."""
+    rows: Sequence[Line]
+    failed: Mapping[str, int]
+    """Kind of error -> number of rows."""
+    cut_off: Mapping[str, int]
+    """Setting -> number of rows with an answer that it cut off."""
+    completions: int
+    prompt_tokens: int
+    tokens: int
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class StoredRow:
+    """An earlier attempt's result for one row of an input file. `num_rows` is the same as in `ResultBatch`."""
+
+    file: int
+    position: int
+    num_rows: int
+    line: Line
 
 
 @dataclass(frozen=True, slots=True)
 class AnswerReader:
-    """Reads output lines, whose fields depend on the `n` and `turns` settings. Implements `RowReuse`."""
+    """Reads output lines, whose fields depend on the `n` and `turns` settings."""
 
     config: GenerateConfig
 

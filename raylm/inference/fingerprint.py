@@ -21,7 +21,7 @@ from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerpr
 from raylm.storage.filesystem import format_path
 from raylm.storage.urls import hide_secrets
 
-RULES_VERSION = 9
+RULES_VERSION = 10
 """Part of the fingerprint for all stored completions and scores. Bump it when the same settings start to give different
 results, such as after a change to prompts or scoring."""
 
@@ -31,6 +31,7 @@ _MAY_CHANGE = {
     "columns",
     "output",
     "overwrite",
+    "resume",
     "on_error",
     "trust_remote_code",
     "backend",

@@ -31,7 +31,7 @@ from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
 from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
-from raylm.errors import ConfigError, DataError, ModelError, RunDirError
+from raylm.errors import ConfigError, DataError, ModelError
 from raylm.inference.answers import AnswerReader
 from raylm.inference.backends.client import get_concurrency, identify_served_model, strip_url_secrets
 from raylm.inference.batches import (
@@ -79,7 +79,7 @@ _WAITING_BYTES = 512 * 2**20
 _DEFAULT_MAX_NUM_SEQS = {"cpu": 256, "gpu": 1024}
 """vLLM's default `max_num_seqs` on a large device. More requests would only wait in the engine."""
 _CUT_OFF_ADVICE = {
-    "max_tokens": "Run the command again with a higher max_tokens.",
+    "max_tokens": "Run the command again with a higher max_tokens and resume=true.",
     "max_model_len": "The context was full: shorten the prompts, or raise max_model_len if the model allows it.",
 }
 
@@ -185,11 +185,9 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
     if config.prompts:
         file_numbers.insert(0, PROMPTS)
     fingerprint = _fingerprint(config, job)
-    reuse = AnswerReader(job.config)
-    with ResultLog(config.output, fingerprint, overwrite=config.overwrite, reuse=reuse) as result_log:
-        if result_log.is_finished and config.is_server:  # they may have cost money, and the model may have changed
-            remedy = "Set overwrite=true to ask it again, or choose another output."
-            raise RunDirError(format_path(config.output), "already has this server's completions.", remedy)
+    with ResultLog(
+        config.output, fingerprint, overwrite=config.overwrite, resume=config.resume, reuse=AnswerReader(job.config)
+    ) as result_log:
         totals = result_log.totals
         rate = None
         resumed = totals.rows
@@ -285,7 +283,9 @@ def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:
             if batch["fault"] and config.on_error == "stop":
                 location, problem = batch["fault"]
                 raise DataError(
-                    location, problem, "Set on_error=keep to resume. Editing the input means starting over."
+                    location,
+                    problem,
+                    "Set on_error=keep and resume=true to continue. Editing the input means starting over.",
                 )
             result_log.add(batch)
             if batch["rows"]:

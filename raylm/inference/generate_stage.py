@@ -23,11 +23,10 @@ from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import build_completion_fields
 from raylm.errors import RaylmError
-from raylm.inference.answers import AnswerReader
+from raylm.inference.answers import AnswerReader, Line, ResultBatch
 from raylm.inference.backends.protocol import Completion, Engine, Refusal, Request, TokenLogprob, make_row_sampling
 from raylm.inference.batches import RowBatch, decode_batches, encode_batches, make_stopped_batch
 from raylm.inference.launch import load_backend
-from raylm.inference.result_log import Line, ResultBatch
 from raylm.storage.filesystem import format_path, get_basename
 
 PROMPTS = -1

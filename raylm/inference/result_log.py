@@ -1,8 +1,8 @@
 """Saves results as they arrive, so that an interrupted run can resume.
 
-They are in a folder `.NAME.raylm` next to the output. It contains `run.json` (settings, model, input) and
-`batches.jsonl`, to which each batch of results is appended as one line. When all rows are finished, they are written to
-the output in input order, which briefly takes twice the disk space.
+They are in a folder `.NAME.raylm` next to the output. Its `run.json` describes the finished output and the unfinished
+run, and each batch of results is appended to the run's log as one line. When all rows are finished, they are written
+to the output in input order, which briefly takes twice the disk space.
 
 Objects can't be appended to, so for an output in object storage, the batches and the lock are in this machine's cache.
 """
@@ -12,44 +12,26 @@ import json
 import logging
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import IO, Any, Protocol, TypedDict
+from typing import IO, Any
 
 from raylm.data.cache import compute_key
 from raylm.errors import DataError, RunDirError
+from raylm.inference.answers import AnswerReader, Line, ResultBatch, StoredRow
 from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_changes
 from raylm.inference.output import check_output, locate_output, read_output_rows, upload_output, write_output
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file
 from raylm.storage.remote_path import read_file_size, to_location
+from raylm.storage.urls import is_server_url
 from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
 
-Line = dict[str, Any]
-"""The JSON object in one line of an input or output file."""
-
-
-class ResultBatch(TypedDict):
-    """The results for the rows [start, stop) of an input file, as one line of the log."""
-
-    file: int
-    start: int
-    stop: int
-    num_rows: int
-    """The file's number of rows, or -1 if it isn't known yet."""
-    rows: Sequence[Line]
-    failed: Mapping[str, int]
-    """Kind of error -> number of rows."""
-    cut_off: Mapping[str, int]
-    """Setting -> number of rows with an answer that it cut off."""
-    completions: int
-    prompt_tokens: int
-    tokens: int
-    seconds: float
+_OVERWRITE = "Set overwrite=true to replace it, or choose another output."
 
 
 @dataclass(slots=True)
@@ -64,26 +46,6 @@ class Totals:
     cut_off: dict[str, int] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
-class StoredRow:
-    """An earlier attempt's result for one row of an input file. `num_rows` is the same as in `ResultBatch`."""
-
-    file: int
-    position: int
-    num_rows: int
-    line: Line
-
-
-class RowReuse(Protocol):
-    """Decides what happens to stored rows when a length limit changes."""
-
-    def fits(self, row: StoredRow) -> bool:
-        """Returns whether a row ended within the new limit."""
-
-    def keep(self, row: StoredRow) -> ResultBatch | None:
-        """Returns a row as a batch, or None if it must be computed again."""
-
-
 class ResultLog:
     """The results for one output file. Locks the output until the context ends.
 
@@ -93,19 +55,28 @@ class ResultLog:
     """
 
     def __init__(
-        self, output: str, fingerprint: dict[str, Any], *, overwrite: bool = False, reuse: RowReuse | None = None
+        self,
+        output: str,
+        fingerprint: dict[str, Any],
+        *,
+        overwrite: bool = False,
+        resume: bool = False,
+        reuse: AnswerReader | None = None,
     ) -> None:
         """Opens the log, and reads the results of earlier attempts.
 
         Args:
             fingerprint: The fingerprint of the run, as `fingerprint_inference` returns it.
-            overwrite: Whether to replace finished results, or another run's. The same unfinished run always resumes.
-                A finished output is also replaced if the version of a model or file is unknown.
-            reuse: Lets the run continue from results that differ only in length limits, even with `overwrite`.
+            overwrite: Whether to replace a finished output, or a different local run's unfinished results.
+            resume: Whether to reuse results although the model or input may have changed unseen, as a server's can.
+            reuse: Lets the run continue from results that differ only in length limits.
         """
         check_output(output)
         self._path = locate_output(output)
         self._fingerprint = {**fingerprint, "rules": RULES_VERSION}
+        self._overwrite = overwrite
+        self._resume = resume
+        self._reuse = reuse
         state_dir = self._path.parent / f".{self._path.name}.raylm"
         self._state_file = state_dir / "run.json"
         if isinstance(state_dir, Path):
@@ -119,11 +90,10 @@ class ResultLog:
         self._batch_index: dict[int, dict[int, tuple[int, int]]] = defaultdict(dict)  # file -> first row -> end, offset
         self._num_rows: dict[int, int] = {}  # of files that were read to their end
         if (self._path.is_file() or self._path.is_dir()) and not state_dir.is_dir() and not overwrite:
-            problem = "exists, and raylm did not write it."
-            raise RunDirError(str(self._path), problem, "Set overwrite=true to replace it, or choose another output.")
+            raise RunDirError(str(self._path), "exists, and raylm did not write it.", _OVERWRITE)
         self._lock = lock_file(self.work_dir / "lock")
         try:
-            self._open(overwrite, reuse)
+            self._open()
         except BaseException:
             self._lock.close()
             raise
@@ -131,7 +101,9 @@ class ResultLog:
     def __enter__(self) -> "ResultLog":
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: object, *_: object) -> None:
+        if error_type and self.totals.rows and _is_served(self._fingerprint) and not _is_typed(self._fingerprint):
+            logger.warning("The server's answers so far are saved. To continue with them, set resume=true.")
         self.close()
 
     def close(self) -> None:
@@ -176,7 +148,7 @@ class ResultLog:
             raise DataError(
                 str(self.work_dir),
                 f"cannot be written: {error.strerror}.",
-                "Free up disk space, and run the same command again to resume.",
+                "Free up disk space, and try again.",
             ) from None
         self._index_batch(batch, offset)
 
@@ -194,99 +166,116 @@ class ResultLog:
             staged = self.work_dir / f"output-{self._path.name}"
             write_output(staged, self._iterate_rows())
             upload_output(staged, self._path)
-        num_rows = sorted(self._num_rows.items())
-        self._write_state({"totals": asdict(self.totals), "num_rows": num_rows, "num_bytes": self._get_output_size()})
+        result = {"totals": asdict(self.totals), "num_rows": sorted(self._num_rows.items())}
+        self._write_state({"finished": {**result, "run": self._fingerprint, "num_bytes": self._get_output_size()}})
         self._log_file.unlink()
 
-    def _locate_log(self, fingerprint: dict[str, Any]) -> Path:
-        if isinstance(self._path, Path):
-            return self.work_dir / "batches.jsonl"
-        # Another machine can replace run.json, so the log's name says which run it belongs to.
+    def _locate_log(self, fingerprint: dict[str, Any] | None) -> Path:
+        # A kill or another machine can leave run.json out of step, so the log's name says which run it belongs to.
         return self.work_dir / f"batches-{compute_key(fingerprint)}.jsonl"
 
-    def _open(self, overwrite: bool, reuse: RowReuse | None) -> None:
+    def _open(self) -> None:
         """Sets `is_finished`, or opens the log and reads the results of earlier attempts."""
-        state = self._read_state(overwrite)
-        log = self._log_file
-        num_bytes = self._get_output_size()
-        result = state.get("result")
-        was_edited = result and num_bytes not in (0, result["num_bytes"])
-        if was_edited and not overwrite:
-            raise RunDirError(
-                str(self._path), "was changed after it was written.", "Set overwrite=true, or choose another output."
-            )
-        previous = state.get("run", self._fingerprint)
-        previous_log = self._locate_log(previous)
-        has_results = state and (num_bytes or (not result and previous_log.is_file() and previous_log.stat().st_size))
-        changed = describe_fingerprint_changes(previous, self._fingerprint)
-        unknown = result and (self._fingerprint.get("unknown") or previous.get("unknown"))
-        if was_edited or not has_results:
-            log.unlink(missing_ok=True)
-        elif not result and not changed:
-            self._fingerprint = previous  # it may know other versions, and describes the results that are stored
-        elif changed and not unknown and reuse and self._can_reuse(state, reuse):
-            logger.info("%s: %s, so only missing and cut-off rows are generated", self._path, changed[0])
-            # The log is replaced atomically and before the state, and the output stays, so a kill loses nothing.
-            write_output(log, (dict(batch) for row in self._read_stored_rows(state) if (batch := reuse.keep(row))))
-        elif overwrite or list(previous["input"]) == ["prompts"]:  # replies to typed prompts need no overwrite
-            log.unlink(missing_ok=True)
-        elif changed:
-            raise RunDirError(
-                str(self._path),
-                f"has results from a different run: {'; '.join(changed[:5])}.",
-                "Set overwrite=true to replace them, or choose another output.",
-            )
-        elif unknown:
-            logger.info("recomputing %s because %s may have changed", self._path, unknown[0])
-            log.unlink(missing_ok=True)
-        else:
-            self.totals = Totals(**state["result"]["totals"])
-            self.is_finished = True
+        state = self._read_state()
+        log = self._locate_log(state.get("unfinished"))
+        if log != self._log_file:
+            self._log_file.unlink(missing_ok=True)
+        if log.is_file() and log.stat().st_size:
+            self._continue_log(state["unfinished"], log)
+        elif self._get_output_size() and not self._overwrite:
+            self._continue_output(state.get("finished"))
+        if self.is_finished:
             return
-        self._write_state(None)
-        if changed and previous_log != log:
-            previous_log.unlink(missing_ok=True)
-        for batch, offset in _recover_batches(log):
+        self._write_state({**state, "unfinished": self._fingerprint})
+        if log != self._log_file:
+            log.unlink(missing_ok=True)
+        for batch, offset in _recover_batches(self._log_file):
             self._index_batch(batch, offset)
-        self._log = log.open("ab+")
+        self._log = self._log_file.open("ab+")
 
-    def _can_reuse(self, state: dict[str, Any], reuse: RowReuse) -> bool:
+    def _continue_log(self, previous: dict[str, Any], log: Path) -> None:
+        """Leaves the rows of an unfinished run that still apply in this run's log."""
+        changed = describe_fingerprint_changes(previous, self._fingerprint)
+        can_continue = not changed or self._can_reuse(previous, _read_logged_rows(log))
+        if _is_served(previous) and not (can_continue and self._resume):
+            problem = "has a server's answers from a run that didn't finish"
+            if can_continue:
+                remedy = "Set resume=true to continue with them, or delete this file if the server's model has changed."
+                raise RunDirError(str(log), f"{problem}.", remedy)
+            remedy = "Undo the change and set resume=true to continue with them, or delete this file to start over."
+            raise RunDirError(str(log), f"{problem}, and {changed[0]}.", remedy)
+        if not changed:
+            self._fingerprint = previous  # it may know other versions, and describes the results that are stored
+            self._log_file = log
+        elif can_continue:
+            self._keep_rows(_read_logged_rows(log), changed[0])
+        else:
+            self._check_replaceable(previous, changed)
+
+    def _continue_output(self, finished: dict[str, Any] | None) -> None:
+        """Sets `is_finished`, or copies the output's rows that still apply to the log."""
+        if not finished or finished["num_bytes"] != self._get_output_size():
+            raise RunDirError(str(self._path), "was changed after it was written.", _OVERWRITE)
+        previous = finished["run"]
+        changed = describe_fingerprint_changes(previous, self._fingerprint)
+        unknown = self._fingerprint.get("unknown") or previous.get("unknown")
+        if changed and not self._can_reuse(previous, self._read_finished_rows(finished)):
+            self._check_replaceable(previous, changed)
+        elif _is_served(previous) and not self._resume:
+            remedy = "Set overwrite=true to ask it again, or resume=true to keep them and redo only cut-off rows."
+            raise RunDirError(str(self._path), "already has this server's answers.", remedy)
+        elif unknown and not self._resume:
+            self._check_replaceable(previous, changed)
+            logger.info("recomputing %s because %s may have changed", self._path, unknown[0])
+        elif changed:
+            self._keep_rows(self._read_finished_rows(finished), changed[0])
+        else:
+            self.totals = Totals(**finished["totals"])
+            self.is_finished = True
+
+    def _check_replaceable(self, previous: dict[str, Any], changed: Sequence[str]) -> None:
+        if changed and not self._overwrite and not _is_typed(previous):
+            problem = f"has results from a different run: {'; '.join(changed[:5])}."
+            raise RunDirError(str(self._path), problem, _OVERWRITE)
+
+    def _can_reuse(self, previous: dict[str, Any], rows: Iterable[StoredRow]) -> bool:
         """Returns whether only length limits have changed. They may drop as long as that shortens no stored answer,
         which is the way back from a limit that was too high for the engine."""
-        before = state["run"]["settings"]
+        if self._reuse is None:
+            return False
+        before = previous["settings"]
         limits = {key: self._fingerprint["settings"][key] for key in ("max_tokens", "max_model_len")}
-        if describe_fingerprint_changes({**state["run"], "settings": before | limits}, self._fingerprint):
+        if describe_fingerprint_changes({**previous, "settings": before | limits}, self._fingerprint):
             return False
         has_dropped = any(limit and before[key] and limit < before[key] for key, limit in limits.items())
-        return not has_dropped or all(map(reuse.fits, self._read_stored_rows(state)))
+        return not has_dropped or all(map(self._reuse.fits, rows))
 
-    def _read_stored_rows(self, state: dict[str, Any]) -> Iterator[StoredRow]:
-        """Yields the previous run's rows, from its output if it finished, and otherwise from its log."""
-        if state["result"]:
-            lines = read_output_rows(to_location(self._path))
-            for file, num_rows in state["result"]["num_rows"]:
-                for position, line in enumerate(itertools.islice(lines, num_rows)):
-                    yield StoredRow(file, position, num_rows, line)
-        else:
-            for batch, _ in _recover_batches(self._locate_log(state["run"])):
-                for position, line in enumerate(batch["rows"], batch["start"]):
-                    yield StoredRow(batch["file"], position, batch["num_rows"], line)
+    def _keep_rows(self, rows: Iterable[StoredRow], change: str) -> None:
+        assert self._reuse is not None
+        logger.info("%s: %s, so only missing and cut-off rows are generated", self._path, change)
+        write_output(self._log_file, (dict(batch) for batch in map(self._reuse.keep, rows) if batch))
 
-    def _read_state(self, overwrite: bool) -> dict[str, Any]:
+    def _read_finished_rows(self, finished: dict[str, Any]) -> Iterator[StoredRow]:
+        lines = read_output_rows(to_location(self._path))
+        for file, num_rows in finished["num_rows"]:
+            for position, line in enumerate(itertools.islice(lines, num_rows)):
+                yield StoredRow(file, position, num_rows, line)
+
+    def _read_state(self) -> dict[str, Any]:
         path = self._state_file
         try:
             return dict(json.loads(path.read_text())) if path.is_file() else {}
         except ValueError:
-            if overwrite:
+            if self._overwrite:
                 return {}
             raise RunDirError(str(path), "is damaged.", "Start again with overwrite=true.") from None
 
-    def _write_state(self, result: dict[str, Any] | None) -> None:
-        state = json.dumps({"run": self._fingerprint, "result": result}, indent=1)
+    def _write_state(self, state: dict[str, Any]) -> None:
+        text = json.dumps(state, indent=1)
         if isinstance(self._state_file, Path):
-            write_atomically(self._state_file, state)
+            write_atomically(self._state_file, text)
         else:
-            self._state_file.write_bytes(state.encode())
+            self._state_file.write_bytes(text.encode())
 
     def _index_batch(self, batch: ResultBatch, offset: int) -> None:
         if batch["num_rows"] >= 0:
@@ -314,6 +303,21 @@ class ResultLog:
     def _get_output_size(self) -> int:
         """Returns the size of the output, 0 if it does not exist."""
         return read_file_size(self._path) if self._path.is_file() else 0
+
+
+def _is_served(fingerprint: dict[str, Any]) -> bool:
+    return is_server_url(fingerprint["settings"].get("model", ""))
+
+
+def _is_typed(fingerprint: dict[str, Any]) -> bool:
+    """Returns whether a run only replies to typed prompts. Other prompts replace its output without `overwrite`."""
+    return list(fingerprint["input"]) == ["prompts"]
+
+
+def _read_logged_rows(log: Path) -> Iterator[StoredRow]:
+    for batch, _ in _recover_batches(log):
+        for position, line in enumerate(batch["rows"], batch["start"]):
+            yield StoredRow(batch["file"], position, batch["num_rows"], line)
 
 
 def _recover_batches(path: Path) -> Iterator[tuple[ResultBatch, int]]:

@@ -28,6 +28,7 @@ from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import get_final_answer
 from raylm.errors import ModelError
+from raylm.inference.answers import ResultBatch
 from raylm.inference.batches import (
     READ_CPUS,
     RowBatch,
@@ -41,7 +42,7 @@ from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.reading import check_files_exist, read_like_run
-from raylm.inference.result_log import ResultBatch, ResultLog
+from raylm.inference.result_log import ResultLog
 from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit

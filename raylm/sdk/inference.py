@@ -44,7 +44,7 @@ def generate(
 ) -> GenerateResult:
     """Batch inference: generates completions for prompts or a dataset (docs/generate.md).
 
-    If it's interrupted, call it again to resume.
+    If it's interrupted, call it again to resume. A server's answers are only reused with `resume=True`.
 
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `GenerateConfig`.
@@ -72,7 +72,7 @@ def generate(
         DataError: The data cannot be read, or the output cannot be written.
         ModelError: The model cannot be loaded.
         ClusterError: The cluster cannot be reached, or has no room for the engines.
-        RunDirError: The output was written with a different model, data or settings.
+        RunDirError: The output was written with a different model, data or settings, or it has a server's answers.
 
     Example:
         print(raylm.generate("runs/mine", "Who are you?"))
@@ -196,7 +196,7 @@ def evaluate(
 ) -> EvaluationResult:
     """Evaluates a model on tasks and datasets, and compares it with another model (docs/evaluation.md).
 
-    If it's interrupted, call it again to resume. Existing results are reused.
+    A local model's answers are cached, so an interrupted call resumes. A server's are only reused with `resume=True`.
 
     Args:
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `EvaluateConfig`.
@@ -224,6 +224,7 @@ def evaluate(
         ModelError: A model cannot be loaded.
         ClusterError: The cluster cannot be reached, or has no room for the models.
         ServingError: A server does not respond.
+        RunDirError: An interrupted call left a server's answers, and `resume` isn't set.
 
     Example:
         result = raylm.evaluate("runs/mine")

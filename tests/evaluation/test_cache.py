@@ -108,18 +108,18 @@ def test_an_image_is_part_of_its_row(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("version", ["RULES_VERSION", "__version__"])
 def test_other_code_is_a_miss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str) -> None:
-    CacheEntry(str(tmp_path), TypeAdapter(str), "key").add({0: "a"})
+    CacheEntry(tmp_path, TypeAdapter(str), "key").add({0: "a"})
     monkeypatch.setattr(f"raylm.evaluation.cache.{version}", "next")
-    assert CacheEntry(str(tmp_path), TypeAdapter(str), "key").rows == {}
+    assert CacheEntry(tmp_path, TypeAdapter(str), "key").rows == {}
 
 
 def test_concurrent_writers_share_an_entry_and_a_cut_line_is_a_miss(tmp_path: Path) -> None:
-    first, second = (CacheEntry(str(tmp_path), TypeAdapter(str), "key") for _ in range(2))
+    first, second = (CacheEntry(tmp_path, TypeAdapter(str), "key") for _ in range(2))
     first.add({0: "a", 1: "b"})
     (file,) = first.folder.iterdir()
     second.add({2: "c"})
     file.write_bytes(file.read_bytes()[:-3])
-    assert CacheEntry(str(tmp_path), TypeAdapter(str), "key").rows == {0: "a", 2: "c"}
+    assert CacheEntry(tmp_path, TypeAdapter(str), "key").rows == {0: "a", 2: "c"}
 
 
 @pytest.mark.usefixtures("ray_cluster")

@@ -1,8 +1,8 @@
 """`raylm evaluate judge=MODEL`, with a scripted judge that prefers longer answers."""
 
 import json
-import os
 import re
+import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +12,7 @@ import pytest
 
 import raylm
 from raylm.cli import main
-from raylm.errors import ConfigError, DataError, ServingError
+from raylm.errors import ConfigError, DataError, RunDirError, ServingError
 from raylm.evaluation.judge import _apply_replies
 from raylm.evaluation.results import RowResult
 from tests.data.support import write_rows
@@ -71,7 +71,7 @@ def test_pairs_are_judged_in_both_orders_and_a_rate_limit_loses_nothing(contest:
         raylm.evaluate(config)
     contest.count_requests()
     contest.max_requests = 1000
-    result = raylm.evaluate(config)
+    result = raylm.evaluate(config, resume=True)
     distinct = {str(request) for request in contest.script.requests}  # the failed call's last one may arrive late
     assert len(distinct) == 3 + 1 + 2 * 23 - 40
     assert contest.count_requests()[:2] == [1, 0], "only the refused row is asked again"
@@ -140,7 +140,7 @@ def test_a_local_judge_that_fails_costs_no_served_answers(contest: Contest, tiny
     config = contest.prepare(["no"], ["yes"]) | {"judge": tiny_model_dir, "judge.concurrency": None}
     for max_tokens, num_answers in ((1, 1), (2, 0)):
         with pytest.raises(DataError, match=r"judge\.max_tokens"):
-            raylm.evaluate(config, {"judge.max_tokens": max_tokens})
+            raylm.evaluate(config, {"judge.max_tokens": max_tokens}, resume=True)
         assert contest.count_requests()[:2] == [num_answers] * 2
 
 
@@ -198,32 +198,6 @@ def test_fail_if_has_three_results(
     assert not any(b"CANARY" in file.read_bytes() for file in contest.folder.rglob("*") if file.is_file())
 
 
-@pytest.mark.parametrize(
-    ("change", "settings", "expected"),
-    [
-        ("", {"max_tokens": 200}, [6, 0, 12]),
-        ("", {"max_tokens": 100}, [10, 10, 20]),
-        ("", {"max_tokens": 50}, [10, 10, 12]),
-        ("redeployed", {"max_tokens": 200}, [6, 10, 12]),
-        ("expired", {"max_tokens": 200}, [10, 10, 20]),
-        ("expired", {"max_tokens": 200, "resume": True}, [6, 0, 12]),
-    ],
-)
-def test_a_higher_limit_redoes_only_truncated_answers_of_the_same_deployment(
-    contest: Contest, change: str, settings: dict[str, Any], expected: list[int]
-) -> None:
-    config = contest.prepare([answer("So", "length")] * 6 + ["yes"] * 4, ["no"] * 10)
-    assert raylm.evaluate(config, max_tokens=100).verdict == "cannot tell"
-    contest.count_requests()
-    if change == "redeployed":
-        contest.script.models[1]["data"][1]["root"] = "models/next"
-    if change == "expired":
-        for file in contest.folder.glob("evals/.cache/*/*"):
-            os.utime(file, (1, 1))
-    assert raylm.evaluate(contest.prepare(["yes"] * 10, ["no"] * 10), settings).verdict == "worse"
-    assert contest.count_requests() == expected
-
-
 def disturb(contest: Contest, pattern: str, response: Reply) -> dict[str, Any]:
     """Returns the settings for two rows. Requests that match the pattern get this response."""
     config = contest.prepare(["no"] * 2, ["yes"] * 2)
@@ -235,7 +209,7 @@ def disturb(contest: Contest, pattern: str, response: Reply) -> dict[str, Any]:
 def test_a_higher_limit_redoes_only_truncated_judgments(contest: Contest) -> None:
     raylm.evaluate(disturb(contest, "user: q0", answer("Well", "length")))
     contest.count_requests()
-    assert not raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2), {"judge.max_tokens": 5000}).unused
+    assert not raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2), {"judge.max_tokens": 5000}, resume=True).unused
     assert contest.count_requests() == [0, 0, 2]
 
 
@@ -252,7 +226,7 @@ def test_a_judge_that_refuses_is_named_and_asked_again(
 ) -> None:
     with pytest.raises(kind, match=where):
         raylm.evaluate(disturb(contest, pattern, error(status, "No.")))
-    assert not raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2)).unused
+    assert not raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2), resume=True).unused
 
 
 @pytest.mark.parametrize("message", ["Exceeds the context length.", "`max_new_tokens` must be <= 2000"])
@@ -261,3 +235,65 @@ def test_a_server_with_a_short_context_is_asked_for_less(contest: Contest, messa
     config = disturb(contest, "4096|2048", error(422, message))
     assert not raylm.evaluate(config, {"judge.request_options": {"max_completion_tokens": 4096}}).unused
     assert contest.script.requests[-1]["max_completion_tokens"] == 1024
+
+
+def fail(contest: Contest, config: dict[str, Any], num_answers: int) -> None:
+    """Runs an evaluation until the server has answered three trials and `num_answers` other requests."""
+    contest.script.requests.clear()
+    contest.max_requests = 3 + num_answers
+    with pytest.raises(ServingError):
+        raylm.evaluate(config)
+    contest.max_requests = 1000
+    contest.script.requests.clear()
+
+
+def list_answers(config: dict[str, Any], **settings: Any) -> list[str]:
+    return list(raylm.evaluate(config, **settings).rows_dataframe["text"])
+
+
+def test_a_failure_stops_the_next_attempt_and_keeps_the_finished_answers(contest: Contest) -> None:
+    raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2))
+    config = contest.prepare(["a"] * 2, ["bb"] * 2)
+    fail(contest, config, 3)
+    with pytest.raises(RunDirError) as caught:
+        raylm.evaluate(config)
+    assert not contest.script.requests
+    shutil.rmtree(caught.value.where)
+    assert list_answers(config, resume=True) == ["no", "no", "yes", "yes"]
+    assert list_answers(config) == ["a", "a", "bb", "bb"]
+    assert list_answers(contest.prepare(["c"] * 2, ["dd"] * 2), resume=True) == ["a", "a", "bb", "bb"]
+
+
+def test_resuming_a_failure_takes_nothing_from_an_earlier_deployment(contest: Contest) -> None:
+    raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2))
+    fail(contest, contest.prepare(["a"] * 2, ["bb"] * 2), 1)
+    assert list_answers(contest.prepare(["c"] * 2, ["dd"] * 2), resume=True) == ["a", "c", "dd", "dd"]
+
+
+@pytest.mark.parametrize(("resume", "expected"), [(True, [1, 0]), (False, [3, 3])])
+def test_a_higher_limit_redoes_only_cut_off_answers_on_request(
+    contest: Contest, resume: bool, expected: list[int]
+) -> None:
+    raylm.evaluate(contest.prepare([answer("So", "length"), "yes", "yes"], ["no"] * 3), max_tokens=100)
+    contest.count_requests()
+    raylm.evaluate(contest.prepare(["yes"] * 3, ["no"] * 3), max_tokens=200, resume=resume)
+    assert contest.count_requests()[:2] == expected
+
+
+def test_another_judge_reuses_the_answers(contest: Contest) -> None:
+    config = contest.prepare(["no"] * 2, ["yes", "?"])
+    assert raylm.evaluate(config).unused
+    contest.count_requests()
+    contest.script.models = listing("old", "new", "judge", "other")
+    contest.script.reply = lambda _: answer("tie")
+    assert not raylm.evaluate(config, {"judge": f"{contest.script.url}#other"}, resume=True).unused
+    assert contest.count_requests()[:2] == [0, 0]
+
+
+@pytest.mark.parametrize("setting", ["model", "data"])
+def test_evaluations_that_share_a_server_leave_each_other_alone(contest: Contest, setting: str) -> None:
+    config = contest.prepare(["no"] * 2, ["yes"] * 2)
+    fail(contest, config, 4)
+    others = {"model": config["against"], "data": shutil.copy(config["data"], Path(contest.folder, "other.jsonl"))}
+    assert set(list_answers(contest.prepare(["a"] * 2, ["a"] * 2) | {setting: others[setting]})) == {"a"}
+    assert list_answers(config, resume=True) == ["no", "no", "yes", "yes"]

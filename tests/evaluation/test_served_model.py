@@ -11,7 +11,6 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
-from raylm.evaluation.cache import CacheEntry
 from tests.support.http_server import serve_http
 
 SCORE = "def short(prompts, completions, limit):\n    return [float(len(c) <= n) for c, n in zip(completions, limit)]\n"
@@ -192,7 +191,7 @@ def test_stop_strings_end_the_answer_and_not_the_thinking(
     assert (line["text"], line["correct"]) == (f"{thinking}4", True)
 
 
-@pytest.mark.parametrize("overrides", [{}, {"resume": False}, {"request_options": {"temperature": 1}}])
+@pytest.mark.parametrize("overrides", [{}, {"request_options": {"temperature": 1}}])
 def test_the_results_of_a_server_are_those_of_the_model_that_it_has_now(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any]
 ) -> None:
@@ -201,28 +200,6 @@ def test_the_results_of_a_server_are_those_of_the_model_that_it_has_now(
     assert raylm.evaluate(config).results[0].scores["echo"].value == 1
     monkeypatch.setattr(Server, "message", {"content": "5"})
     assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == 0
-
-
-@pytest.mark.parametrize(("overrides", "accuracy"), [({"resume": False}, 0), ({}, 0.05)])
-def test_an_interrupted_evaluation_of_a_server_resumes_by_default(
-    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: dict[str, Any], accuracy: float
-) -> None:
-    config = sums(url, tmp_path)
-    (tmp_path / "sums.jsonl").write_text('{"q": "2 + 2?", "a": "4"}\n' * 20)
-    add = CacheEntry.add
-
-    def interrupt(log: CacheEntry[Any], *arguments: Any) -> None:
-        add(log, *arguments)
-        raise KeyboardInterrupt
-
-    with monkeypatch.context() as patched:
-        patched.setattr(Server, "message", {"content": "4"})
-        patched.setattr(CacheEntry, "add", interrupt)
-        with pytest.raises(KeyboardInterrupt):
-            raylm.evaluate(config)
-    monkeypatch.setattr(Server, "message", {"content": "5"})
-    assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == accuracy
-    assert raylm.evaluate(config, overrides).results[0].scores["echo"].value == 0, "finished results are not reused"
 
 
 def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any], tmp_path: Path) -> None:

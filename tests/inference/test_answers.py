@@ -1,4 +1,4 @@
-"""Answers that were paid for survive repeating a command and changing `max_tokens`."""
+"""Answers that were paid for survive failures and repeated commands, and are only reused on request."""
 
 import json
 import math
@@ -61,25 +61,53 @@ def test_an_interrupted_overwrite_resumes(teacher: Teacher) -> None:
     teacher.generate(rows, max_rows=2)
     with pytest.raises(ServingError):
         teacher.generate(rows, overwrite=True, credit=50)
-    result = teacher.generate(rows, overwrite=True)
+    result = teacher.generate(rows, overwrite=True, resume=True)
     assert teacher.list_asked() == [1] * 10
     assert result.cut_off == {"max_tokens": 50}
     assert "50 of 60" in str(result)
     assert "max_tokens" in str(result)
 
 
+@pytest.mark.parametrize("settings", [{}, {"max_tokens": 8}])
+def test_a_finished_output_is_kept_until_overwrite_replaces_all_of_it(
+    teacher: Teacher, settings: dict[str, Any]
+) -> None:
+    teacher.generate([1, 5])
+    with pytest.raises(RunDirError) as raised:
+        teacher.generate([1, 5], **settings)
+    assert (raised.value.where, teacher.list_asked()) == (teacher.output, [])
+    for resume in (False, True):
+        teacher.generate([1, 5], **settings, overwrite=True, resume=resume)
+        assert teacher.list_asked() == [1, 5]
+
+
+@pytest.mark.parametrize("settings", [{}, {"overwrite": True}, {"overwrite": True, "resume": True, "temperature": 1}])
+def test_a_failed_overwrite_stops_the_next_command_and_loses_nothing(
+    teacher: Teacher, settings: dict[str, Any]
+) -> None:
+    teacher.generate([1, 2, 5])
+    with pytest.raises(ServingError):
+        teacher.generate([1, 2, 5], overwrite=True, credit=1)
+    with pytest.raises(RunDirError) as raised:
+        teacher.generate([1, 2, 5], **settings)
+    assert teacher.list_asked() == []
+    Path(raised.value.where).unlink()
+    assert teacher.generate([1, 2, 5], max_tokens=8, resume=True).resumed == 2
+    assert teacher.read_lengths() == [1, 2, 5]
+
+
 def test_typed_prompts_resume_too(teacher: Teacher) -> None:
     with pytest.raises(ServingError):
         teacher.generate(prompts=["1", "2"], credit=1)
-    assert teacher.generate(prompts=["1", "2"]).resumed == 1
+    assert teacher.generate(prompts=["1", "2"], resume=True).resumed == 1
 
 
-@pytest.mark.parametrize("settings", [{}, {"overwrite": True}, {"turns": "all"}])
+@pytest.mark.parametrize("settings", [{}, {"turns": "all"}])
 def test_a_higher_limit_redoes_only_cut_off_rows_even_if_interrupted(
     teacher: Teacher, settings: dict[str, Any]
 ) -> None:
     files = ([1, 6, 2], [7, 4, 20])
-    settings = {**settings, "prompts": ["5", "3"]}
+    settings = {**settings, "prompts": ["5", "3"], "resume": True}
     teacher.generate(*files, **settings)
     with pytest.raises(ServingError):
         teacher.generate(*files, **settings, max_tokens=8, credit=2)
@@ -93,7 +121,7 @@ def test_a_higher_limit_redoes_only_cut_off_rows_even_if_interrupted(
 def test_an_unfinished_run_can_raise_its_limit(teacher: Teacher) -> None:
     with pytest.raises(ServingError):
         teacher.generate([5, 1, 2], n=2, temperature=1, credit=4)
-    result = teacher.generate([5, 1, 2], n=2, temperature=1, max_tokens=8)
+    result = teacher.generate([5, 1, 2], n=2, temperature=1, max_tokens=8, resume=True)
     assert (result.resumed, result.prompt_tokens, result.completion_tokens, result.cut_off) == (1, 3, 16, {})
 
 
@@ -105,20 +133,21 @@ def test_a_longer_context_redoes_only_the_rows_that_needed_it(tiny_model_dir: Pa
     assert (result.resumed, result.failed) == (1, {"malformed": 1})
     with pytest.raises(RunDirError, match="max_model_len"):
         raylm.generate(config, max_tokens=1, max_model_len=16)
+    assert raylm.generate(config, max_tokens=2, max_model_len=128, overwrite=True).resumed == 0
 
 
 def test_the_advice_for_a_bad_row_keeps_the_answers(teacher: Teacher) -> None:
     write_rows(teacher.folder / "0.jsonl", [{"prompt": "1"}, {"prompt": None}])
-    with pytest.raises(DataError, match="on_error=keep to resume"):
+    with pytest.raises(DataError):
         teacher.generate([], on_error="stop", overwrite=True)
-    assert teacher.generate([], on_error="keep", overwrite=True).resumed == 1
+    assert teacher.generate([], on_error="keep", overwrite=True, resume=True).resumed == 1
 
 
 def test_a_limit_that_was_too_high_can_be_taken_back(teacher: Teacher) -> None:
     teacher.generate([1, 5])
     with pytest.raises(ServingError):
-        teacher.generate([1, 5], max_tokens=10**6, credit=0)
-    teacher.generate([1, 5], max_tokens=8)
+        teacher.generate([1, 5], max_tokens=10**6, credit=0, resume=True)
+    teacher.generate([1, 5], max_tokens=8, resume=True)
     assert teacher.list_asked() == [5]
 
 
@@ -126,7 +155,7 @@ def test_a_limit_that_was_too_high_can_be_taken_back(teacher: Teacher) -> None:
 def test_other_changes_need_overwrite(teacher: Teacher, settings: dict[str, Any]) -> None:
     teacher.generate([1, 3])
     with pytest.raises(RunDirError) as raised:
-        teacher.generate([1, 3], **settings)
+        teacher.generate([1, 3], **settings, resume=True)
     assert raised.value.where == teacher.output
     assert teacher.generate([1, 3], **settings, overwrite=True).resumed == 0
 
@@ -139,7 +168,7 @@ def test_the_limit_can_be_raised_in_object_storage(
     teacher.output = "s3://data/answers.jsonl.gz"
     with pytest.raises(ServingError):
         teacher.generate([1, 5, 9], credit=2)
-    assert teacher.generate([1, 5, 9], max_tokens=8).resumed == 1
-    assert teacher.generate([1, 5, 9], max_tokens=9).resumed == 2
+    assert teacher.generate([1, 5, 9], max_tokens=8, resume=True).resumed == 1
+    assert teacher.generate([1, 5, 9], max_tokens=9, resume=True).resumed == 2
     assert teacher.read_lengths() == [1, 5, 9]
     assert not list(tmp_path.rglob("batches-*"))

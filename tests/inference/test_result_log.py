@@ -69,7 +69,7 @@ def test_no_row_is_lost_or_twice_whenever_runs_are_killed(data: st.DataObject, t
             if data.draw(st.booleans(), label="repeated"):
                 result_log.add(one)
         result_log._lock.close()  # as SIGKILL does; a line may be half written
-        with (result_log.work_dir / "batches.jsonl").open("ab") as file:
+        with result_log._log_file.open("ab") as file:
             file.write(data.draw(st.sampled_from([b"", b'{"file": 0, "sta', b"{", b"\0\0"]), label="torn"))
     with ResultLog(output, RUN) as result_log:
         for one in missing(result_log, sizes, 4):
@@ -110,7 +110,7 @@ def test_a_damaged_batch_is_computed_again(tmp_path: Path) -> None:
     with ResultLog(str(output), RUN) as result_log:
         for one in missing(result_log, [5, 3], 2):
             result_log.add(one)
-    log = result_log.work_dir / "batches.jsonl"
+    log = result_log._log_file
     lines = log.read_bytes().splitlines(keepends=True)
     log.write_bytes(b"".join([lines[0], b"X" + lines[1], *lines[2:]]))
     with ResultLog(str(output), RUN) as result_log:

@@ -183,7 +183,7 @@ def fingerprint_results(command: str, settings: dict[str, Any], monkeypatch: pyt
     def stop(_: ResultLog, output: str, run: dict[str, Any], **__: Any) -> None:
         raise _Opened(run)
 
-    def stop_evaluation(_: CacheEntry[Any], output: str, value_type: Any, *key: object, since: float) -> None:
+    def stop_evaluation(_: CacheEntry[Any], parent: Path, value_type: Any, *key: object) -> None:
         raise _Opened(key)
 
     monkeypatch.setattr(ResultLog, "__init__", stop)

@@ -146,9 +146,7 @@ def test_a_response_without_log_probabilities_is_an_error(
         raylm.evaluate(settings)
 
 
-def test_only_an_interrupted_evaluation_resumes_and_only_on_request(
-    settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_served_scores_are_only_reused_on_request(settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raylm.evaluation.measure.BATCH_ROWS", 1)
     settings |= {"max_rows": 2, "sample_completions": 0}
     add = CacheEntry.add
@@ -157,13 +155,12 @@ def test_only_an_interrupted_evaluation_resumes_and_only_on_request(
     def add_and_interrupt(entry: CacheEntry[Any], rows: dict[int, Any]) -> None:
         add(entry, rows)
         starts.extend(rows)
-        if len(starts) <= 2:
+        if len(starts) == 1:
             raise KeyboardInterrupt
 
     monkeypatch.setattr(CacheEntry, "add", add_and_interrupt)
-    for _ in range(2):
-        with pytest.raises(KeyboardInterrupt):
-            raylm.evaluate(settings, resume=False)
-    for _ in range(2):
+    with pytest.raises(KeyboardInterrupt):
         raylm.evaluate(settings)
-    assert starts == [0, 0, 33, 0, 33]
+    raylm.evaluate(settings, resume=True)
+    raylm.evaluate(settings)
+    assert starts == [0, 33, 0, 33]

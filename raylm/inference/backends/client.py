@@ -10,10 +10,9 @@ import os
 import re
 import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import cached_property
 from multiprocessing.pool import ThreadPool
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote, urljoin, urlsplit
 
@@ -173,13 +172,6 @@ class ApiClient:
         """Whether the server says that it's llama.cpp."""
         return any(card.owned_by == "llamacpp" for card in self._cards)
 
-    def identify_deployment(self) -> str:
-        """Returns the model's name and listed path. If the path is on this machine, a new export there counts too."""
-        root = next((card.root for card in self._cards if card.id == self.model), None) or ""
-        with suppress(OSError, ValueError):
-            return f"{self.model} {root} {root and Path(root).stat().st_mtime}"
-        return f"{self.model} {root}"
-
     def list_models(self) -> list[ModelCard]:
         """Returns the models that the server has now. Raises ServingError if it lists none."""
         import openai
@@ -271,13 +263,13 @@ class ApiClient:
             remedy = "Check the model name and the URL's route prefix. Embedding and reward models can't generate text."
         elif status == 429:
             problem = "is rate limiting requests"
-            remedy = "Lower concurrency or raise your quota, and run the same command again."
+            remedy = "Lower concurrency or raise your quota, and try again."
         elif status is None or status >= 500:  # an error within a stream has no status
             problem = "returned a server error"
-            remedy = "Check the server's log, and run the same command again."
+            remedy = "Check the server's log, and try again."
         else:
             problem = "rejected the request"
-            remedy = "Check the sampling settings and request_options, and run the same command again."
+            remedy = "Check the sampling settings and request_options, and try again."
         reason = self._format_reason(error)
         failure = RequestFailed(self.url, f"{problem} ({reason}).", remedy)
         failure.status = status
