@@ -12,7 +12,7 @@ import shutil
 import time
 import uuid
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -28,7 +28,6 @@ from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.fingerprint import RULES_VERSION
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
 from raylm.storage.filesystem import as_data_error
-from raylm.storage.locks import lock_file
 from raylm.storage.urls import hide_secrets
 from raylm.version import __version__
 
@@ -98,7 +97,7 @@ def open_cache(config: EvaluateConfig) -> Iterator[EvaluationCache]:
     """Yields the cache. If the block succeeds, its served answers replace those of the last finished evaluation.
 
     Raises:
-        RunDirError: The same evaluation is running, or it left a server's answers and `resume` isn't set.
+        RunDirError: An earlier attempt left a server's answers, and `resume` isn't set.
     """
     root = Path(config.output).expanduser() / ".cache"
     models = [strip_url_secrets(model or "") for model in (config.model, config.against)]
@@ -108,20 +107,19 @@ def open_cache(config: EvaluateConfig) -> Iterator[EvaluationCache]:
     if not config.has_server and not (config.judge and config.judge.is_server):
         yield EvaluationCache(root, unfinished)
         return
-    with closing(lock_file(folder / "lock")):
-        if _has_rows(unfinished) and not config.resume:
-            remedy = "Set resume=true to continue with them, or delete this folder if the server's model has changed."
-            raise RunDirError(str(unfinished), "has a server's answers from an evaluation that didn't finish.", remedy)
-        # Never both: the server's model may have changed between the finished evaluation and the unfinished one.
-        if config.resume and not _has_rows(unfinished):
-            _move(finished, unfinished)
-        try:
-            yield EvaluationCache(root, unfinished)
-        except BaseException:
-            if _has_rows(unfinished):
-                logger.warning("The server's answers so far are saved. To continue with them, set resume=true.")
-            raise
-        _move(unfinished, finished)
+    if _has_rows(unfinished) and not config.resume:
+        remedy = "Set resume=true to continue with them, or delete this folder if the server's model has changed."
+        raise RunDirError(str(unfinished), "has a server's answers from an evaluation that didn't finish.", remedy)
+    # Never both: the server's model may have changed between the finished evaluation and the unfinished one.
+    if config.resume and not _has_rows(unfinished):
+        _move(finished, unfinished)
+    try:
+        yield EvaluationCache(root, unfinished)
+    except BaseException:
+        if _has_rows(unfinished):
+            logger.warning("The server's answers so far are saved. To continue with them, set resume=true.")
+        raise
+    _move(unfinished, finished)
 
 
 def compute_model_key(config: InferenceConfig, *, generates: bool, is_chat: bool) -> str:

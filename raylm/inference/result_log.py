@@ -158,7 +158,7 @@ class ResultLog:
             raise RunDirError(
                 str(self.work_dir),
                 f"rows from {format_count(len(missing), 'file')} are missing.",
-                "Run the same command again.",
+                "Try again.",
             )
         if isinstance(self._path, Path):
             write_output(self._path, self._iterate_rows())

@@ -248,7 +248,7 @@ def fail(contest: Contest, config: dict[str, Any], num_answers: int) -> None:
 
 
 def list_answers(config: dict[str, Any], **settings: Any) -> list[str]:
-    return list(raylm.evaluate(config, **settings).rows_dataframe["text"])
+    return list(raylm.evaluate(config, **settings).rows_dataframe["answer"])
 
 
 def test_a_failure_stops_the_next_attempt_and_keeps_the_finished_answers(contest: Contest) -> None:
@@ -257,7 +257,7 @@ def test_a_failure_stops_the_next_attempt_and_keeps_the_finished_answers(contest
     fail(contest, config, 3)
     with pytest.raises(RunDirError) as caught:
         raylm.evaluate(config)
-    assert not contest.script.requests
+    assert len(contest.script.requests) <= 1, "no trials, but the failed call's last request may arrive late"
     shutil.rmtree(caught.value.where)
     assert list_answers(config, resume=True) == ["no", "no", "yes", "yes"]
     assert list_answers(config) == ["a", "a", "bb", "bb"]

@@ -75,15 +75,15 @@ def start(config: dict[str, Any]) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=ROOT)
 
 
-def count_stored_rows(log: Path) -> int:
-    lines = log.read_text().splitlines(keepends=True) if log.is_file() else []
+def count_stored_rows(folder: Path) -> int:
+    lines = [line for log in folder.glob("batches-*") for line in log.read_text().splitlines(keepends=True)]
     batches = [json.loads(line) for line in lines if line.endswith("\n")]
     return sum(batch["stop"] - batch["start"] for batch in batches)
 
 
-def wait_for_rows(process: subprocess.Popen[str], log: Path, rows: int) -> None:
+def wait_for_rows(process: subprocess.Popen[str], folder: Path, rows: int) -> None:
     """Waits until this many rows are stored. The process must not end before."""
-    wait_until(lambda: process.poll() is not None or count_stored_rows(log) >= rows, f"{rows} rows are stored")
+    wait_until(lambda: process.poll() is not None or count_stored_rows(folder) >= rows, f"{rows} rows are stored")
     assert process.poll() is None, process.communicate()[1]
 
 
@@ -173,7 +173,7 @@ def test_a_killed_engine_is_replaced_and_no_row_is_lost(asked_model_dir: Path, t
     total = rows_of(tmp_path / "data")
     output = tmp_path / "out.jsonl"
     process = start(settings(asked_model_dir, tmp_path / "data", output))
-    wait_for_rows(process, tmp_path / ".out.jsonl.raylm" / "batches.jsonl", 8)
+    wait_for_rows(process, tmp_path / ".out.jsonl.raylm", 8)
     engines = [
         child
         for child in psutil.Process(process.pid).children(recursive=True)
@@ -203,7 +203,7 @@ def test_a_hosted_teacher_makes_training_data_and_is_not_asked_twice(tmp_path: P
         with pytest.raises(ServingError):
             raylm.generate(config, concurrency=1, request_options={"extra_query": {"key": "hunter22"}})
         server.reply = shout
-        assert raylm.generate(config).resumed == 30
+        assert raylm.generate(config, resume=True).resumed == 30
         with pytest.raises(RunDirError) as raised:
             raylm.generate(config)
     assert raised.value.where == str(output)
