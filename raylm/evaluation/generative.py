@@ -208,7 +208,7 @@ def _score_with_rewards(
     totals = [rating.score for rating in scores.values()]
     if all(score.status != Status.SCORED for score in totals):
         problem = f"no completion has a reward. {find_most_common_problem(totals)}."
-        raise ConfigError("rewards", problem, "Fix this, and run the same command again.")
+        raise ConfigError("rewards", problem, "Fix this, and try again.")
     return scores
 
 

@@ -112,7 +112,8 @@ def _weigh_endings(result: TaskResult, best: TaskResult, worst: TaskResult, with
     if has_no_doubt or result.problem or best.scores == worst.scores:
         return result
     notes = {note for counts in result.notes.values() for note in counts}
-    problem = "; ".join(doubt for note, doubt in _DOUBTS.items() if note in notes)
+    doubts = "; ".join(doubt for note, doubt in _DOUBTS.items() if note in notes)
+    problem = f"{doubts} (with resume=true, a server is only asked for what's missing)"
     result = replace(result, verdict="cannot tell", problem=problem)
     if worst.verdict == "within noise":
         return replace(result, is_not_worse=True)

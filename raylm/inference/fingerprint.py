@@ -31,6 +31,7 @@ _MAY_CHANGE = {
     "columns",
     "output",
     "overwrite",
+    "resume",
     "on_error",
     "trust_remote_code",
     "backend",
