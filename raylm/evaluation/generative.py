@@ -159,8 +159,10 @@ def grade_answer(task: TaskConfig, question: Question, completion: Completion, *
     line["exact_match"] = line.pop("correct")
     line["unknown"] = ["exact_match"] if line["unknown"] else []
     line["chrf"] = sentence_chrf(str(line["answer"] or ""), [reference]).score
-    if is_unfinished(completion) and len(_get_certain_answer(completion, may_think=may_think)) < len(reference):
+    start = _get_certain_answer(completion, may_think=may_think)
+    if is_unfinished(completion) and len(start) < len(reference):
         line["unknown"].append("chrf")
+        line["best_chrf"] = max(line["chrf"], sentence_chrf(start + reference[len(start) :], [reference]).score)
     return line
 
 

@@ -34,6 +34,7 @@ class RowResult(TypedDict, total=False):
     finished: bool
     wins: bool
     chrf: float
+    best_chrf: float  # if the answer went on like its reference
     reward: float
     rewards: dict[str, float]  # unweighted, by source, if there are several
     follows_order: bool  # the judge chose the same position in both orders

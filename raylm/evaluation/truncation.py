@@ -66,7 +66,8 @@ def settle_unknown(
     best = [line.copy() for line in favored]
     worst = [line.copy() for line in other]
     for row in list_unknown(metric, favored, other):
-        for line, score in ((best[row], high), (worst[row], low)):
+        highest = best[row].get("best_chrf", high) if metric.value == "chrf" else high
+        for line, score in ((best[row], highest), (worst[row], low)):
             if metric.value in line.get("unknown", ()):
                 line[metric.value] = score  # type: ignore[typeddict-item]
     for row in tied:

@@ -200,7 +200,11 @@ def disturb(contest: Contest, pattern: str, response: Reply) -> dict[str, Any]:
 def test_a_higher_limit_redoes_only_truncated_judgments(contest: Contest) -> None:
     raylm.evaluate(disturb(contest, "user: q0", answer("Well", "length")))
     contest.count_requests()
-    assert not raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2), {"judge.max_tokens": 5000}, resume=True).unused
+    assert (
+        not raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2), {"judge.max_tokens": 5000}, resume=True)
+        .results[0]
+        .notes
+    )
     assert contest.count_requests() == [0, 0, 2]
 
 
@@ -217,14 +221,14 @@ def test_a_judge_that_refuses_is_named_and_asked_again(
 ) -> None:
     with pytest.raises(kind, match=where):
         raylm.evaluate(disturb(contest, pattern, error(status, "No.")))
-    assert not raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2), resume=True).unused
+    assert not raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2), resume=True).results[0].notes
 
 
 @pytest.mark.parametrize("message", ["Exceeds the context length.", "`max_new_tokens` must be <= 2000"])
 def test_a_server_with_a_short_context_is_asked_for_less(contest: Contest, message: str) -> None:
     contest.script.models = listing("old", "new", "judge", owner="anyone")
     config = disturb(contest, "4096|2048", error(422, message))
-    assert not raylm.evaluate(config, {"judge.request_options": {"max_completion_tokens": 4096}}).unused
+    assert not raylm.evaluate(config, {"judge.request_options": {"max_completion_tokens": 4096}}).results[0].notes
     assert contest.script.requests[-1]["max_completion_tokens"] == 1024
 
 
@@ -273,11 +277,11 @@ def test_a_higher_limit_redoes_only_cut_off_answers_on_request(
 
 def test_another_judge_reuses_the_answers(contest: Contest) -> None:
     config = contest.prepare(["no"] * 2, ["yes", "?"])
-    assert raylm.evaluate(config).unused
+    assert raylm.evaluate(config).results[0].notes == {"new": {"without a judgment": 1}}
     contest.count_requests()
     contest.script.models = listing("old", "new", "judge", "other")
     contest.script.reply = lambda _: answer("tie")
-    assert not raylm.evaluate(config, {"judge": f"{contest.script.url}#other"}, resume=True).unused
+    assert not raylm.evaluate(config, {"judge": f"{contest.script.url}#other"}, resume=True).results[0].notes
     assert contest.count_requests()[:2] == [0, 0]
 
 

@@ -47,8 +47,8 @@ def solve(text: str) -> Reply:
         ("careful", "hasty", None, [1, 0.5], "worse", ""),
         ("careful", "hasty", 512, [1 / 6, 0.5], "cannot tell", "careful: 20 truncated"),
         ("hasty", "careful", 512, [0.5, 1 / 6], "cannot tell", "Raise max_tokens"),
-        ("base", "hasty", 512, [0, 0.5], "better", "base: 24 truncated"),
-        ("hasty", "base", 512, [0.5, 0], "worse", "base: 24 truncated"),
+        ("base", "hasty", 512, [0, 0.5], "better", "24 truncated"),
+        ("hasty", "base", 512, [0.5, 0], "worse", "24 truncated"),
     ],
 )
 def test_gsm8k(
