@@ -58,7 +58,7 @@ class TaskConfig(BaseConfig):
     max_tokens: int | None = Field(default=None, ge=1)
     """Maximum tokens per completion, unless the command sets `max_tokens` or a model needs more to think."""
     stop: tuple[str, ...] = ()
-    """Strings that end an answer. Default: the prompt's turn labels, such as `Question:`."""
+    """Strings that end an answer. Default: turn labels such as `Question:`, and the chat template's."""
     rewards: RewardSources = ()
     """Reward functions or reward models that score the completion, instead of `answer`."""
     num_fewshot: int | None = Field(default=None, ge=0)

@@ -54,7 +54,8 @@ class BatchSamplingConfig(SamplingConfig):
 
     max_tokens: _Count | None = None
     """Maximum tokens per completion, including any thinking. Default: a task's own limit, a run's `rollout.max_tokens`
-    for `data`, or 1,024. Thinking models and servers get 4,096 (docs/evaluation.md#how-answers-are-graded)."""
+    for `data`, or 1,024 (less to match short labels). Thinking models and servers get 4,096
+    (docs/evaluation.md#how-answers-are-graded)."""
     temperature: Annotated[float, Field(ge=0)] | None = 0.0
     """Sampling temperature; 0 is greedy. Use null for a server that doesn't support it."""
     seed: _Seed = 0

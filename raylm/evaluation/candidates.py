@@ -17,7 +17,7 @@ from raylm.errors import ConfigError, ModelError, RaylmError
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import Job, has_chat_task, list_bare_datasets, list_dataset_files
 from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_served_model
-from raylm.evaluation.stopping import find_stop_strings
+from raylm.evaluation.stopping import add_stop_strings
 from raylm.inference.backends.client import ApiClient, parse_server_address
 from raylm.inference.backends.codec import TextCodec, locate_tokenizer_files
 from raylm.inference.backends.protocol import Refusal, Request
@@ -117,9 +117,9 @@ def limit_answers(config: EvaluateConfig, job: Job, candidates: Sequence[Candida
         is_dataset=bool(job.source_rows),
         is_chat=task.chat,
     )
-    stop = find_stop_strings(job, task.stop + config.stop, [plan.config for plan in plans])
-    logger.info("%s: answers get max_tokens=%d%s", job.name, max_tokens, f" and stop={list(stop)}" if stop else "")
-    return replace(job, task=task.model_copy(update={"max_tokens": max_tokens}), stop=stop)
+    logger.info("%s: answers get max_tokens=%d", job.name, max_tokens)
+    questions = add_stop_strings(config, job, [plan.config for plan in plans])
+    return replace(job, rows=questions, task=task.model_copy(update={"max_tokens": max_tokens}))
 
 
 def plan_candidates(
@@ -254,8 +254,9 @@ def _check(config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job]) ->
     scored = [job for job in jobs if not job.is_generative]
     is_compared = config.against not in (None, "auto")
     if planned.is_server and (is_compared or scored):  # otherwise, no work comes before its first request
+        trials = [build_requests(config, planned, job)[job.ids[0]] for job in jobs if job.is_generative]
         with closing(ServerBackend(planned, key_setting=candidate.key_setting)) as server:
-            list(server.generate([build_requests(config, job)[job.ids[0]] for job in jobs if job.is_generative]))
+            list(server.generate(trials))
     elif scored:
         from raylm.objectives.load import check_model_use  # imports PyTorch
         from raylm.objectives.roles import make_command_model_use

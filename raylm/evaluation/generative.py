@@ -26,7 +26,7 @@ from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.results import Results, RowResult
-from raylm.evaluation.stopping import cut_at_stop_string
+from raylm.evaluation.stopping import cut_at_stop_string, may_restate
 from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages, format_content
 from raylm.evaluation.truncation import TRUNCATED, is_unfinished, may_become
 from raylm.inference.backends.codec import locate_tokenizer_files
@@ -47,12 +47,12 @@ _NO_ANSWER = "without an answer"
 _STOPPED = "ended by a stop string"
 
 
-def build_requests(config: EvaluateConfig, job: Job) -> dict[int, Request]:
+def build_requests(config: EvaluateConfig, model: InferenceConfig, job: Job) -> dict[int, Request]:
     """Returns the request for each of a generative job's rows, by its id."""
     task = job.task
     assert task is not None
-    # An engine would stop within a chat's thinking, and a dataset's `finished` needs to know what ended the answer.
-    stop = () if task.chat or job.source_rows else task.stop + config.stop
+    # An engine would stop within a chat's thinking, and `finished` needs to know what ended the answer.
+    stop = () if task.chat or "finished" in config.metrics else task.stop + config.stop
     sampling = config.model_copy(update={"max_tokens": task.max_tokens, "stop": stop})
     requests = {}
     for question in job.rows:
@@ -60,9 +60,8 @@ def build_requests(config: EvaluateConfig, job: Job) -> dict[int, Request]:
         if task.chat and config.template != PLAIN and not job.source_rows:  # a dataset's text is continued
             prompt = build_messages(prompt, None)
         row_sampling = make_row_sampling(sampling, question.id)
-        requests[question.id] = Request(
-            prompt, row_sampling, file=question.file, answer_stop=job.stop, **question.options
-        )
+        ends = () if model.is_server or may_restate(task) else question.stop
+        requests[question.id] = Request(prompt, row_sampling, file=question.file, answer_stop=ends, **question.options)
     return requests
 
 
@@ -75,18 +74,21 @@ def grade_job(
     lines: list[RowResult] = []
     answered = []
     stopped = set()
+    # If a server's prompt opens the thinking, only its end has a marker. So unmarked text could be thinking, too.
+    hides_start = model.is_server and task.chat
+    thinks = hides_start and any(isinstance(each, Completion) and each.parsed.reasoning for each in generated.values())
     for question in job.rows:
         result = generated[question.id]
         if isinstance(result, Refusal):
             lines.append({"id": question.id, "error": result.problem, "error_kind": result.kind})
-        elif cut := cut_at_stop_string(result, job.stop):
+        elif thinks and result.finish_reason == "length" and result.parsed.reasoning is None:
+            answered.append((question, replace(result, parsed=replace(result.parsed, answer=""))))
+        elif cut := cut_at_stop_string(task, question, result):
             answered.append((question, cut))
             stopped.add(question.id)
         else:
             answered.append((question, result))
-    # If a server's prompt opens the thinking, only its end has a marker. So unmarked text could be thinking, too.
-    answers_directly = any(each.finish_reason == "stop" and each.parsed.reasoning is None for _, each in answered)
-    may_think = model.is_server and task.chat and not answers_directly
+    may_think = hides_start and all(completion.finish_reason == "length" for _, completion in answered)
     scores = (
         _score_with_rewards(config, model, task, answered) if answered and task.rewards and not job.is_judged else {}
     )
@@ -97,7 +99,8 @@ def grade_job(
             line = _grade_reward(task, question, completion, scores[question.id])
         elif task.prompt == DATASET_PROMPT:
             line = grade_answer(task, question, completion, may_think=may_think)
-            line["finished"] = completion.finish_reason == "stop" and question.id not in stopped
+            if "finished" in config.metrics:  # otherwise, the engine may have stopped it, or its limit may be short
+                line["finished"] = completion.finish_reason == "stop" and question.id not in stopped
         else:
             line = grade_completion(task, question, completion, may_think=may_think)
         if "error" not in line:

@@ -52,7 +52,6 @@ class Job:
         task: None for a dataset whose own text is scored.
         source_rows: The rows of a dataset, whose `file` is an index into `files`. Empty for a task.
         digests: Row id -> a digest of its content. Two results are compared only if they have the same one.
-        stop: The strings that end a generated answer.
     """
 
     name: str
@@ -62,7 +61,6 @@ class Job:
     source_rows: Sequence[SourceRow] = ()
     digests: Mapping[int, str] = field(default_factory=dict)
     is_judged: bool = False
-    stop: tuple[str, ...] = ()
 
     @property
     def ids(self) -> list[int]:

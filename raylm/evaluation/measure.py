@@ -58,7 +58,9 @@ class Measurement:
         Raises:
             RaylmError: The model fails, or a job has no row that it can score.
         """
-        work = [(entry, build_requests(self._config, job)) for job, entry in self._completions.items()]
+        work = [
+            (entry, build_requests(self._config, self._plan.config, job)) for job, entry in self._completions.items()
+        ]
         generated = generate_with_cache(self._candidate, work)
         results = {}
         for job, completions in zip(self._completions, generated, strict=True):
@@ -80,7 +82,10 @@ class Measurement:
         model = compute_model_key(self._plan.config, generates=job.is_generative, is_chat=is_chat)
         if not job.is_generative:
             return self._cache.open(value_type, self._candidate, model, job.compute_scoring_key(self._config))
-        rows = [_identify(row, request, None) for row, request in build_requests(self._config, job).items()]
+        rows = [
+            _identify(row, request, None)
+            for row, request in build_requests(self._config, self._plan.config, job).items()
+        ]
         return self._cache.open(value_type, self._candidate, model, rows, job.image_digests)
 
     def _score(self) -> None:

@@ -313,7 +313,7 @@ def _select_metrics(old: Sequence[RowResult], new: Sequence[RowResult], names: S
     if chosen := [name for name in names if name in available]:
         return chosen
     if "exact_match" in available:
-        return ANSWER_METRICS
+        return [name for name in ANSWER_METRICS if name in available]
     for name in ("accuracy", "reward", "win_rate"):
         if name in available:
             return [name]

@@ -13,7 +13,7 @@ from raylm.cluster.connection import connect_when_needed
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import ConfigError
-from raylm.evaluation.cache import EvaluationCache, open_cache
+from raylm.evaluation.cache import open_cache
 from raylm.evaluation.candidates import (
     Candidate,
     inspect_model,
@@ -121,11 +121,6 @@ class EvaluationResult(ReadableResult):
 
 def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     """Scores the models and compares them. Raises RaylmError, before loading a model where possible."""
-    with open_cache(explicit) as cache:
-        return _evaluate(explicit, cache)
-
-
-def _evaluate(explicit: EvaluateConfig, cache: EvaluationCache) -> EvaluationResult:
     # Resolve the models, and take what the user left out from the new model's run.
     plans = locate_models(explicit)
     if explicit.judge and len(plans) < 2:
@@ -158,9 +153,9 @@ def _evaluate(explicit: EvaluateConfig, cache: EvaluationCache) -> EvaluationRes
         Path(config.output).expanduser().mkdir(parents=True, exist_ok=True)
 
     # Compute what isn't cached, one model at a time.
-    measurements = [Measurement(config, candidate, jobs, cache) for candidate in candidates]
     num_cpus = max(count_local_cpus(config), count_local_cpus(config.judge or config))
-    with connect_when_needed(config.cluster_address, num_cpus=num_cpus):
+    with open_cache(explicit) as cache, connect_when_needed(config.cluster_address, num_cpus=num_cpus):
+        measurements = [Measurement(config, candidate, jobs, cache) for candidate in candidates]
         results = [measurement.run() for measurement in measurements]
         if judge:
             judge.add_wins(results[0], results[1], cache)

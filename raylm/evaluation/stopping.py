@@ -7,20 +7,23 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 
+from raylm.config.evaluation import WHOLE_ANSWER, EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig
 from raylm.data.schema import RowProblem
 from raylm.data.templates.resolve import PLAIN, load_chat_template
 from raylm.data.templates.special_tokens import list_control_tokens
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.evaluation.jobs import Job
-from raylm.evaluation.tasks import Prompt, build_messages
+from raylm.evaluation.tasks import Prompt, Question, build_messages
 from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.inference.backends.protocol import Completion
 
 _LABEL = re.compile(r"(?m)^(?:#+ )?[^\W\d]+(?: [^\W\d]+)?[:\uff1a]")
 """Such as `Question:` or `### Instruction:`."""
-_SERVER_MARKERS = ("\nUser:", "\nuser\n", "<|im_start|>")
-"""A server's template is unknown, so these stand in: the plain-text template's, and ChatML's."""
+_USUAL_LABELS = ("\nQuestion:", "\nQ:", "\nUser:", "\nHuman:", "### Instruction:")
+"""Base models open their next turn with these even if the prompt doesn't, but so may a good open-ended answer."""
+_SERVER_MARKERS = ("\nuser\n", "<|im_start|>")
+"""A server's template is unknown, so ChatML's stand in."""
 _TRIAL_CHAT = {
     "messages": [
         {"role": "user", "content": "Hi"},
@@ -30,25 +33,30 @@ _TRIAL_CHAT = {
 }
 
 
-def find_stop_strings(job: Job, own: Sequence[str], models: Sequence[InferenceConfig]) -> tuple[str, ...]:
-    """Returns the strings that end all models' answers to a generative job.
+def add_stop_strings(config: EvaluateConfig, job: Job, models: Sequence[InferenceConfig]) -> list[Question]:
+    """Returns a generative job's questions with the strings that end all models' answers."""
+    task = job.task
+    assert task is not None
+    if own := task.stop + config.stop:
+        return [replace(question, stop=own) for question in job.rows]
+    markers = {marker for model in models if task.chat for marker in _find_template_markers(model)}
+    is_open_ended = bool(task.rewards or (config.judge and job.source_rows))
+    questions = []
+    for question in job.rows:
+        reference = question.choices[0]
+        stops = markers | _find_turn_labels(question.prompts[0], is_chat=task.chat)
+        if reference and not is_open_ended:
+            stops.update(_USUAL_LABELS)
+        questions.append(replace(question, stop=tuple(sorted(stop for stop in stops if stop not in reference))))
+    return questions
 
-    Args:
-        own: The task's and the user's. They take the place of the turn labels that all prompts share.
-    """
-    assert job.task is not None
-    defaults: set[str] = set()
-    if not own:
-        defaults = set.intersection(*(_find_turn_labels(row.prompts[0], is_chat=job.task.chat) for row in job.rows))
-    if job.task.chat:
-        defaults.update(marker for model in models for marker in _find_template_markers(model))
-    return (*own, *sorted(stop for stop in defaults if not any(stop in row.choices[0] for row in job.rows)))
 
-
-def cut_at_stop_string(completion: Completion, stops: Sequence[str]) -> Completion | None:
+def cut_at_stop_string(task: TaskConfig, question: Question, completion: Completion) -> Completion | None:
     """Returns a completion whose answer ends before its first stop string, or None if the answer has none."""
     parsed = completion.parsed
-    ends = [parsed.answer.index(stop) for stop in stops if stop in parsed.answer]
+    first_match = re.search(task.pattern, parsed.answer) if may_restate(task) else None
+    start = first_match.start() if first_match else 0
+    ends = [parsed.answer.index(stop, start) for stop in question.stop if stop in parsed.answer[start:]]
     if not ends:
         return None
     kept = parsed.answer[: min(ends)]
@@ -56,13 +64,20 @@ def cut_at_stop_string(completion: Completion, stops: Sequence[str]) -> Completi
     return replace(completion, parsed=replace(parsed, text=thinking + kept, answer=kept), finish_reason="stop")
 
 
+def may_restate(task: TaskConfig) -> bool:
+    """Returns whether a right answer can start by restating the question, so that it can't end before a match."""
+    return task.chat and task.pattern != WHOLE_ANSWER
+
+
 def _find_turn_labels(prompt: Prompt, *, is_chat: bool) -> set[str]:
-    """Returns the labels that lead up to the model's own. In few-shot prompts, later ones are part of the answer."""
-    text = build_messages(prompt, None)[-1]["content"]
-    labels = _LABEL.findall(text)
-    if not labels or (is_chat and not text.rstrip().endswith(labels[-1])):  # it may describe the answer's format
+    """Returns the labels that open the prompt's last turn. Earlier ones may describe the answer's format."""
+    text = build_messages(prompt, None)[-1]["content"].rstrip()
+    own = _LABEL.match(text.rpartition("\n")[2])
+    if not own or (is_chat and not text.endswith(own[0])):
         return set()
-    return {f"\n{label}" for label in labels[: max(1, labels.index(labels[-1]))]}
+    before = text.rpartition("\n")[0].rstrip()
+    labels = {*_LABEL.findall(before)[-1:], *_LABEL.findall(before.rpartition("\n\n")[2])[:1]}
+    return {f"\n{label}" for label in labels - {own[0]}}
 
 
 def _find_template_markers(model: InferenceConfig) -> Sequence[str]:

@@ -55,6 +55,7 @@ class Question:
         has_end: False for a `text` row, which could be continued forever.
         file: The dataset file that the prompt's image paths are relative to. Empty without images.
         image_digests: A hash of each image's content.
+        stop: The strings that end a generated answer.
     """
 
     id: int
@@ -68,6 +69,7 @@ class Question:
     has_end: bool = True
     file: str = ""
     image_digests: tuple[str, ...] = ()
+    stop: tuple[str, ...] = ()
 
     @property
     def images(self) -> list[str | None]:

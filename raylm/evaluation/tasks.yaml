@@ -72,7 +72,6 @@ tasks:
     chat: true
     answer: answer.rpartition('#### ')[2]
     pattern: '[-−]?\d(?:[\d,]|\{,\})*(?:\.\d+)?'  # also 1{,}000, as in LaTeX
-    stop: ["\nQuestion:"]
   ifeval:
     data: lm_eval:ifeval
     chat: true

@@ -69,9 +69,9 @@ def settle_unknown(
         highest = best[row].get("best_chrf", high) if metric.value == "chrf" else high
         for line, score in ((best[row], highest), (worst[row], low)):
             if metric.value in line.get("unknown", ()):
-                line[metric.value] = score  # type: ignore[typeddict-item]
+                line[metric.value] = score
     for row in tied:
-        best[row][metric.value] = worst[row][metric.value]  # type: ignore[typeddict-item]
+        best[row][metric.value] = worst[row][metric.value]
     return best, worst
 
 

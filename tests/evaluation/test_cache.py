@@ -92,7 +92,7 @@ def test_the_rows_key_has_the_settings_that_matter(
         answered, scored = read_dataset_jobs(config)
         answered = limit_answers(config, answered, [])
         keys.append(
-            (add_digests(config, scored, []).compute_scoring_key(config), str(build_requests(config, answered)))
+            (add_digests(config, scored, []).compute_scoring_key(config), str(build_requests(config, config, answered)))
         )
     assert [before != after for before, after in zip(*keys, strict=True)] == [changes_scores, changes_requests]
 

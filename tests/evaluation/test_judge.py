@@ -170,7 +170,7 @@ def test_wins_against_different_opponents_are_not_compared(contest: Contest) -> 
         (["no"] * 20, ["no"] * 10 + ["ok"] * 10, 4, "by position"),
         (["no"] * 20, ["no"] * 19 + ["ok"], 0, "passes"),
         (["no"] * 20, ["ok"] * 11 + ["n"] * 9, 3, "fails"),
-        ([answer("4.\n\nUser: Why", "length")] * 10, ["yes"] * 10, 0, "better (p"),
+        ([answer("4.\nuser\nWhy", "length")] * 10, ["yes"] * 10, 0, "better (p"),
         ([answer("So", "length")] * 10, ["yes"] * 10, 4, "Raise max_tokens"),
         (["yes"] * 10, [answer("So", "length")] * 10, 4, "new: 10 truncated"),
         ([answer("and so on " * 30, "length")] * 10, ["yes"] * 10, 3, "fails"),  # this judge prefers long answers
@@ -252,7 +252,7 @@ def test_a_failure_stops_the_next_attempt_and_keeps_the_finished_answers(contest
     fail(contest, config, 3)
     with pytest.raises(RunDirError) as caught:
         raylm.evaluate(config)
-    assert len(contest.script.requests) <= 1, "no trials, but the failed call's last request may arrive late"
+    assert len(contest.script.requests) <= 4, "only trials, but the failed call's last request may arrive late"
     shutil.rmtree(caught.value.where)
     assert list_answers(config, resume=True) == ["no", "no", "yes", "yes"]
     assert list_answers(config) == ["a", "a", "bb", "bb"]

@@ -218,7 +218,7 @@ def test_a_pattern_that_never_matches_is_an_error(url: str, settings: dict[str, 
     task = {"data": settings["data"], "prompt": "{{ prompt }}", "answer": "completion", "chat": True, "max_tokens": 8}
     file = tmp_path / "tasks.yaml"
     file.write_text(json.dumps({"tasks": {"mine": {**task, "pattern": "nothing like this"}}}))
-    with pytest.raises(DataError, match="^task mine:"):
+    with pytest.raises(DataError, match=r"^task mine:"):
         raylm.evaluate({"model": f"{url}#echo", "tasks": str(file), "output": settings["output"], "max_rows": 2})
 
 

@@ -74,6 +74,6 @@ def test_held_out_prompts_match_training(run: TrainConfig, tmp_path: Path, syste
     config = configure(tmp_path, "rewards=score.py:one")
     (job,) = read_dataset_jobs(config)
     codec = TextCodec(config)
-    prompts = [codec.encode(request, 128) for request in build_requests(config, job).values()]
+    prompts = [codec.encode(request, 128) for request in build_requests(config, config, job).values()]
     assert [prompt.ids for prompt in prompts] == trained["input_ids"].to_pylist()
     assert [question.row for question in job.rows] == trained["row"].to_pylist()

@@ -1,45 +1,57 @@
 """Where an answer ends: the default stop strings, and the default limit."""
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import raylm
-from raylm.config.evaluation import TaskConfig
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig, SamplingConfig
 from raylm.evaluation.jobs import Job
-from raylm.evaluation.stopping import find_stop_strings
+from raylm.evaluation.stopping import add_stop_strings
 from raylm.evaluation.tasks import Question
 from raylm.inference.backends.codec import TextCodec
 from raylm.inference.backends.protocol import Request
 from tests.data.support import write_rows
-from tests.inference.backends.scripted_server import answer, listing, serve_script
+from tests.inference.backends.scripted_server import Reply, answer, listing, serve_script
 
 
-def make_job(*prompts: str, reference: str = "4", chat: bool = False) -> Job:
-    rows = [Question(number, (prompt,), (), (reference,), 0) for number, prompt in enumerate(prompts)]
-    return Job("t", [], rows, TaskConfig(data="d", prompt="p", chat=chat))
+def find_stops(
+    prompt: str, reference: str = "", models: Sequence[InferenceConfig] = (), **settings: Any
+) -> tuple[str, ...]:
+    """Another row, which has no labels and a reference with all of them, must change nothing."""
+    rows = [Question(0, (prompt,), (), (reference,), 0), Question(1, ("Why?",), (), (f"\n{prompt}",), 0)]
+    job = Job("t", [], rows, TaskConfig(data="d", prompt="p", **settings))
+    return add_stop_strings(EvaluateConfig(model="m"), job, models)[0].stop
 
 
 @pytest.mark.parametrize(
-    ("job", "expected"),
+    ("prompt", "chat", "expected"),
     [
-        (make_job("Question: Why?\nAnswer:"), ["\nQuestion:"]),
-        (make_job("Q: Why?\nA: Let's think."), ["\nQ:"]),
-        (make_job("Do this.\n\n### Instruction:\nAdd.\n\n### Response:\n"), ["\n### Instruction:"]),
-        (make_job("Problem: a\nSteps: b\nResult: c\n\nProblem: d\nSteps:"), ["\nProblem:"]),
-        (make_job("Text: a\nNote: b\nLabel:", "Text: c\nLabel:"), ["\nText:"]),
-        (make_job("Alice: Hi.\nBob:", reference=" Hi.\nAlice: Bye."), []),
-        (make_job("The capital of Peru is"), []),
-        (make_job("Question: Why?\nAnswer:", chat=True), ["\nQuestion:"]),
-        (make_job("Reply like this.\nReason: ...\nAnswer: ...", chat=True), []),
+        ("Question: Why?\nAnswer:", False, ["\nQuestion:"]),
+        ("Q: Why?\nA: Let's think.", False, ["\nQ:"]),
+        ("Do this.\n\n### Task:\nAdd.\n\n### Response:\n", False, ["\n### Task:"]),
+        ("Problem: a\nSteps: b\nResult: c\n\nProblem: d\nSteps:", False, ["\nProblem:"]),
+        ("Rate it.\n\nTitle: a\nReview: b\nStars:", False, ["\nReview:", "\nTitle:"]),
+        ("Reply like this.\nSteps: ...\nResult: ...\n\nProblem: a\nSolution:", False, ["\nProblem:"]),
+        ("The capital of Peru is", False, []),
+        ("Question: Why?\nAnswer:", True, ["\nQuestion:"]),
+        ("Reply like this.\nReason: ...\nAnswer: ...", True, []),
     ],
 )
-def test_the_labels_that_open_a_turn_in_every_prompt_end_an_answer(job: Job, expected: list[str]) -> None:
-    assert find_stop_strings(job, (), []) == tuple(expected)
-    assert find_stop_strings(job, ("END",), []) == ("END",)
+def test_the_labels_that_open_the_last_turn_end_an_answer(prompt: str, chat: bool, expected: list[str]) -> None:
+    assert find_stops(prompt, chat=chat) == tuple(expected)
+    assert find_stops(prompt, chat=chat, stop=["END"]) == ("END",)
+
+
+def test_a_label_is_no_stop_string_if_a_good_answer_may_have_it() -> None:
+    assert "\nAlice:" in find_stops("Alice: Hi.\nBob:", " Hi.")
+    assert "\nAlice:" not in find_stops("Alice: Hi.\nBob:", " Hi.\nAlice: Bye.")
+    assert "\nUser:" in find_stops("Write a dialogue.", "Hi.")
+    assert find_stops("Write a dialogue.", "Hi.", rewards="score.py:one") == ()
 
 
 @pytest.mark.parametrize(
@@ -59,8 +71,8 @@ def test_the_templates_next_turn_ends_an_answer(
     turn = "{{ m.content }}{% if m.role == 'user' %} Reply:{% else %}" + between + "{% endif %}"
     (tmp_path / "chat_template.jinja").write_text("{% for m in messages %}" + turn + "{% endfor %}")
     models = [InferenceConfig(model=tmp_path)]
-    assert find_stop_strings(make_job("Why?", chat=True), (), models) == tuple(expected)
-    assert find_stop_strings(make_job("Why?"), (), models) == ()
+    assert find_stops("Why?", models=models, chat=True) == tuple(expected)
+    assert find_stops("Why?", models=models) == ()
 
 
 @pytest.mark.parametrize(
@@ -122,10 +134,35 @@ def test_short_labels_get_a_short_limit(
     assert {request["max_tokens"] for request in script.requests} == {expected}
 
 
-def test_gsm8k_grades_what_precedes_an_invented_question(tmp_path: Path) -> None:
-    write_rows(tmp_path / "gsm8k.jsonl", [{"question": f"{n} eggs?", "answer": "#### 4"} for n in range(12)])
+@pytest.mark.parametrize(
+    "base",
+    [
+        answer("4\n\nQuestion: 5 hens", "length"),
+        answer("4\n\nQ: 5 hens?\nA: 7"),
+        answer("Let's see.\nQuestion: How many eggs?\nThere are 4"),
+    ],
+)
+def test_gsm8k_grades_what_precedes_an_invented_question(tmp_path: Path, base: Reply) -> None:
+    folder = tmp_path / "tasks"
+    folder.mkdir()
+    write_rows(folder / "gsm8k.jsonl", [{"question": f"{n} eggs?", "answer": "#### 4"} for n in range(12)])
     with serve_script() as script:
         script.models = listing("base", "damaged")
-        script.reply = lambda text: answer("4\n\nQuestion: 5 hens", "length") if '"base"' in text else answer("5")
-        settings = {"tasks": "gsm8k", "task_data": tmp_path, "output": tmp_path}
-        assert raylm.evaluate(f"{script.url}#damaged", settings, against=f"{script.url}#base").verdict == "worse"
+        script.reply = lambda text: base if '"base"' in text else answer("5")
+        settings = {"tasks": "gsm8k", "task_data": folder, "output": tmp_path, "against": f"{script.url}#base"}
+        assert raylm.evaluate(f"{script.url}#damaged", settings).verdict == "worse"
+        script.requests.clear()
+        raylm.evaluate(f"{script.url}#damaged", settings, stop=["hens"], resume=True)
+    assert len(script.requests) == 2, "other stop strings cost only the trial requests"
+
+
+def test_no_stop_string_applies_in_a_servers_unmarked_thinking(tmp_path: Path) -> None:
+    def reply(text: str) -> Reply:
+        return answer("Hm.</think>4") if '"new"' in text or "q0" in text else answer("So.\nQuestion: Hm", "length")
+
+    data = write_rows(tmp_path / "t.jsonl", [{"question": f"q{row}", "answer": "4"} for row in range(10)])
+    with serve_script() as script:
+        script.models = listing("old", "new")
+        script.reply = reply
+        settings = {"against": f"{script.url}#old", "data": data, "metrics": "exact_match", "output": tmp_path}
+        assert raylm.evaluate(f"{script.url}#new", settings).verdict == "cannot tell"

@@ -47,6 +47,8 @@ _LMFLOW_END = re.compile(rf"\]\s*(?:,{_MEMBER})*\}}")
 _LIST = re.compile(r"\s*\[")
 _LIST_END = re.compile(r"\]")
 _END = re.compile(r"\Z")
+_DOCUMENT_BLOCKS = 128
+"""The most blocks that are held out together (about 1 MB), since a larger file is a corpus."""
 _INVALID_BYTE = re.compile(r"[\udc80-\udcff]")
 _VISIBLE = re.compile(r"\S")
 
@@ -276,7 +278,7 @@ def _read_text(path: str, options: ReadOptions) -> Iterator[RawRow]:
         shared = {}
         pairs = itertools.pairwise(itertools.chain(blocks, [(0, "")]))
         for index, ((line, text), (_, following)) in enumerate(pairs):
-            if index == 0 and following:
+            if index % _DOCUMENT_BLOCKS == 0 and following:
                 shared["document_hash"] = str(hash_block(text))
             if invalid := _INVALID_BYTE.search(text):
                 bad_line = line + text.count("\n", 0, invalid.start())

@@ -2,6 +2,7 @@
 
 import gzip
 import io
+import json
 import random
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from raylm.data.estimate import estimate_dataset
 from raylm.data.formats.documents import cut_blocks, hash_blocks
 from raylm.data.preview import preview_rows
 from raylm.data.sources.raw_tables import build_raw_table
+from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
@@ -197,3 +199,12 @@ def test_an_invalid_byte_spoils_only_its_block(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes(f"{DIALOGUE}a\ncafé\n{DIALOGUE * 4}".encode("cp1252"))
     assert [row.line for row in read(str(tmp_path / "a.txt")) if row.problem] == [182]
     assert len(read(str(tmp_path / "a.txt"))) == 2
+
+
+@pytest.mark.parametrize(("num_blocks", "num_documents"), [(128, 1), (300, 3)])
+def test_a_corpus_in_one_file_is_held_out_in_parts(tmp_path: Path, num_blocks: int, num_documents: int) -> None:
+    file = tmp_path / "corpus.txt"
+    file.write_text("".join(f"{number:04} " * 1600 + "\n\n" for number in range(num_blocks)))
+    (source,) = list_files(DataConfig(train=file).train, "data.train")
+    hashes = [json.loads(row.text)["document_hash"] for row in read_rows(source.path, source.options)]
+    assert (len(hashes), len(set(hashes))) == (num_blocks, num_documents)
