@@ -38,6 +38,8 @@ class Mark(Flag):
     """A function, class or command. Use `NamesCode`."""
     OWN_CHECK = auto()
     """With CODE: it may be a command or a model and has its own check, so `check_settings` doesn't import it."""
+    OR_BUILT_IN = auto()
+    """With CODE: a value without a colon names something built in, so no mark applies to it."""
     PATH = auto()
     """A file or folder that workers read."""
     MODEL = auto()

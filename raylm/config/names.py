@@ -113,6 +113,7 @@ def find_field(config_class: type[BaseConfig], dotted: str) -> FieldInfo | None:
     return section_class.model_fields.get(name) if section_class else None
 
 
+@cache
 def list_marked(config_class: type[BaseConfig], marks: Mark) -> tuple[str, ...]:
     """Returns the dotted keys of the settings with any of these marks. `*` stands for the items of a list."""
     keys = []
@@ -129,15 +130,21 @@ def read_marked(config: BaseConfig, marks: Mark) -> dict[str, list[str]]:
     """Returns the non-empty values of the marked settings by key. The items of a list share the list's key."""
     values: dict[str, list[str]] = {}
     for key in list_marked(type(config), marks):
-        map_setting(config, key, values.setdefault(key.partition(".*")[0], []).append)
+        _map_marked_setting(config, key, values.setdefault(key.partition(".*")[0], []).append)
     return {key: items for key, items in values.items() if items}
 
 
 def map_marked(config: ConfigT, marks: Mark, change: Callable[[ValueT], ValueT]) -> ConfigT:
     """Returns the configuration with `change` applied to each non-empty value of the marked settings."""
     for key in list_marked(type(config), marks):
-        config = map_setting(config, key, change)
+        config = _map_marked_setting(config, key, change)
     return config
+
+
+def _map_marked_setting(config: ConfigT, key: str, change: Callable[[Any], object]) -> ConfigT:
+    if key in list_marked(type(config), Mark.OR_BUILT_IN):
+        return map_setting(config, key, lambda name: change(name) if ":" in name else name)
+    return map_setting(config, key, change)
 
 
 def map_setting(value: Any, key: str, change: Callable[[Any], object]) -> Any:

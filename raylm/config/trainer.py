@@ -184,8 +184,9 @@ class OptimizerConfig(BaseConfig):
 
     MAIN_SETTING = "name"
 
-    name: str = "adamw"
-    """Optimizer to use. Run `raylm optim list` to see them all."""
+    name: Annotated[NamesCode[str], Mark.OR_BUILT_IN] = "adamw"
+    """A name from `raylm optim list`, or your own `torch.optim.Optimizer` as `file.py:Class` or `package.module:Class`.
+    In Python, you can pass the class itself."""
     learning_rate: Annotated[float, Field(gt=0)] | Literal["auto"] = "auto"
     """Peak learning rate. `auto` depends on the method, objective, optimizer and model width, such as 2e-4 for LoRA on
     an 8B model (docs/training.md). A resumed run keeps its rate unless you set a number."""

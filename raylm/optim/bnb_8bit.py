@@ -10,25 +10,24 @@ from bitsandbytes.optim import AdamW8bit, Lion8bit
 
 
 class _Restorable:
-    """Accepts state from a checkpoint: bitsandbytes counts steps in integers, and paged state must be in its pages."""
+    """Accepts paged state from a checkpoint, which must move into bitsandbytes' pages."""
 
     param_groups: list[dict[str, Any]]
     state: dict[torch.Tensor, dict[str, Any]]
     is_paged: bool
+    _has_stepped = False
     _cpu_paged_warned = True
     """Turns off the warning that CPUs do not support pages. Their state is in host memory anyway."""
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:
-        """Converts restored state to the form that bitsandbytes needs, and performs one step."""
-        for parameter, state in self.state.items():
-            if not isinstance(state.get("step"), torch.Tensor):
-                continue
-            state["step"] = int(state["step"])
-            if self.is_paged:
+        """Performs one step. Any state that precedes the first one was restored."""
+        if self.is_paged and not self._has_stepped:
+            for parameter, state in self.state.items():
                 for name in {"state1", "state2"} & state.keys():
                     pages = self.get_state_buffer(parameter, dtype=state[name].dtype)  # type: ignore[attr-defined]
                     state[name] = pages.copy_(state[name])
+        self._has_stepped = True
         super().step()  # type: ignore[misc]
 
 

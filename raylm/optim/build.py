@@ -4,26 +4,31 @@ import importlib
 import inspect
 import math
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError, suggest_extra, suggest_name
-from raylm.optim.registry import get_optimizer_spec
+from raylm.optim.registry import get_optimizer_spec, is_own_optimizer
 from raylm.optim.step_counts import count_per_parameter
+from raylm.user_code.imports import load_function
 from raylm.utils.patterns import matches_name_parts
 
 if TYPE_CHECKING:
     from torch.nn import Parameter
     from torch.optim import Optimizer
 
+_SET_BY_RAYLM = {"params", "lr", "weight_decay"}
+
 
 def check_optimizer(config: OptimizerConfig) -> None:
     """Raises ConfigError for an unknown optimizer, an unknown option or an invalid value. Imports the optimizer's
     package."""
     known = list_option_names(config.name)
+    arguments = list_arguments(config.name).values()
+    passes_on = is_own_optimizer(config.name) and any(argument.kind == argument.VAR_KEYWORD for argument in arguments)
     for option in config.options:
-        if option not in known:
+        if option not in known and (option in _SET_BY_RAYLM or not passes_on):
             raise ConfigError(
                 "optimizer.options", f"{config.name} has no option {option}.", suggest_name(option, known)
             )
@@ -45,9 +50,13 @@ def replace_rates(config: OptimizerConfig) -> OptimizerConfig:
 def list_option_names(name: str) -> set[str]:
     """Returns the names that `optimizer.options` accepts for an optimizer."""
     variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    arguments = inspect.signature(_import_optimizer_class(name)).parameters.values()
-    named = {argument.name for argument in arguments if argument.kind not in variadic}
-    return (named | get_optimizer_spec(name).options.keys()) - {"params", "lr", "weight_decay"}
+    named = {argument.name for argument in list_arguments(name).values() if argument.kind not in variadic}
+    return (named | get_optimizer_spec(name).options.keys()) - _SET_BY_RAYLM
+
+
+def list_arguments(name: str) -> Mapping[str, inspect.Parameter]:
+    """Returns the arguments of an optimizer's constructor."""
+    return inspect.signature(load_optimizer_class(name)).parameters
 
 
 def build_optimizer(
@@ -85,14 +94,16 @@ def build_optimizer(
         raise ConfigError("optimizer.learning_rates", f"{sorted(unused)[0]!r} matches no trainable parameter.")
     # The group with the default learning rate comes first, because the first group's rate is logged.
     ordered = sorted(groups.items(), key=lambda item: dict(item[0])["lr"] != config.peak_rate)
-    optimizer_class = _import_optimizer_class(config.name)
+    optimizer_class = load_optimizer_class(config.name)
     if spec.counters:
         optimizer_class = count_per_parameter(optimizer_class, spec.counters)
-    optimizer = optimizer_class(
-        [{"params": members, **dict(settings)} for settings, members in ordered],
-        lr=config.peak_rate,
-        **{**spec.options, **config.options},
-    )
+    options = {**spec.options, **config.options}
+    if is_own_optimizer(config.name) and "weight_decay" in list_arguments(config.name):
+        options["weight_decay"] = 0.0  # only the groups' values may count
+    listed = [{"params": members, **dict(settings)} for settings, members in ordered]
+    optimizer = optimizer_class(listed, lr=config.peak_rate, **options)
+    if is_own_optimizer(config.name):
+        optimizer.counts_on_device = True  # a restored scalar works there, wherever it was created
     optimizer.state.clear()  # torch.optim.Adagrad creates state here, and again in a parameter's first step
     optimizer.needs_full_weights = bool(spec.from_full_weight)  # then strategies that shard weights gather them
     return optimizer
@@ -132,7 +143,10 @@ def _has_heads(name: str, shape: Sequence[int], head_dim: int) -> bool:
     return is_query_or_key and len(shape) == 2 and shape[0] % head_dim == 0
 
 
-def _import_optimizer_class(name: str) -> Callable[..., "Optimizer"]:
+def load_optimizer_class(name: str) -> Callable[..., "Optimizer"]:
+    """Imports an optimizer. Raises ConfigError if the name is unknown, or its code can't be loaded."""
+    if is_own_optimizer(name):
+        return load_function(name, "optimizer.name")
     module, _, attribute = get_optimizer_spec(name).factory.partition(":")
     try:
         return getattr(importlib.import_module(module), attribute)

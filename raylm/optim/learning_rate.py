@@ -15,7 +15,8 @@ from dataclasses import dataclass
 
 from raylm.config.objective import OBJECTIVES
 from raylm.config.trainer import METHODS
-from raylm.optim.registry import get_optimizer_spec
+from raylm.errors import ConfigError
+from raylm.optim.registry import get_optimizer_spec, is_own_optimizer
 
 _REFERENCE_WIDTH = 4096
 _MAX_WIDTH_FACTOR = 5
@@ -53,8 +54,11 @@ def suggest_learning_rates(method: str, objective: str, optimizer: str, width: i
         width: The model's hidden size. Without it, the range is for a 7B model.
 
     Raises:
-        ConfigError: The optimizer is unknown.
+        ConfigError: The optimizer is unknown, or the user's own.
     """
+    if is_own_optimizer(optimizer):
+        remedy = "Set a number. In a sweep, list a range with `when: {optimizer.name: ...}` before `suggested`."
+        raise ConfigError("optimizer.learning_rate", f"has no default or suggested range for {optimizer}.", remedy)
     spec = get_optimizer_spec(optimizer)
     scaling = _FAMILIES[spec.family]
     factor = min(METHODS[method].rate_factor, scaling.max_method_factor) * OBJECTIVES[objective].rate_factor

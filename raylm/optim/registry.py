@@ -352,11 +352,19 @@ _OTHER_NAMES = {
 """LMFlow's and Transformers' names, lowercased and without separators -> the name to suggest."""
 
 
+def is_own_optimizer(name: str) -> bool:
+    """Returns whether `optimizer.name` refers to the user's code."""
+    return ":" in name
+
+
 def get_optimizer_spec(name: str) -> OptimizerSpec:
-    """Returns the properties of an optimizer. Raises ConfigError for an unknown name."""
+    """Returns an optimizer's properties, without importing it. Raises ConfigError for an unknown name."""
+    if is_own_optimizer(name):
+        return OptimizerSpec(name, source="", options={}, from_full_weight="anything")
     if name not in OPTIMIZERS:
         spelled = _OTHER_NAMES.get(re.sub(r"[-_]", "", name.lower()), name.lower())
-        raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", suggest_name(spelled, OPTIMIZERS))
+        remedy = f"{suggest_name(spelled, OPTIMIZERS)} For your own, write file.py:Class or package.module:Class."
+        raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", remedy)
     return OPTIMIZERS[name]
 
 

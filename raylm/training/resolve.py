@@ -148,8 +148,10 @@ def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
     from raylm.optim.build import check_optimizer
     from raylm.training.checks.method import check_compiler
     from raylm.training.checks.models import check_embedding, check_models, check_tokenizers
+    from raylm.training.checks.optimizer import check_own_optimizer
 
     check_optimizer(config.optimizer)
+    check_own_optimizer(config)
     model = config.model
     model_config = check_models(resolve_lengths(config))
     if config.training.compile:

@@ -22,7 +22,7 @@ from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
-from raylm.optim.registry import OPTIMIZERS
+from raylm.optim.registry import OPTIMIZERS, is_own_optimizer
 from raylm.runs.attempts import read_attempts
 from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
@@ -116,7 +116,7 @@ class TrialConfigs:
                 where = f"space.{key}: when"
                 for value in wanted if isinstance(wanted, list | tuple) else [wanted]:
                     check_key(TrainConfig, name, where, value)
-                    if name == OPTIMIZER_KEY and value not in OPTIMIZERS:
+                    if name == OPTIMIZER_KEY and value not in OPTIMIZERS and not is_own_optimizer(str(value)):
                         raise ConfigError(where, f"{name} is never {value!r}.", suggest_name(str(value), OPTIMIZERS))
 
     def _build_first_config(self) -> TrainConfig:
@@ -323,10 +323,12 @@ def _check_scheduler(name: str, config: TrainConfig) -> None:
 
 def _check_optimizer(config: TrainConfig, settings: Mapping[str, Any]) -> None:
     from raylm.optim.build import check_optimizer
+    from raylm.training.checks.optimizer import check_own_optimizer
 
     with name_trial_in_errors(settings):
         check_optimizer_use(config)
         check_optimizer(config.optimizer)
+        check_own_optimizer(config)
 
 
 @contextmanager

@@ -22,7 +22,10 @@ REQUIRED = {"model.path": "m", "data.train": "d"}
 MARKED = {
     Mark.TEXT: "",
     Mark.NEWLINES: "data.template",
-    Mark.CODE: "training.callbacks objective.function rollout.rewards.*.path rollout.environment rollout.agent",
+    Mark.CODE: (
+        "training.callbacks objective.function optimizer.name rollout.rewards.*.path rollout.environment rollout.agent"
+    ),
+    Mark.OR_BUILT_IN: "optimizer.name",
     Mark.OWN_CHECK: "rollout.rewards.*.path rollout.environment rollout.agent",
     Mark.PATH: (
         "rollout.rewards.*.path lora.adapter evaluation.task_data data.train.*.image_folder data.eval.*.image_folder"

@@ -205,7 +205,11 @@ def test_sweep_optimizers_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tm
     job = submit("python", "jobs/sweep_optimizers.py", f"--model={tiny_model_dir}", f"--output={folder}")
     assert job.returncode == 0, job.stdout[-4000:]
     trials = list(csv.DictReader((folder / "results.csv").read_text().splitlines()))
-    assert Counter(trial["optimizer.name"] for trial in trials) == {"adamw": 3, "lion": 3, "sophia": 3}
+    assert Counter(trial["optimizer.name"] for trial in trials) == {
+        "adamw": 3,
+        "lion": 3,
+        "examples/signum.py:Signum": 3,
+    }
     assert {trial["state"] for trial in trials} == {"finished"}
     assert (folder / "best/export/model.safetensors").is_file()
 

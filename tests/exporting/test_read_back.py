@@ -62,7 +62,7 @@ def load_trained(base: Path, run: Path) -> Any:
     state = read_checkpoint(find_newest_checkpoint(run / "checkpoints") or Path())
     model = load(base)
     for name, weight in model.named_parameters():
-        weight.data = state.get(f"optimizer/{name}/ema", state.get(f"model/{name}", weight.data))
+        weight.data = state.get(f"optimizer/{name}/raylm_ema", state.get(f"model/{name}", weight.data))
     return model
 
 

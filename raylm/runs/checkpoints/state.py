@@ -16,8 +16,10 @@ from raylm.runs.checkpoints.reader import SavedState
 
 NamedParameters = Sequence[tuple[str, nn.Parameter]]
 
-EMA = "ema"
-"""Key of a parameter's moving average in its optimizer state."""
+EMA = "raylm_ema"
+"""Key of a parameter's moving average in its optimizer state. A user's optimizer may have an `ema` of its own."""
+_NUMBER = ":number"
+"""Ends the key of a Python number, which would round differently if it came back as a tensor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +71,27 @@ def collect_state(trainable: NamedParameters, optimizer: Optimizer) -> dict[str,
     state: dict[str, Tensor] = {}
     for name, parameter in trainable:
         state[f"model/{name}"] = parameter.detach()
-        for key, value in optimizer.state.get(parameter, {}).items():
-            state[f"optimizer/{name}/{key}"] = value if isinstance(value, Tensor) else torch.tensor(value)
+        for key, value in pack_slots(optimizer.state.get(parameter, {})).items():
+            state[f"optimizer/{name}/{key}"] = value
     return state
+
+
+def pack_slots(slots: Mapping[str, Tensor | float]) -> dict[str, Tensor]:
+    """Returns a parameter's optimizer state with tensors in place of its numbers."""
+    packed = {}
+    for key, value in slots.items():
+        if isinstance(value, Tensor):
+            packed[key] = value
+        else:
+            packed[key + _NUMBER] = torch.tensor(value, dtype=torch.float64 if isinstance(value, float) else None)
+    return packed
+
+
+def unpack_slots(packed: Mapping[str, Tensor]) -> dict[str, Tensor | float]:
+    """Reverses `pack_slots`."""
+    return {
+        key.removesuffix(_NUMBER): value.item() if key.endswith(_NUMBER) else value for key, value in packed.items()
+    }
 
 
 State = Mapping[str, Tensor]
@@ -129,9 +149,8 @@ def restore_state(
 
     for name, parameter in trainable:
         if name in slots:
-            optimizer.state[parameter] = {
-                slot: read_slot(key, parameter) for slot, key in slots[name].items() if only in (None, slot)
-            }
+            packed = {slot: read_slot(key, parameter) for slot, key in slots[name].items() if only in (None, slot)}
+            optimizer.state[parameter] = unpack_slots(packed)
 
 
 def list_optimizer_slots(state: Mapping[str, Tensor]) -> dict[str, dict[str, str]]:

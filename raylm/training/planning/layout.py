@@ -12,6 +12,7 @@ from raylm.errors import DoesNotFitError, HostMemoryError, OutOfMemoryError, Ray
 from raylm.runs.changes import MAY_CHANGE, matches
 from raylm.runs.run_dir import RunDir
 from raylm.training.checks.disk import find_disk_shortage
+from raylm.training.checks.optimizer import check_own_optimizer
 from raylm.training.data.datasets import PreparedData
 from raylm.training.data.workload import Workload, choose_micro_batch_tokens
 from raylm.training.job import Layout, WorkerJob
@@ -74,6 +75,8 @@ def check_memory(
             first_line(error),
         )
         return None
+    if estimate.config.strategy != config.strategy:  # `auto` has chosen one that wasn't rehearsed
+        check_own_optimizer(estimate.config)
     if estimate.caveat:
         warn_once(logger, estimate.caveat)
     if estimate.is_impossible:

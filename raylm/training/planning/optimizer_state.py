@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
@@ -12,13 +13,14 @@ from torch.overrides import TorchFunctionMode
 
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import OptimizerConfig
-from raylm.optim.build import build_optimizer, is_hidden, replace_rates
-from raylm.optim.registry import get_optimizer_spec
+from raylm.optim.build import build_optimizer, is_hidden, load_optimizer_class, replace_rates
+from raylm.optim.registry import get_optimizer_spec, is_own_optimizer
 from raylm.runs.checkpoints.state import assign_owners
 from raylm.training.strategies.sharded_optimizer import BUCKET_ELEMENTS
 
 _BLOCK = 256
 """Number of elements that share a scale in 8-bit state."""
+_SMALL_SIDE = 64
 _SCALARS = {Tensor.item: 0.5, Tensor.__float__: 0.5, Tensor.__int__: 1, Tensor.__bool__: True}
 """Values returned when an optimizer reads a number from a fake tensor. 1.0 would divide by zero in bias corrections."""
 
@@ -31,16 +33,27 @@ def estimate_state_bytes(
     Args:
         names: Names of the parameters, in the same order. Some optimizers treat matrices of decoder blocks differently.
     """
-    config_json = replace_rates(config).model_dump_json()
+    config = replace_rates(config)
+    code = load_optimizer_class(config.name) if is_own_optimizer(config.name) else None
+    request = _Request(config.model_dump_json(), code, config)
     return sum(
-        _estimate_parameter_state_bytes(config_json, tuple(shape), is_hidden(name, len(shape)))
+        _estimate_parameter_state_bytes(request, tuple(shape), is_hidden(name, len(shape)))
         for name, shape in zip(names or [""] * len(shapes), shapes, strict=True)
     )
 
 
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """Settings as a cache key. `code` is a user's class, which is another one after its file has changed."""
+
+    settings: str
+    code: object
+    config: OptimizerConfig = field(compare=False)
+
+
 @lru_cache(maxsize=4096)
-def _estimate_parameter_state_bytes(config_json: str, shape: tuple[int, ...], is_hidden_matrix: bool) -> int:
-    config = OptimizerConfig.model_validate_json(config_json)
+def _estimate_parameter_state_bytes(request: _Request, shape: tuple[int, ...], is_hidden_matrix: bool) -> int:
+    config = request.config
     spec = get_optimizer_spec(config.name)
     if spec.eight_bit:  # the kernels of bitsandbytes do not support fake tensors
         elements = math.prod(shape)
@@ -48,12 +61,21 @@ def _estimate_parameter_state_bytes(config_json: str, shape: tuple[int, ...], is
         if elements < min_8bit_size:
             return spec.eight_bit * 4 * elements
         return spec.eight_bit * (elements + 4 * math.ceil(elements / _BLOCK))
-    with FakeTensorMode(allow_non_fake_inputs=True), _FakeScalarMode():
-        parameter = nn.Parameter(torch.empty(shape))
-        optimizer = build_optimizer([("0.experts.weight" if is_hidden_matrix else "weight", parameter)], config)
-        parameter.grad = torch.empty_like(parameter)
-        optimizer.step()
-        return sum(value.nbytes for value in optimizer.state[parameter].values() if isinstance(value, Tensor))
+    name = "0.experts.weight" if is_hidden_matrix else "weight"
+    try:
+        with FakeTensorMode(allow_non_fake_inputs=True), _FakeScalarMode():
+            return _measure_state_bytes(config, name, shape)
+    except Exception:  # a user's optimizer may need real values, so it gets a small weight
+        small = [min(size, _SMALL_SIDE) for size in shape]
+        return _measure_state_bytes(config, name, small) * math.prod(shape) // math.prod(small)
+
+
+def _measure_state_bytes(config: OptimizerConfig, name: str, shape: Sequence[int]) -> int:
+    parameter = nn.Parameter(torch.ones(shape))
+    optimizer = build_optimizer([(name, parameter)], config)
+    parameter.grad = torch.ones_like(parameter)
+    optimizer.step()
+    return sum(value.nbytes for value in optimizer.state[parameter].values() if isinstance(value, Tensor))
 
 
 class _FakeScalarMode(TorchFunctionMode):

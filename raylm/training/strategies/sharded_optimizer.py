@@ -21,7 +21,9 @@ from raylm.runs.checkpoints.state import (
     assign_owners,
     get_shape,
     list_optimizer_slots,
+    pack_slots,
     read_range,
+    unpack_slots,
 )
 from raylm.training.strategies.base import BuildOptimizer, select_trained
 
@@ -61,8 +63,6 @@ class RangeOptimizer:
             state_device: Device of the optimizer state and the updates.
             device: Device for collectives.
         """
-        self._rank = dist.get_rank()
-        self._world_size = dist.get_world_size()
         self._shapes = shapes
         self._state_device = state_device
         self._device = device
@@ -98,8 +98,8 @@ class RangeOptimizer:
         """Returns the ranges of optimizer state on this rank (runs/checkpoints/state.py)."""
         ranges = {}
         for name, parameter in self._parameters.items():
-            for key, value in self._optimizer.state.get(parameter, {}).items():
-                tensor_range = self._make_range(name, value if isinstance(value, Tensor) else torch.tensor(value))
+            for key, value in pack_slots(self._optimizer.state.get(parameter, {})).items():
+                tensor_range = self._make_range(name, value)
                 if tensor_range:
                     ranges[f"optimizer/{name}/{key}"] = tensor_range
         return ranges
@@ -108,11 +108,12 @@ class RangeOptimizer:
         """Restores this rank's share of the optimizer state from unsharded tensors, skipping EMA weights."""
         for name, slots in list_optimizer_slots(state).items():
             if self._has_state(name):
-                self._optimizer.state[self._parameters[name]] = {
+                packed = {
                     slot: self._read(state, name, key).to(self._state_device, copy=True)
                     for slot, key in slots.items()
                     if slot != EMA
                 }
+                self._optimizer.state[self._parameters[name]] = unpack_slots(packed)
 
     def _has_state(self, name: str) -> bool:
         return self._ranges[name][1] > 0
@@ -158,6 +159,7 @@ class ShardedOptimizer(RangeOptimizer):
     ) -> None:
         """Builds the optimizer, and assigns each parameter to a rank."""
         super().__init__(shapes, build_optimizer, state_device=state_device, device=device)
+        self._rank, self._world_size = self._locate()
         self._owners = assign_owners({name: shape.numel() for name, shape in shapes.items()}, self._world_size)
         self._all_ranges: list[dict[str, tuple[int, int]]] = []
 
@@ -168,6 +170,9 @@ class ShardedOptimizer(RangeOptimizer):
         for name in ranges:
             total = sum(rank_ranges[name][1] for rank_ranges in self._all_ranges)
             assert total == self._shapes[name].numel(), f"{name}: the ranks have {total} elements"
+
+    def _locate(self) -> tuple[int, int]:
+        return dist.get_rank(), dist.get_world_size()
 
     def _has_state(self, name: str) -> bool:
         return self._owners[name] == self._rank
@@ -245,4 +250,23 @@ class ShardedOptimizer(RangeOptimizer):
         targets = [flat for flats in received for flat in flats]
         sizes = [flat.numel() for flat in targets]
         for target, values in zip(targets, buffer.to(self._state_device).split(sizes), strict=True):
+            target.copy_(values)
+
+
+class OneRankOptimizer(ShardedOptimizer):
+    """Rehearses a ShardedOptimizer on the CPU, without a process group. Each parameter gets a bucket of its own."""
+
+    def __init__(self, shapes: Mapping[str, torch.Size], build_optimizer: BuildOptimizer) -> None:
+        cpu = torch.device("cpu")
+        super().__init__(shapes, build_optimizer, state_device=cpu, device=cpu)
+        self._all_ranges = [{name: (0, shape.numel()) for name, shape in shapes.items()}]
+
+    def _locate(self) -> tuple[int, int]:
+        return 0, 1
+
+    def _split_into_buckets(self, shards: Mapping[str, ParameterShard]) -> list[list[str]]:
+        return [[name] for name in shards]
+
+    def _exchange(self, sent: Sequence[Sequence[Tensor]], received: Sequence[Sequence[Tensor]]) -> None:
+        for target, values in zip(received[0], sent[0], strict=True):
             target.copy_(values)

@@ -36,9 +36,9 @@ def _averages(model_dir: Path, run_dir: Path) -> dict[str, torch.Tensor]:
 def _saved(run_dir: Path) -> dict[str, torch.Tensor]:
     state = read_checkpoint(list_checkpoints(run_dir / "checkpoints")[-1])
     return {
-        f"model/{name.removeprefix('optimizer/').removesuffix('/ema')}": value
+        f"model/{name.removeprefix('optimizer/').removesuffix('/raylm_ema')}": value
         for name, value in state.items()
-        if name.endswith("/ema")
+        if name.endswith("/raylm_ema")
     }
 
 

@@ -10,6 +10,7 @@ import torch
 
 from raylm.config.trainer import OptimizerConfig
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
+from raylm.runs.checkpoints.state import pack_slots
 from tests.support.ranks import Ranks, train_rank
 from tests.training.strategies.cells import LISA, STRATEGIES, config_of, losses, strategy_of
 from tests.training.support import Rows, make_config, num_elements, read_checkpoint, run_in_process
@@ -91,9 +92,9 @@ def test_cut_weights_are_stepped_as_whole_ones(pool: Ranks, optimizer_name: str,
     for name, parameter in named:
         found = torch.cat([weights[name] for weights, _, _ in results])
         assert torch.equal(found, parameter.detach().flatten()), name
-        for key, value in single.state[parameter].items():
+        for key, value in pack_slots(single.state[parameter]).items():
             held = next(held[f"optimizer/{name}/{key}"] for _, held, _ in results if f"optimizer/{name}/{key}" in held)
-            assert torch.equal(held, torch.as_tensor(value)), (name, key)
+            assert torch.equal(held, value), (name, key)
     if optimizer_name == "lamb":
         sizes = [size for _, _, size in results]
         assert max(sizes) - min(sizes) <= 2 * 35

@@ -76,6 +76,7 @@ def test_openais_pairs_weights_and_hyperparameters(api: Api) -> None:
     ("fields", "message"),
     [
         ({"training": {"callbacks": ["x.py:X"]}}, "training: raylm does not support this field"),
+        ({"optimizer": "x.py:X"}, "optimizer: raylm does not support this field"),
         ({"trust_remote_code": True}, "trust_remote_code: raylm does not support"),
         ({"hyperparameters": {"callbacks": ["x.py:X"]}}, "hyperparameters.callbacks: raylm does not support"),
         ({"columns": {"template": "x.yaml"}}, "columns.template"),

@@ -1,0 +1,243 @@
+"""Tries out a user's optimizer on toy weights, before the model loads.
+
+A run does more to an optimizer than a plain loop does: it drops the constructor's state, saves only `state[parameter]`,
+and may freeze weights or update a few at a time. None of that raises an error in an optimizer that relies on something
+else, so each one is rehearsed here, with the run's own code, and must give the plain loop's weights.
+"""
+
+import logging
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor, nn
+
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError, RaylmError
+from raylm.optim.build import build_optimizer, list_arguments, load_optimizer_class
+from raylm.optim.registry import is_own_optimizer
+from raylm.runs.checkpoints.state import collect_state, restore_state
+from raylm.training.strategies.base import select_trained
+from raylm.training.strategies.sharded_optimizer import OneRankOptimizer, ParameterShard
+from raylm.user_code.imports import describe_error, remove_fingerprint
+from raylm.utils.display import warn_once
+
+logger = logging.getLogger(__name__)
+
+_RATE = 0.01
+_SCHEDULE = (1.0, 0.9, 0.8, 0.7, 0.6, 0.5, 0.4, 0.3)
+_FROZEN_STEPS = (2, 3)
+_RESUMED_STEP = 5
+_SECOND_BLOCK = "layers.1.weight"
+_TOLERANCE = 1e-4
+"""Relative to the largest update. Kernels may round differently when they get fewer tensors at once."""
+_USE_STATE = "Keep all that outlasts a step in self.state[p], as tensors or numbers, and create it in step()."
+
+
+def check_own_optimizer(config: TrainConfig) -> None:
+    """Raises ConfigError if a user's optimizer would train differently in this run than in a plain PyTorch loop."""
+    if not is_own_optimizer(config.optimizer.name):
+        return
+    with _refuse(config, "doesn't work in a plain loop", "It needs Class(groups, lr=...) and step() with no closure."):
+        plain = _PlainLoop(config)
+        _check_kind(config, plain.optimizer)
+        attributes = _describe_attributes(plain.optimizer)
+        expected = plain.train()
+        if not expected.isfinite().all():
+            raise _MismatchError("a few toy steps gave weights that aren't finite")
+    with _refuse(config, "can't be saved in a checkpoint", _USE_STATE):
+        _check_state(plain.optimizer, attributes)
+    with _refuse(config, "changes when raylm builds it", f"{_USE_STATE} Read settings from each group."):
+        _compare(_SingleLoop(config).train(), expected)
+        _check_settings_apply(config, expected)
+    freezes = config.training.method == "lisa"
+    if freezes:
+        with _refuse(config, "doesn't work with LISA", "Skip parameters whose grad is None, or use another method."):
+            expected = _SingleLoop(config).train(freezes=True)
+            _compare(expected[_FROZEN_STEPS[-1], 1], expected[_FROZEN_STEPS[0] - 1, 1])
+    with _refuse(config, "wouldn't resume exactly", _USE_STATE):
+        _compare(_ResumedLoop(config).train(freezes=freezes), expected)
+    if config.strategy == "ddp":
+        remedy = "Clone the gradients that it keeps and draw no random numbers, or set training.strategy=fsdp."
+        with _refuse(config, "doesn't work with DDP", remedy):
+            _compare(_ReplicaLoop(config).train(freezes=freezes), expected)
+    elif config.strategy != "single":
+        remedy = "Update each parameter on its own, and skip any whose grad is None. Or set training.strategy=ddp."
+        with _refuse(config, f"doesn't work with {config.strategy}, which updates a few weights at a time", remedy):
+            _compare(_ShardedLoop(config).train(freezes=freezes), expected)
+
+
+@contextmanager
+def _refuse(config: TrainConfig, problem: str, remedy: str) -> Iterator[None]:
+    try:
+        with torch.random.fork_rng(devices=[]):
+            yield
+    except RaylmError:
+        raise
+    except Exception as error:  # the user's code may raise anything
+        reason = str(error) if isinstance(error, _MismatchError) else f"it {describe_error(error)}"
+        raise ConfigError("optimizer.name", f"{_get_name(config)} {problem}: {reason}.", remedy) from error
+
+
+class _MismatchError(Exception):
+    """What a rehearsal has found."""
+
+
+def _get_name(config: TrainConfig) -> str:
+    return remove_fingerprint(config.optimizer.name)
+
+
+def _compare(found: Tensor, expected: Tensor) -> None:
+    if not torch.allclose(found, expected, rtol=0, atol=_TOLERANCE * expected.abs().max().item()):
+        raise _MismatchError("a few toy steps gave different weights")
+
+
+def _check_kind(config: TrainConfig, optimizer: object) -> None:
+    if not isinstance(optimizer, torch.optim.Optimizer):
+        raise ConfigError("optimizer.name", f"{_get_name(config)} isn't a torch.optim.Optimizer.", "Subclass it.")
+    if hasattr(optimizer, "train") and hasattr(optimizer, "eval"):
+        problem = f"{_get_name(config)} has train() and eval() modes, which raylm doesn't switch."
+        raise ConfigError("optimizer.name", problem, "Use schedulefree_adamw or schedulefree_sgd.")
+
+
+def _check_state(optimizer: torch.optim.Optimizer, before: Mapping[str, object]) -> None:
+    """State elsewhere may only matter after hundreds of steps, so toy steps alone can't rule it out."""
+    for name, value in _describe_attributes(optimizer).items():
+        if value != before.get(name):
+            raise _MismatchError(f"step() changes {name}")
+    for key, slots in optimizer.state.items():
+        if not isinstance(key, nn.Parameter):
+            raise _MismatchError(f"self.state[{key!r}] belongs to no parameter")
+        for slot, value in slots.items():
+            if not (isinstance(value, Tensor | int | float) and isinstance(slot, str) and slot.isidentifier()):
+                raise _MismatchError(f"self.state[p][{slot!r}] holds a {type(value).__name__}")
+
+
+def _describe_attributes(optimizer: torch.optim.Optimizer) -> dict[str, object]:
+    attributes = {f"self.{name}": value for name, value in vars(optimizer).items()}
+    del attributes["self.state"], attributes["self.param_groups"]
+    for name in {name for group in optimizer.param_groups for name in group} - {"lr"}:
+        attributes[f"group[{name!r}]"] = [group.get(name) for group in optimizer.param_groups]
+    return {name: _copy_numbers(value) for name, value in attributes.items()}
+
+
+def _copy_numbers(value: object) -> object:
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, list | tuple | deque):
+        return [_copy_numbers(item) for item in value]
+    if isinstance(value, Tensor) and not isinstance(value, nn.Parameter):
+        return value.tolist()
+    return value if isinstance(value, int | float) else None
+
+
+def _check_settings_apply(config: TrainConfig, expected: Tensor) -> None:
+    name = _get_name(config)
+    if not expected[-1].any(dim=-1).all():
+        raise ConfigError("optimizer.name", f"{name} leaves weights unchanged.", "Update all of self.param_groups.")
+    without_decay = config.model_copy(update={"optimizer": config.optimizer.model_copy(update={"weight_decay": 0.0})})
+    if config.optimizer.weight_decay and torch.equal(_SingleLoop(without_decay).train(), expected):
+        raise ConfigError("optimizer.weight_decay", f"{name} ignores it.", "Remove it, or read group['weight_decay'].")
+    if torch.equal(_SingleLoop(config).train(schedule=[1.0] * len(_SCHEDULE)), expected):
+        warn_once(logger, f"{name} doesn't read group['lr'] in each step, so warmup and decay have no effect.")
+
+
+class _PlainLoop:
+    """Trains two matrices, and a norm unless the run only trains adapters."""
+
+    def __init__(self, config: TrainConfig) -> None:
+        torch.manual_seed(0)
+        shapes = {"layers.0.weight": (16, 8), _SECOND_BLOCK: (8, 16)}
+        if not config.method.adapter:
+            shapes["norm.weight"] = (128,)
+        self.weights = {name: nn.Parameter(0.1 * torch.randn(shape)) for name, shape in shapes.items()}
+        changes = {
+            "learning_rate": _RATE,
+            "learning_rates": {_SECOND_BLOCK: _RATE / 2} if config.optimizer.learning_rates else {},
+            "weight_decay": 0.1 if config.optimizer.weight_decay else 0.0,
+        }
+        self.config = config.optimizer.model_copy(update=changes)
+        self.optimizer = self.build()
+        self.rates = [group["lr"] for group in self.optimizer.param_groups]
+
+    def build(self) -> torch.optim.Optimizer:
+        config = self.config
+        groups: dict[tuple[float, float], list[nn.Parameter]] = {}
+        for name, weight in self.weights.items():
+            decay = config.weight_decay if weight.ndim == 2 else 0.0
+            groups.setdefault((config.learning_rates.get(name, _RATE), decay), []).append(weight)
+        options = dict(config.options)
+        if "weight_decay" in list_arguments(config.name):
+            options["weight_decay"] = config.weight_decay
+        listed = [{"params": weights, "lr": rate, "weight_decay": decay} for (rate, decay), weights in groups.items()]
+        return load_optimizer_class(config.name)(listed, lr=_RATE, **options)
+
+    def train(self, *, freezes: bool = False, schedule: Sequence[float] = _SCHEDULE) -> Tensor:
+        """Returns (steps, weights, 128): how far each weight has moved after each step."""
+        initial = self._flatten()
+        moves = []
+        for step, factor in enumerate(schedule):
+            torch.manual_seed(step)
+            noise = torch.randn(initial.shape)
+            gradients = (initial + noise) / (initial + noise).norm() / (1 + step % 3)  # as after clipping
+            frozen = {_SECOND_BLOCK} if freezes and step in _FROZEN_STEPS else set()
+            self.prepare(step, frozenset(self.weights.keys() - frozen))
+            for group, rate in zip(self.optimizer.param_groups, self.rates, strict=True):
+                group["lr"] = rate * factor
+            pairs = zip(self.weights.items(), gradients, strict=True)
+            self.update({name: gradient.view_as(weight) for (name, weight), gradient in pairs if name not in frozen})
+            moves.append(self._flatten() - initial)
+        return torch.stack(moves)
+
+    def prepare(self, step: int, trained: frozenset[str]) -> None:
+        select_trained(self.optimizer, self.weights.items(), trained)
+
+    def update(self, gradients: Mapping[str, Tensor]) -> None:
+        for name, gradient in gradients.items():
+            self.weights[name].grad = gradient
+        self.optimizer.step()
+        self.optimizer.zero_grad(set_to_none=True)
+
+    def _flatten(self) -> Tensor:
+        return torch.stack([weight.detach().flatten() for weight in self.weights.values()])
+
+
+class _SingleLoop(_PlainLoop):
+    def build(self) -> torch.optim.Optimizer:
+        return build_optimizer(self.weights.items(), self.config)
+
+
+class _ResumedLoop(_SingleLoop):
+    def prepare(self, step: int, trained: frozenset[str]) -> None:
+        super().prepare(step, trained)
+        if step == _RESUMED_STEP:
+            state = collect_state(list(self.weights.items()), self.optimizer)
+            self.weights = {name: nn.Parameter(torch.ones_like(weight)) for name, weight in self.weights.items()}
+            self.optimizer = self.build()
+            restore_state(list(self.weights.items()), self.optimizer, state)
+
+
+class _ReplicaLoop(_SingleLoop):
+    """Another rank of DDP, which has its own random numbers and reuses its gradients' memory."""
+
+    def update(self, gradients: Mapping[str, Tensor]) -> None:
+        torch.manual_seed(torch.initial_seed() + 1)
+        super().update(gradients)
+        for gradient in gradients.values():
+            gradient.zero_()
+
+
+class _ShardedLoop(_SingleLoop):
+    def __init__(self, config: TrainConfig) -> None:
+        super().__init__(config)
+        shapes = {name: weight.shape for name, weight in self.weights.items()}
+        self._sharded = OneRankOptimizer(shapes, lambda named: build_optimizer(named, self.config))
+
+    def prepare(self, step: int, trained: frozenset[str]) -> None:
+        self._sharded.train_only(trained)
+
+    def update(self, gradients: Mapping[str, Tensor]) -> None:
+        flat = {name: weight.detach().view(-1) for name, weight in self.weights.items()}
+        shards = {name: ParameterShard(flat[name], gradient.flatten()) for name, gradient in gradients.items()}
+        self._sharded.step(shards, self.optimizer.param_groups)
