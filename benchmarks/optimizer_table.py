@@ -1,18 +1,26 @@
-"""Compares a finished sweep of tune/optimizers_cpu.yaml with LMFlow's optimizer table.
+"""Ranks LMFlow's 23 optimizers on GPT-2 and short Alpaca rows, each at its own best learning rate.
 
-    python benchmarks/optimizer_table.py runs/sweeps/optimizers-cpu --chart docs/images/optimizers.svg
+    python benchmarks/optimizer_table.py --data alpaca_en_demo.json --chart docs/images/optimizers.svg
 
-Prints the table and the statistics for docs/optimizers.md. A training loss is the mean over all steps, like the
-`train_loss` that Hugging Face's Trainer reports.
+Each optimizer starts with two rates, and gets more, a factor of three apart, until its best validation loss isn't at
+the edge. Test rows that had no part in that choice then score it. This takes about 90 minutes on two cores, and resumes
+if it's interrupted. It prints the table and the statistics for docs/optimizers.md.
 """
 
 import argparse
+import json
 import math
+import random
+import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pandas as pd
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
+import benchmarks  # noqa: F401  (ignores running Ray clusters)
+import raylm
 from raylm.runs.metrics import read_metrics_dataframe
 
 LMFLOW_LOSSES = {
@@ -41,60 +49,124 @@ LMFLOW_LOSSES = {
     "sgd": 3.3734,
 }
 """Training losses from the README of OptimalScale/LMFlow."""
-HEADINGS = {
-    "lmflow": "LMFlow's training loss",
-    "train": "our training loss at 1e-5",
-    "held_out": "held-out loss at 1e-5",
-    "best": "best held-out loss",
+FIRST_RATES = {
+    **dict.fromkeys(("adam", "adamp", "adamw", "adan", "adabelief"), 6.7e-5),
+    **dict.fromkeys(("adafactor", "radam", "yogi", "novograd"), 1e-3),
+    **dict.fromkeys(("lars", "sgd", "sgdp"), 0.01),
+    **dict.fromkeys(("adamax", "adagrad"), 1e-4),
+    **dict.fromkeys(("adabound", "lamb"), 2e-4),
+    **dict.fromkeys(("lion", "schedulefree_adamw"), 5e-5),
+    **dict.fromkeys(("nadam", "sophia"), 3e-5),
+    "rmsprop": 1e-5,
+    "adadelta": 1.0,
+    "schedulefree_sgd": 0.05,
 }
-COLORS = {"lmflow": "#57606a", "train": "#0969da", "held_out": "#0969da", "best": "#bc4c00"}
-PANELS = (["lmflow"], ["train"], ["held_out", "best"])
-LEFT = 150
-TOP = 60
-ROW_HEIGHT = 19
-PANEL_WIDTH = 190
-PANEL_GAP = 40
+LMFLOW_RATE = 1e-5
+RATE_FACTOR = 3
+MAX_ROW_CHARS = 200
+NUM_ROWS = {"test": 100, "validation": 30, "train": 80}
+BATCH_SIZE = 5
+OTHER_SEEDS = [1, 2, 3]
+
+PANELS = {"test": "Test loss at its best rate", "lmflow": "LMFlow's training loss at 1e-5"}
+LEFT = 160
+TOP = 64
+ROW_HEIGHT = 20
+PANEL_WIDTH = 240
+PANEL_GAP = 50
 
 
-def read_trials(sweep_dir: Path) -> pd.DataFrame:
-    """Returns results.csv with each trial's losses: `train`, `held_out` and, if it was measured, `untrained`."""
-    trials = pd.read_csv(sweep_dir / "results.csv", index_col="trial").sort_index()
-    for number, state in trials["state"].items():
-        if state != "finished":
-            raise SystemExit(f"Trial {number} hasn't finished. Run: raylm sweep --resume {sweep_dir} --retry-failed")
-        metrics = read_metrics_dataframe(sweep_dir / f"trials/{number:04}").set_index("step")
-        trials.loc[number, "train"] = metrics["train/loss"].mean()
-        trials.loc[number, "held_out"] = metrics["eval/loss"].iloc[-1]
-        trials.loc[number, "untrained"] = metrics["eval/loss"].get(0, math.nan)
-    return trials
+def write_rows(alpaca: Path, folder: Path) -> None:
+    """Splits the distinct short rows of an Alpaca file."""
+    rows = json.loads(alpaca.read_text())
+    short = {(row["instruction"], row["input"]): row for row in rows if len("".join(row.values())) <= MAX_ROW_CHARS}
+    shuffled = list(short.values())
+    random.Random(0).shuffle(shuffled)
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, count in NUM_ROWS.items():
+        (folder / f"{name}.jsonl").write_text("".join(f"{json.dumps(shuffled.pop(0))}\n" for _ in range(count)))
+
+
+def run_sweep(folder: Path, rates: dict[str, list[float]], more: dict[str, Any]) -> None:
+    """Trains each optimizer at its rates, in a new sweep. `more` has further dimensions."""
+    base = {
+        "model": "openai-community/gpt2",
+        "data": {"train": f"{folder}/train.jsonl", "eval": [f"{folder}/validation.jsonl", f"{folder}/test.jsonl"]},
+        "training": {"method": "full", "num_epochs": 1, "global_batch_size": BATCH_SIZE, "precision": "fp32"},
+        "optimizer": {"weight_decay": 0},
+        "metrics": {"log_interval_steps": 1},
+    }
+    space = {
+        "optimizer.name": {"choice": list(rates)},
+        "optimizer.learning_rate": [{"choice": each, "when": {"optimizer.name": name}} for name, each in rates.items()],
+        **more,
+    }
+    if schedule_free := [name for name in rates if name.startswith("schedulefree")]:
+        space["schedule.name"] = {"choice": ["constant"], "when": {"optimizer.name": schedule_free}}
+    output = folder / f"sweep-{len(list(folder.glob('sweep*')))}"
+    settings = {"metric": "eval/validation/loss", "export_best": False, "resources.cpus_per_worker": 1}
+    raylm.sweep({"base": base, "space": space, "search": "grid", "output": output}, settings)
+
+
+def read_trials(folder: Path) -> pd.DataFrame:
+    """Returns the trials of all sweeps that have finished or diverged."""
+    rows = []
+    for file in sorted(folder.glob("sweep*/trials/*/trial.json")):
+        trial = json.loads(file.read_text())
+        settings = trial["settings"]
+        row = {"name": settings["optimizer.name"], "rate": settings["optimizer.learning_rate"]}
+        row |= {"seed": settings.get("run.seed", 0), "validation": math.inf}
+        if trial["state"] == "finished":
+            metrics = read_metrics_dataframe(file.parent).set_index("step")
+            row["validation"] = metrics["eval/validation/loss"].iloc[-1]
+            row["test"] = metrics["eval/test/loss"].iloc[-1]
+            row["untrained"] = metrics["eval/test/loss"].get(0, math.nan)
+        elif trial["state"] == "failed":
+            print(f"{file.parent} failed: {trial['reason']}", file=sys.stderr)
+        else:
+            continue
+        rows.append(row)
+    return pd.DataFrame(rows, columns=["name", "rate", "seed", "validation", "test", "untrained"])
+
+
+def list_missing_rates(trials: pd.DataFrame) -> dict[str, list[float]]:
+    """Returns the rates to try next, for the optimizers whose best rate isn't yet between two worse ones."""
+    missing = {}
+    for name, first in FIRST_RATES.items():
+        losses = trials[(trials["name"] == name) & (trials["seed"] == 0)].set_index("rate")["validation"]
+        rates = [first, first * RATE_FACTOR]
+        if len(losses) >= 2:
+            best = losses.idxmin()
+            if min(losses.index) < best < max(losses.index):
+                continue
+            if not math.isfinite(losses[best]):
+                raise SystemExit(f"All trials of {name} have failed.")
+            rates = [best / RATE_FACTOR if best == min(losses.index) else best * RATE_FACTOR]
+        missing[name] = sorted({float(f"{rate:.2g}") for rate in rates} - set(losses.index))
+    return missing
 
 
 def build_table(trials: pd.DataFrame) -> pd.DataFrame:
-    """Returns one row per optimizer. Only seed 0 counts, so AdamW's extra seeds give it no advantage."""
-    trials = trials[trials["run.seed"].fillna(0) == 0].set_index("optimizer.name")
-    table = trials.loc[trials["metrics.group"] == "lmflow", ["train", "held_out"]]
-    best = trials.sort_values("held_out").groupby("optimizer.name").head(1)
-    return table.assign(lmflow=pd.Series(LMFLOW_LOSSES), best=best["held_out"], rate=best["optimizer.learning_rate"])
+    """Returns each optimizer's trial with the best validation loss, ranked by test loss. Only seed 0 counts."""
+    best = trials[trials["seed"] == 0].sort_values("validation").groupby("name").head(1).set_index("name")
+    table = best.assign(lmflow=pd.Series(LMFLOW_LOSSES))
+    return table.assign(lmflow_rank=table["lmflow"].rank()).sort_values(["test", "lmflow"])
 
 
-def format_results(table: pd.DataFrame, trials: pd.DataFrame) -> Iterator[str]:
+def format_results(table: pd.DataFrame, seeds: pd.Series, trials: pd.DataFrame) -> Iterator[str]:
     """Yields the lines of the Markdown table, and then the statistics."""
-    yield f"| optimizer | {' | '.join(HEADINGS.values())} | its learning rate |"
-    yield "|---" * (len(HEADINGS) + 2) + "|"
-    for name, row in table.iterrows():
-        losses = " | ".join(f"{row[column]:.4f}" for column in HEADINGS)
-        yield f"| {name} | {losses} | {row['rate']:g} |"
-    yield f"\nheld-out loss before training: {trials['untrained'].mean():.4f}"
-    for column in ("train", "held_out", "best"):
-        correlation = table["lmflow"].corr(table[column], method="spearman")
-        yield f"rank correlation with LMFlow, {HEADINGS[column]}: {correlation:.2f}"
-    for column in ("train", "held_out"):
-        seeds = trials.loc[trials["run.seed"].notna(), column]
-        losses = ", ".join(f"{loss:.4f}" for loss in seeds)
-        yield f"AdamW's seeds, {HEADINGS[column]}: {losses} (spread {seeds.max() - seeds.min():.4f})"
+    yield "| Rank | Optimizer | Learning rate | Test loss | LMFlow's rank |"
+    yield "|---|---|---|---|---|"
+    for rank, (name, row) in enumerate(table.iterrows(), 1):
+        yield f"| {rank} | {name} | {row['rate']:g} | {row['test']:.3f} | {row['lmflow_rank']:.0f} |"
+    yield f"\n{len(trials)} trials. Test loss before training: {trials['untrained'].mean():.3f}"
+    yield f"AdamW's seeds: {', '.join(f'{loss:.3f}' for loss in seeds)} (range {seeds.max() - seeds.min():.3f})"
+    distance = (table["rate"] / LMFLOW_RATE).map(math.log).abs()
+    for label, values in {"test loss": table["test"], "distance of the best rate from 1e-5": distance}.items():
+        yield f"Spearman correlation with LMFlow's loss, {label}: {table['lmflow'].corr(values, method='spearman'):.2f}"
 
 
-def draw_chart(table: pd.DataFrame) -> Iterator[str]:
+def draw_chart(table: pd.DataFrame, seeds: pd.Series) -> Iterator[str]:
     """Yields the lines of an SVG dot plot. It has its own background, so it's readable on dark pages too."""
     width = LEFT + len(PANELS) * (PANEL_WIDTH + PANEL_GAP)
     height = TOP + (len(table) + 1) * ROW_HEIGHT
@@ -105,42 +177,58 @@ def draw_chart(table: pd.DataFrame) -> Iterator[str]:
         y = TOP + row * ROW_HEIGHT
         if row % 2 == 0:
             yield f'<path d="M8 {y}H{width - 8}" stroke="#f3f5f7" stroke-width="{ROW_HEIGHT}"/>'
-        yield f'<text x="{LEFT - 14}" y="{y + 4}" text-anchor="end">{name}</text>'
-    for number, columns in enumerate(PANELS):
+        yield f'<text x="{LEFT - 20}" y="{y + 4}" text-anchor="end">{name}</text>'
+    for number, (column, heading) in enumerate(PANELS.items()):
         yield f'<g transform="translate({LEFT + number * (PANEL_WIDTH + PANEL_GAP)} {TOP})">'
-        yield from _draw_panel(table[columns])
+        yield f'<text x="{PANEL_WIDTH / 2}" y="-38" font-weight="bold">{heading}</text>'
+        yield from _draw_panel(table[column], seeds if column == "test" else None)
         yield "</g>"
     yield "</svg>"
 
 
-def _draw_panel(losses: pd.DataFrame) -> Iterator[str]:
-    low = math.floor(losses.min(axis=None) * 50) / 50
-    high = math.ceil(losses.max(axis=None) * 50) / 50
+def _draw_panel(losses: pd.Series, seeds: pd.Series | None) -> Iterator[str]:
+    low = math.floor(losses.min() * 50) / 50
+    high = math.ceil(losses.max() * 50) / 50
     bottom = len(losses) * ROW_HEIGHT
-    for fraction in (0, 0.5, 1):
-        x = fraction * PANEL_WIDTH
-        yield f'<path d="M{x} -10v{bottom}" stroke="#d0d7de"/>'
-        yield f'<text x="{x}" y="{bottom + 6}">{low + fraction * (high - low):.2f}</text>'
-    for line, column in enumerate(losses):
-        yield f'<g fill="{COLORS[column]}">'
-        yield f'<text x="{PANEL_WIDTH / 2}" y="{-20 - 16 * line}" font-weight="bold">{HEADINGS[column]}</text>'
-        for row, loss in enumerate(losses[column]):
-            x = (loss - low) / (high - low) * PANEL_WIDTH
-            yield f'<circle cx="{x:.1f}" cy="{row * ROW_HEIGHT}" r="{5 - line}"/>'
-        yield "</g>"
+
+    def place(loss: float) -> float:
+        return round((loss - low) / (high - low) * PANEL_WIDTH, 1)
+
+    if seeds is not None:
+        left = place(seeds.min())
+        right = place(seeds.max())
+        yield f'<path d="M{left} -10H{right}v{bottom}H{left}z" fill="#0969da" opacity="0.15"/>'
+        yield f'<text x="{(left + right) / 2}" y="-17" fill="#0969da">AdamW with {len(seeds)} seeds</text>'
+    for loss in (low, (low + high) / 2, high):
+        yield f'<path d="M{place(loss)} -10v{bottom}" stroke="#d0d7de"/>'
+        yield f'<text x="{place(loss)}" y="{bottom + 6}">{loss:.2f}</text>'
+    color = "#57606a" if seeds is None else "#0969da"
+    for row, loss in enumerate(losses):
+        yield f'<circle cx="{place(loss)}" cy="{row * ROW_HEIGHT}" r="5" fill="{color}"/>'
 
 
 def main() -> None:
-    """Prints the results, and writes the chart if asked to."""
+    """Runs the missing trials, prints the results, and writes the chart if asked to."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("sweep_dir", type=Path)
+    parser.add_argument("--data", type=Path, required=True, help="a JSON list of Alpaca rows")
+    parser.add_argument("--output", type=Path, default=Path("runs/optimizer-table"))
     parser.add_argument("--chart", type=Path, help="SVG file to write")
     options = parser.parse_args()
-    trials = read_trials(options.sweep_dir)
+    folder = options.output
+    write_rows(options.data, folder)
+    while rates := list_missing_rates(read_trials(folder)):
+        run_sweep(folder, rates, {})
+    trials = read_trials(folder)
     table = build_table(trials)
-    print(*format_results(table, trials), sep="\n")
+    rate = float(table.loc["adamw", "rate"])
+    if missing := sorted(set(OTHER_SEEDS) - set(trials["seed"])):
+        baseline = {"choice": [True], "when": {"run.seed": missing[0]}}
+        run_sweep(folder, {"adamw": [rate]}, {"run.seed": {"choice": missing}, "training.eval_on_start": baseline})
+        trials = read_trials(folder)
+    seeds = trials.loc[(trials["name"] == "adamw") & (trials["rate"] == rate), "test"]
+    print(*format_results(table, seeds, trials), sep="\n")
     if options.chart:
-        options.chart.write_text("\n".join(draw_chart(table)) + "\n")
+        options.chart.write_text("\n".join(draw_chart(table, seeds)) + "\n")
 
 
 if __name__ == "__main__":

@@ -42,6 +42,12 @@ def vowels(completions):
 
 def focal(log_probs):
     return -(1 - log_probs.exp()) * log_probs
+
+import torch
+
+class Momentum(torch.optim.SGD):
+    def __init__(self, params, lr):
+        super().__init__(params, lr, momentum=0.9)
 """
 ROWS = {
     "answers": [{"prompt": f"question {n}", "completion": f"answer {n}"} for n in range(12)],
@@ -91,6 +97,7 @@ CONFIGURATIONS = {
         },
     ),
     "loss_object": Configuration("answers", objects={"objective.function": "focal"}),
+    "optimizer_object": Configuration("answers", {"training.method": "lora"}, objects={"optimizer.name": "Momentum"}),
     "distill": Configuration(
         "answers",
         {"objective.name": "distill", "objective.teacher": "FOLDER/teacher"},
@@ -124,6 +131,8 @@ SLOW = {
     ("images_windows", 1): ENTRY_POINTS,
     ("part_windows", 1): ("explain",),
     ("loss_object", 1): ("train", "resume", "explain"),
+    ("optimizer_object", 1): ("train", "resume", "explain"),
+    ("optimizer_object", 2): ("train", "resume"),
     ("experts_dpo", 1): ("train", "resume", "explain"),
     ("experts_qlora", 1): ENTRY_POINTS,
 }

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[2]
 RECIPES = sorted((ROOT / "tune").glob("*.yaml"))
-TRIALS = {"dpo": 9, "grpo": 6, "learning_curve": 9, "lisa": 9, "lora": 12, "optimizers": 92, "optimizers_cpu": 71}
+TRIALS = {"dpo": 9, "grpo": 6, "learning_curve": 9, "lisa": 9, "lora": 12, "optimizers": 92}
 
 
 DATA = {"optimizers": "words_answers", "dpo": "brief", "grpo": "words"}
@@ -45,15 +45,13 @@ def test_every_recipe_passes_the_dry_run(
     assert not (tmp_path / "sweep").exists()
 
 
-@pytest.mark.parametrize("name", ["optimizers.yaml", "optimizers_cpu.yaml"])
-def test_the_optimizer_recipes_cover_all_optimizers_with_their_suggested_ranges(
-    name: str, monkeypatch: pytest.MonkeyPatch
+def test_the_optimizer_recipe_covers_all_optimizers_with_their_suggested_ranges(
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(ROOT)
     monkeypatch.setattr("raylm.tuning.space._read_width", lambda model, revision: 4096)
-    config = load_config(SweepConfig, ROOT / "tune" / name)
+    config = load_config(SweepConfig, ROOT / "tune/optimizers.yaml")
     points = TrialConfigs(inline_base(config), Path("sweep")).build_grid()
-    points = [point for point in points if point.get("metrics.group") != "lmflow"]
     assert len({point["optimizer.name"] for point in points}) == 23
     for point in points:
         low, high = OPTIMIZERS[point["optimizer.name"]].learning_rates
