@@ -8,14 +8,14 @@ base:
     train: hf://tatsu-lab/alpaca
     max_seq_len: 512
     sample: 0.1  # a random tenth of the rows, chosen by data.split_seed
+    eval_ratio: 0.05
   training:
     method: full
     num_epochs: 1
     global_batch_size: 100  # fewer steps than the default, to save time
   schedule: {name: constant, warmup_steps: 10}
-  checkpoint: {interval_steps: 40}
 output: runs/sweeps/optimizers
-metric: train/loss
+metric: eval/loss
 space:
   optimizer.name:
     choice: [rmsprop, lion, adam, adamp, adamw, adafactor, adabound, schedulefree_adamw, adan, nadam, adabelief, adamax,

@@ -19,6 +19,11 @@ def infer_metric_mode(metric: str) -> Literal["min", "max"]:
     return "max" if metric.endswith(_MAXIMIZED) or REWARD_SOURCE_METRIC.fullmatch(metric) else "min"
 
 
+def is_batch_metric(metric: str) -> bool:
+    """Returns whether a metric comes from a single training batch, so that its best value is mostly luck."""
+    return metric.startswith("train/")
+
+
 class WandbConfig(BaseConfig):
     """Weights & Biases. Used if `metrics.report_to` contains `wandb`. The API key comes from WANDB_API_KEY or `wandb
     login`."""

@@ -203,7 +203,7 @@ class SweepConfig(BaseConfig):
     `when` matches is used."""
     metric: str | None = None
     """Metric from metrics.jsonl that ranks the trials. Default: `eval/loss` with `data.eval`, otherwise `train/loss`,
-    which is noisier because it comes from a single step."""
+    which is noisier because it comes from the last step alone."""
     mode: Literal["min", "max"] = "min"
     """Whether the metric is minimized or maximized. Default: `max` for accuracies and rewards, otherwise `min`."""
     search: Annotated[SearchConfig | TuneObject, _validate_as(SearchConfig), BeforeValidator(_wrap_name_in_section)] = (

@@ -164,7 +164,7 @@ class ResumingSearcher(Searcher):
         """Passes on the trial's best report, by which it's ranked. A failed trial gets the worst value: without
         one, TPE would try settings that diverge more often than others."""
         trial = self._recorder.trials[self.numbers[trial_id]]
-        best = None if error else trial.find_best_report(self.mode)
+        best = None if error else trial.find_best_report(self.metric, self.mode)
         if trial_id not in self._suggested:
             with suppress(NotImplementedError, TypeError):  # not every searcher can learn this way
                 if best:

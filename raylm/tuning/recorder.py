@@ -182,7 +182,7 @@ class TrialRecorder(JsonLoggerCallback):
         """Returns the sweep's progress, and a line for each running trial."""
         trials = list(self.trials.values())
         summary = f"{sum(trial.has_ended for trial in trials)}/{self._num_trials or '?'} trials done"
-        if best := find_best(trials, self.configs.config.mode):
+        if best := find_best(trials, self.configs.metric, self.configs.config.mode):
             trial, report = best
             summary += f"  best {self.configs.metric} {report.value:.4g} (trial {trial.number}, step {report.step})"
         lines = [f"trial {number}  {run.read_lines().lines[0]}" for number, run in sorted(self._running.items())]
@@ -226,7 +226,7 @@ class TrialRecorder(JsonLoggerCallback):
         self._start_trackers(stored.number)
         for uploader in self._uploaders.get(stored.number, ()):
             uploader.end(stored.state if stored.has_ended else "stopped")
-        best = stored.find_best_report(self.configs.config.mode)
+        best = stored.find_best_report(self.configs.metric, self.configs.config.mode)
         score = f", best {self.configs.metric} {best.value:.4g} at step {best.step}" if best else ""
         logger.info("trial %d %s%s%s", stored.number, stored.state, score, stored.reason and f": {stored.reason}")
         # A trial that was just stopped still needs its checkpoint to end its run.

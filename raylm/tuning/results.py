@@ -1,4 +1,4 @@
-"""Writes a sweep's final results: the best trial's exported model, best.yaml and results.csv."""
+"""Writes a sweep's final results: the best trial's exported model, best.yaml, results.csv and report.html."""
 
 import csv
 import io
@@ -20,10 +20,12 @@ from raylm.storage.files import write_atomically
 from raylm.storage.urls import hide_secrets
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
+from raylm.tuning.ranking import Ranking, build_ranking
+from raylm.tuning.report import write_sweep_report
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, describe_states, find_best, rank_trials
 from raylm.utils.display import ReadableResult, shorten_paths
-from raylm.utils.formatting import format_labeled
+from raylm.utils.formatting import align_columns, format_labeled
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -48,8 +50,10 @@ class SweepResult(ReadableResult):
         results: Path of results.csv.
         interrupted: Whether a signal stopped the sweep.
         seconds: Wall time of this attempt.
-        best: Number of the best trial.
-        value: The metric in its best report.
+        ranking: The settings that were tried, best first, with seeds averaged. `print` shows its `rows` and `notes`.
+        report: Path of report.html.
+        best: Number of the best single trial.
+        value: The metric in its best report, or in its last one for a `train/` metric.
         step: The step of that report.
         settings: Its hyperparameters, by dotted key.
         checkpoint: Path of its best checkpoint.
@@ -70,6 +74,8 @@ class SweepResult(ReadableResult):
     results: str
     interrupted: bool
     seconds: float = 0.0
+    ranking: Ranking | None = None
+    report: str | None = None
     best: int | None = None
     value: float | None = None
     step: int | None = None
@@ -82,7 +88,8 @@ class SweepResult(ReadableResult):
 
     @property
     def result_grid(self) -> "ResultGrid":
-        """Ray Tune's view of the trials, in order. `scope="all"` ranks them by their best report, as raylm does."""
+        """Ray Tune's view of the trials, in order. To score them as raylm does, use `scope="all"` for an `eval/`
+        metric, and the default, `scope="last"`, for a `train/` metric."""
         from ray.tune import ExperimentAnalysis, ResultGrid
 
         (experiment,) = Path(self.sweep_dir, TUNE_FOLDER).glob("tune-*")
@@ -103,7 +110,15 @@ class SweepResult(ReadableResult):
         return pd.read_csv(self.results, keep_default_na=False, na_values=[""])
 
     def __str__(self) -> str:
-        rows = [("trials", describe_states(self.states)), ("results", self.results)]
+        lines = []
+        rows = []
+        if self.ranking and self.best is not None:
+            table = self.ranking.tabulate()
+            lines = [*align_columns([list(table[0]), *(list(row.values()) for row in table)]), ""]
+            rows = [("note", note) for note in self.ranking.notes]
+        rows += [("trials", describe_states(self.states)), ("results", self.results)]
+        if self.report:
+            rows.append(("report", self.report))
         if self.best is not None:
             rows.append(("best", f"trial {self.best}: {self.metric} {self.value:.6g} at step {self.step}"))
             rows += [("", f"{key}={value}") for key, value in hide_secrets(self.settings).items()]
@@ -112,14 +127,14 @@ class SweepResult(ReadableResult):
             rows.append(("serve it", f"raylm serve {self.export_dir}"))
         if self.interrupted:
             rows.append(("resume it", f"raylm sweep --resume {self.sweep_dir}"))
-        return format_labeled([(label, shorten_paths(text)) for label, text in rows])
+        return "\n".join([*lines, format_labeled([(label, shorten_paths(text)) for label, text in rows])])
 
 
 def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupted: bool) -> SweepResult:
-    """Writes results.csv, best.yaml and the link to the best trial, and exports its model."""
+    """Writes results.csv, report.html, best.yaml and the link to the best trial, and exports its model."""
     sweep_dir = configs.sweep_dir
     mode = configs.config.mode
-    rows = [_build_row(configs, trial) for trial in rank_trials(trials, mode)]
+    rows = [_build_row(configs, trial) for trial in rank_trials(trials, configs.metric, mode)]
     text = io.StringIO()
     writer = csv.DictWriter(text, rows[0] if rows else ["trial"], lineterminator="\n")
     writer.writeheader()
@@ -130,7 +145,9 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
         (sweep_dir / name).unlink(missing_ok=True)
     states = Counter[str](trial.state for trial in trials)
     result = SweepResult(str(sweep_dir), configs.metric, mode, dict(states), str(sweep_dir / RESULTS_FILE), interrupted)
-    best = find_best(trials, mode)
+    ranking = build_ranking(trials, configs.metric, mode, configs.config.space)
+    result = replace(result, ranking=ranking, report=str(write_sweep_report(sweep_dir, trials, ranking, mode)))
+    best = find_best(trials, configs.metric, mode)
     return _add_best(result, configs, *best) if best else result
 
 
@@ -140,7 +157,7 @@ def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> None:
     if configs.config.keep == "all":
         return
     completed = [trial for trial in trials if trial.state in ("finished", "stopped")]
-    for trial in rank_trials(completed, configs.config.mode)[1:]:
+    for trial in rank_trials(completed, configs.metric, configs.config.mode)[1:]:
         run = RunDir(configs.trial_dir(trial.number))
         for checkpoint in list_checkpoints(run.checkpoints):
             remove_checkpoint(checkpoint)
@@ -195,7 +212,7 @@ def _export_best(run_dir: Path, step: int, trust_remote_code: bool) -> bool:
 
 
 def _build_row(configs: TrialConfigs, trial: Trial) -> dict[str, object]:
-    best = trial.find_best_report(configs.config.mode)
+    best = trial.find_best_report(configs.metric, configs.config.mode)
     row: dict[str, object] = {
         "trial": trial.number,
         "state": trial.state,

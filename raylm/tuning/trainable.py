@@ -7,6 +7,7 @@ It's a class because Tune gives a function no time to release its workers or its
 
 import math
 import os
+import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
@@ -18,9 +19,9 @@ from ray.tune import Trainable
 from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
 from raylm.errors import RaylmError, TrainingError
 from raylm.runs.attempts import read_attempts
-from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step, read_meta
+from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoint_folders, parse_checkpoint_step, read_meta
 from raylm.runs.control import REQUESTED, STOP_FILE, pause_at_step
-from raylm.runs.metrics import read_step_metrics
+from raylm.runs.metrics import read_metrics, read_step_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import set_up_worker_logging
 from raylm.training.attempt import OpenRun, begin_attempt, open_run
@@ -167,15 +168,18 @@ class RunningTrial:
         started = time.monotonic()
         trial = self._trial
         metric = self._job.config.checkpoint.metric
-        score = None
+        run_dir = self._job.run.path
+        scored = None
         result = None
-        while score is None and result is None:
-            score, result = self._wait_for_checkpoint()
-        if score is not None:
-            value = -score if self._job.config.checkpoint.is_maximized else score
+        while scored is None and result is None:
+            scored, result = self._wait_for_checkpoint()
+        if scored is not None:
+            value = scored.metric_value
+            assert value is not None  # the score comes from it
             if not math.isfinite(value):
                 raise TrainingError(f"step {self._step}", f"{metric} is {value}.")
-            metrics = read_step_metrics(self._job.run.path, self._step)
+            metrics = read_step_metrics(run_dir, self._step)
+            step_times = [line["train/step_s"] for line in read_metrics(run_dir) if "train/step_s" in line]
             report = TrialReport(
                 step=self._step,
                 value=value,
@@ -183,6 +187,8 @@ class RunningTrial:
                 tokens=round(self._step * self._data.tokens_per_step),
                 time_this_iter_s=time.monotonic() - started,
                 metrics={name: number for name, number in metrics.items() if math.isfinite(number)},
+                step_s=statistics.median(step_times) if step_times else None,
+                optimizer_bytes=scored.optimizer_bytes,
             )
             trial.reports.append(report)
         if result and result.stopped != REQUESTED:
@@ -191,8 +197,8 @@ class RunningTrial:
             trial.state = "finished"
             trial.reason = result.stopped or ""
 
-    def _wait_for_checkpoint(self) -> tuple[float | None, WorkerResult | None]:
-        """Returns the next checkpoint's score if it has one, and the result if training has ended."""
+    def _wait_for_checkpoint(self) -> tuple[CheckpointMeta | None, WorkerResult | None]:
+        """Returns the next checkpoint if it has a score, and the result if training has ended."""
         run = self._job.run
         pause_at_step(run.path, self._step + 1)
         while True:
@@ -208,7 +214,7 @@ class RunningTrial:
                     num_steps = max(self._job.num_steps, meta.step + 1) if has_steps_left else meta.step
                     self._step = meta.step
                     self._percent = 100 * meta.step / num_steps
-                    return meta.score, result
+                    return (None if meta.score is None else meta), result
             if result:
                 return None, result
 

@@ -5,6 +5,7 @@ reported step. `Tuner.restore` would repeat everything since Tune's last snapsho
 """
 
 import math
+import statistics
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
@@ -13,6 +14,7 @@ from typing import Literal
 
 from pydantic import TypeAdapter, ValidationError
 
+from raylm.config.metrics import is_batch_metric
 from raylm.errors import RunDirError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.runs.run_dir import CONFIG_FILE, MARKER
@@ -22,6 +24,7 @@ from raylm.tuning.space import Settings
 TRIAL_FILE = "trial.json"
 TrialState = Literal["unfinished", "finished", "stopped", "failed"]
 TuneResult = dict[str, float | str]
+_SIGNS = {"min": 1, "max": -1}
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +36,8 @@ class TrialReport:
         progress: Percent of the trial's steps.
         tokens: Tokens trained on so far, estimated from the average step.
         time_this_iter_s: Seconds since the previous report. Tune adds them up to `time_total_s`.
+        step_s: Median seconds per training step so far.
+        optimizer_bytes: See `CheckpointMeta`.
     """
 
     step: int
@@ -41,6 +46,8 @@ class TrialReport:
     tokens: int = 0
     time_this_iter_s: float = 0.0
     metrics: dict[str, float] = field(default_factory=dict)
+    step_s: float | None = None
+    optimizer_bytes: int | None = None
 
     def to_result(self, metric: str) -> TuneResult:
         """Returns the report as Tune's searchers, schedulers and tables see it."""
@@ -80,11 +87,14 @@ class Trial:
         """The newest report, or a placeholder for step 0."""
         return self.reports[-1] if self.reports else TrialReport(0, math.nan)
 
-    def find_best_report(self, mode: str) -> TrialReport | None:
-        """Returns the report by which it's ranked, or None if it has failed or not reported yet."""
+    def find_best_report(self, metric: str, mode: str) -> TrialReport | None:
+        """Returns the report by which it's ranked, or None if it has failed or not reported yet. For a `train/` metric,
+        that's the last one."""
         if self.state == "failed" or not self.reports:
             return None
-        return min(self.reports, key=lambda report: _compute_cost(report, mode))
+        if is_batch_metric(metric):
+            return self.last
+        return min(self.reports, key=lambda report: _SIGNS[mode] * report.value)
 
 
 _TRIAL = TypeAdapter(Trial)
@@ -130,15 +140,15 @@ def read_trials(sweep_dir: Path) -> dict[int, Trial]:
     return {int(folder.name): read_trial(folder) for folder in folders if folder.name.isdecimal()}
 
 
-def rank_trials(trials: Iterable[Trial], mode: str) -> list[Trial]:
+def rank_trials(trials: Iterable[Trial], metric: str, mode: str) -> list[Trial]:
     """Returns the trials, best first. Failed trials and trials without a report come last."""
-    return sorted(trials, key=lambda trial: (_compute_cost(trial.find_best_report(mode), mode), trial.number))
+    return sorted(trials, key=lambda trial: (compute_cost([trial], metric, mode), trial.number))
 
 
-def find_best(trials: Iterable[Trial], mode: str) -> tuple[Trial, TrialReport] | None:
+def find_best(trials: Iterable[Trial], metric: str, mode: str) -> tuple[Trial, TrialReport] | None:
     """Returns the best trial and its best report, if there is one."""
-    for trial in rank_trials(trials, mode):
-        if report := trial.find_best_report(mode):
+    for trial in rank_trials(trials, metric, mode):
+        if report := trial.find_best_report(metric, mode):
             return trial, report
     return None
 
@@ -148,7 +158,11 @@ def describe_states(states: Collection[str]) -> str:
     return ", ".join(f"{count} {state}" for state, count in Counter(states).items())
 
 
-def _compute_cost(report: TrialReport | None, mode: str) -> float:
-    if report is None:
-        return math.inf
-    return report.value if mode == "min" else -report.value
+def compute_cost(trials: Collection[Trial], metric: str, mode: str) -> tuple[bool, float]:
+    """Returns a sort key for the mean result of some trials. With a `train/` metric, trials that were cut short come
+    after the finished ones, because they may just have ended on an easy batch."""
+    values = [report.value for trial in trials if (report := trial.find_best_report(metric, mode))]
+    if not values:
+        return True, math.inf
+    is_cut_short = is_batch_metric(metric) and any(trial.state != "finished" for trial in trials)
+    return is_cut_short, _SIGNS[mode] * statistics.fmean(values)

@@ -26,8 +26,8 @@ SWEEP = {
     "base": {
         "training.method": "full",
         "model": {"path": "m"},
-        "data": {"train": "d"},
-        "checkpoint": {"interval_steps": 1},
+        "data": {"train": "d", "eval": "e"},
+        "training.eval_interval_steps": 1,
     },
     "space": {RATE: {"loguniform": [1e-5, 1e-1]}},
     "budget": {"trials": 30},
@@ -35,7 +35,7 @@ SWEEP = {
 
 
 def make_trial_configs(folder: Path, **overrides: object) -> TrialConfigs:
-    """Returns a sweep that minimizes train/loss, without a model or data."""
+    """Returns a sweep that minimizes eval/loss, without a model or data."""
     return TrialConfigs(load_config(SweepConfig, SWEEP, overrides), folder)
 
 
@@ -68,7 +68,7 @@ def run_search(
         trial.state = "failed" if loss is None else "finished"
         trial.reports = make_reports([0.0] if loss is None else [loss, loss + number], recorder.configs.config.mode)
         write_trial(folder, trial)
-        searcher.on_trial_complete(str(number), trial.last.to_result("train/loss"), error=loss is None)
+        searcher.on_trial_complete(str(number), trial.last.to_result(recorder.configs.metric), error=loss is None)
     return list(recorder.trials.values())
 
 

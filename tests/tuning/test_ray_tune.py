@@ -48,7 +48,7 @@ def test_tune_gets_the_sweeps_search_limits_and_recorder(mode: str, tmp_path: Pa
     config = handed.tune_config
     handed.watch_errors.assert_called_once_with(config.scheduler, recorder.note_error)
     assert (config.max_concurrent_trials, config.num_samples, config.reuse_actors) == (3, -1, True)
-    assert (config.search_alg.metric, config.search_alg.mode) == ("train/loss", mode)
+    assert (config.search_alg.metric, config.search_alg.mode) == ("eval/loss", mode)
     for number, name in enumerate(["0000", "0001"]):
         trial = make_tune_trial(number)
         assert config.search_alg.suggest(trial.trial_id) == recorder.trials[number].settings
@@ -99,10 +99,10 @@ def test_a_searcher_learns_the_best_report_for_the_settings_that_ran(
             return {RATE: 0.1}
 
         def on_trial_result(self, trial_id: str, result: Any) -> None:
-            losses.append(("report", SIGNS[mode] * result["train/loss"]))
+            losses.append(("report", SIGNS[mode] * result["eval/loss"]))
 
         def on_trial_complete(self, trial_id: str, result: Any = None, error: bool = False) -> None:
-            losses.append(("error" if error else "complete", result and SIGNS[mode] * result["train/loss"]))
+            losses.append(("error" if error else "complete", result and SIGNS[mode] * result["eval/loss"]))
 
         def add_evaluated_point(self, parameters: object, value: float) -> None:
             losses.append(("point", SIGNS[mode] * value))
@@ -112,7 +112,7 @@ def test_a_searcher_learns_the_best_report_for_the_settings_that_ran(
     recorder.trials[0].reports = make_reports([2, 1, 3], mode)
     searcher = ResumingSearcher(recorder)
     assert [searcher.suggest(trial_id) for trial_id in "ab"] == [{RATE: rate}, Searcher.FINISHED]
-    result = recorder.trials[0].last.to_result("train/loss")
+    result = recorder.trials[0].last.to_result("eval/loss")
     searcher.on_trial_result("a", result)
     searcher.on_trial_complete("a", result, error=has_failed)
     assert losses == expected

@@ -41,6 +41,7 @@ def test_every_recipe_passes_the_dry_run(
     }
     outline = outline_sweep(load_config(SweepConfig, path, overrides))
     assert outline.trials == TRIALS[path.stem]
+    assert outline.metric.startswith("eval/")
     assert len(outline.first) == min(8, outline.trials)
     assert not (tmp_path / "sweep").exists()
 

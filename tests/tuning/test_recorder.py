@@ -48,7 +48,7 @@ def start(recorder: TrialRecorder, number: int) -> TuneTrial:
 
 def report(recorder: TrialRecorder, trial: TuneTrial, stored: Trial, *, done: bool = False) -> None:
     """Passes on a trial's newest report."""
-    result = stored.last.to_result("train/loss") | {"training_iteration": len(stored.reports), "done": done}
+    result = stored.last.to_result("eval/loss") | {"training_iteration": len(stored.reports), "done": done}
     recorder.on_trial_result(0, [trial], trial, result | {"trial": stored})
     trial.update_last_result(result)
 
@@ -109,7 +109,7 @@ def test_the_progress_has_the_best_trial_and_a_line_for_each_running_one(mode: s
     for number in (0, 1):
         start(recorder, number)
     summary, running = recorder.format_progress().lines
-    assert summary == f"1/30 trials done  best train/loss {SIGNS[mode] * 1.25} (trial 0, step 1)"
+    assert summary == f"1/30 trials done  best eval/loss {SIGNS[mode] * 1.25} (trial 0, step 1)"
     assert running.startswith("trial 1  starting")
 
 
@@ -129,7 +129,7 @@ def test_a_report_is_stored_once_with_all_that_a_resume_needs(
     assert (stored.state, stored.reports) == (expected, make_reports([2]))
     assert (stored.fingerprint, stored.working_dir) == ({"rows": "digest"}, str(Path.cwd()))
     assert stored.sweep_s >= 900
-    assert json.loads((tmp_path / "trials/0000/result.json").read_text())["train/loss"] == 2
+    assert json.loads((tmp_path / "trials/0000/result.json").read_text())["eval/loss"] == 2
 
 
 def test_a_trial_that_ends_without_a_new_report_can_be_resumed(tmp_path: Path) -> None:

@@ -1,6 +1,9 @@
 """The rows of results.csv, and the configuration in best.yaml."""
 
+import dataclasses
 import errno
+import json
+import statistics
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -13,9 +16,11 @@ from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.models.files.export_record import read_record
 from raylm.runs.attempts import append_attempt
-from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, parse_checkpoint_step
+from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, parse_checkpoint_step, read_meta
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.runs.metrics import read_metrics
+from raylm.storage.urls import hide_secrets
 from raylm.training.job import Resources
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
@@ -23,6 +28,8 @@ from raylm.tuning.results import finish_sweep
 from raylm.tuning.trainable import RunningTrial
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, write_trial
+from raylm.utils.formatting import align_columns, unwrap_labeled
+from tests.reports.pages.parsing import NASTY, Page
 from tests.support.conversations import WriteDataset
 from tests.training.support import make_attempt
 from tests.tuning.support import (
@@ -89,6 +96,45 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
     assert Path(unlinked.export_dir, "model.safetensors").is_file()
     assert read_record(Path(unlinked.export_dir)).step == step
     assert not unlinked.export_failed
+
+
+def test_a_training_metric_keeps_and_exports_its_last_report(sweep: dict[str, Any], tmp_path: Path) -> None:
+    """The learning rate only falls, so its first report is its highest."""
+    sweep["base"] |= {"checkpoint.interval_steps": 1, "schedule.name": "linear", "schedule.warmup_steps": 0}
+    configs = load_sweep(sweep, {"metric": "train/learning_rate", "mode": "max"})
+    trial = Trial(0, {RATE: 3e-2})
+    write_trial(configs.sweep_dir, trial)
+    data = SweepData(configs.check(), tmp_path)
+    running = RunningTrial(trial, configs, data, Resources(threads=1), Machines(host_bytes=0, use_gpu=False))
+    while not trial.has_ended:
+        running.advance()
+    result = finish_sweep(configs, [trial], interrupted=False)
+
+    lines = [line for line in read_metrics(configs.trial_dir(0)) if "train/loss" in line]
+    assert [report.value for report in trial.reports] == [line["train/learning_rate"] for line in lines]
+    assert result.value == trial.last.value < trial.reports[0].value
+    assert [parse_checkpoint_step(path) for path in list_checkpoints(configs.sweep_dir / "best/checkpoints")] == [4]
+    assert read_record(Path(result.export_dir)).step == 4
+    (row,) = result.ranking.rows
+    assert row.step_s == statistics.median(line["train/step_s"] for line in lines)
+    assert row.optimizer_bytes == read_meta(Path(result.checkpoint)).optimizer_bytes > 0
+
+
+def test_the_summary_and_the_report_show_the_same_ranking(tmp_path: Path) -> None:
+    trials = [
+        Trial(0, {RATE: 0.1, "data.train": "https://host/a?signature=secret"}, "finished", reports=make_reports([2])),
+        Trial(1, {RATE: 0.2, "data.train": NASTY}, "finished", reports=make_reports([1])),
+    ]
+    result = finish_sweep(make_trial_configs(tmp_path, export_best=False), trials, interrupted=False)
+    html = Path(result.report).read_text()
+    table = Page(html).tables[0]
+    assert [row[:2] for row in table[1:]] == [["0.2", NASTY], ["0.1", hide_secrets(trials[0].settings["data.train"])]]
+    assert str(result).splitlines()[:3] == align_columns(table)
+    assert len(result.ranking.notes) == 2
+    for note in result.ranking.notes:
+        assert note in unwrap_labeled(str(result))
+        assert note in Page(html).text
+    assert "signature=secret" not in html + str(result) + json.dumps(dataclasses.asdict(result))
 
 
 def test_an_unreported_step_never_stands_in_for_the_ranked_one(tmp_path: Path) -> None:

@@ -16,9 +16,21 @@ def test_trials_are_ranked_by_their_best_report_unless_they_failed(mode: str) ->
         Trial(2, {}, "stopped", reports=make_reports([0.5, 0.4], mode)),
         Trial(3, {}, "finished", reports=make_reports([0.9, 0.2, 0.8], mode)),
     ]
-    assert [trial.number for trial in rank_trials(trials[::-1], mode)] == [3, 2, 0, 1]
-    assert find_best(trials, mode) == (trials[3], trials[3].reports[1])
-    assert find_best(trials[:2], mode) is None
+    assert [trial.number for trial in rank_trials(trials[::-1], "eval/loss", mode)] == [3, 2, 0, 1]
+    assert find_best(trials, "eval/loss", mode) == (trials[3], trials[3].reports[1])
+    assert find_best(trials[:2], "eval/loss", mode) is None
+
+
+def test_a_training_metric_counts_at_the_end_of_a_finished_trial(mode: str) -> None:
+    trials = [
+        Trial(0, {}, "finished", reports=make_reports([0.1, 0.9], mode)),
+        Trial(1, {}, "stopped", reports=make_reports([0.2], mode)),
+        Trial(2, {}, "unfinished", reports=make_reports([0.3], mode)),
+        Trial(3, {}, "finished", reports=make_reports([0.4, 0.8], mode)),
+        Trial(4, {}, "failed", reports=make_reports([0.0], mode)),
+    ]
+    assert [trial.number for trial in rank_trials(trials, "train/loss", mode)] == [3, 0, 1, 2, 4]
+    assert find_best(trials, "train/loss", mode) == (trials[3], trials[3].last)
 
 
 def test_a_trial_is_read_back_exactly_and_damage_is_reported(tmp_path: Path) -> None:

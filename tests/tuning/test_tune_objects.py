@@ -183,7 +183,7 @@ def test_asha_stops_lagging_trials_after_the_grace_period(
         trial = make_tune_trial(number)
         scheduler.on_trial_add(None, trial)
         for report in make_reports([loss] * 4, mode):
-            decision = scheduler.on_trial_result(None, trial, report.to_result("train/loss"))
+            decision = scheduler.on_trial_result(None, trial, report.to_result("eval/loss"))
             if decision == scheduler.STOP:
                 break
         assert report.step == last_steps[number]

@@ -14,12 +14,12 @@ from tests.tuning.support import RATE, make_trial_configs
 
 
 @pytest.mark.parametrize(
-    "original", [MedianStoppingRule(), ASHAScheduler(metric="train/loss"), ASHAScheduler(mode="max")]
+    "original", [MedianStoppingRule(), ASHAScheduler(metric="eval/loss"), ASHAScheduler(mode="max")]
 )
 def test_a_copy_gets_the_missing_metric_and_mode(original: TrialScheduler, tmp_path: Path) -> None:
     before = read_tune_arguments(original)
     arguments = read_tune_arguments(build_scheduler(make_trial_configs(tmp_path, scheduler=original, mode="max")))
-    assert (arguments["metric"], arguments["mode"]) == ("train/loss", "max")
+    assert (arguments["metric"], arguments["mode"]) == ("eval/loss", "max")
     assert read_tune_arguments(original) == before
 
 
@@ -35,7 +35,7 @@ class HasLock(FIFOScheduler):
         (schedulers.HyperBandForBOHB(), "HyperBandForBOHB waits for more trials"),
         (schedulers.ResourceChangingScheduler(), "changes a running trial's resources"),
         (MedianStoppingRule(time_attr="steps"), "time_attr='steps', .* or step or"),
-        (ASHAScheduler(metric="loss"), "has metric='loss', .* use train/loss"),
+        (ASHAScheduler(metric="loss"), "has metric='loss', .* use eval/loss"),
         (ASHAScheduler(mode="max"), "has mode='max', .* use min"),
         (HasLock(), "HasLock cannot be copied"),
     ],

@@ -5,6 +5,7 @@
 // A click on a point sends the event "pickstep" with its run and step.
 
 const NUM_COLORS = 10  // --color-N in style.css
+const LINE_STYLES = [{dash: "solid", symbol: "circle"}, {dash: "dash", symbol: "square"}, {dash: "dot", symbol: "diamond"}]
 const FEW_POINTS = 40  // up to this number, points are marked and not smoothed by default
 const DEFAULT_SMOOTHING = 0.6
 const PLOTLY_CONFIG = {displayModeBar: false, showTips: false, doubleClick: "autosize"}
@@ -29,6 +30,8 @@ function resolveColor(variable) {
   return color
 }
 
+const resizeCharts = charts => charts.forEach(({target}) => target.offsetWidth && Plotly.Plots.resize(target))
+
 // Plotly reads a few HTML tags in names, links among them.
 const escapeForPlotly = text => text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;")
 
@@ -52,7 +55,7 @@ class Curves extends HTMLElement {
   #charts = new Map()
   #request = null
   #connection = null
-  #resizing = new ResizeObserver(charts => charts.forEach(({target}) => target.offsetWidth && Plotly.Plots.resize(target)))
+  #resizing = new ResizeObserver(resizeCharts)
 
   connectedCallback() {
     this.#connection = new AbortController()
@@ -119,7 +122,7 @@ class Curves extends HTMLElement {
       if (!chart?.isConnected) return
       const isNew = !chart.on
       const traces = panel.curves.flatMap(curve => buildTraces(curve, panel.is_noisy ? weight : 0))
-      const layout = buildLayout(panel, this.#range ?? [-0.01 * lastStep, 1.01 * lastStep], isLogarithmic)
+      const layout = buildCurveLayout(panel, this.#range ?? [-0.01 * lastStep, 1.01 * lastStep], isLogarithmic)
       await Plotly.react(chart, traces, layout, PLOTLY_CONFIG)
       if (isNew) this.#listen(chart)
       await new Promise(resolve => setTimeout(resolve))  // the first chart appears before the others are drawn
@@ -184,34 +187,17 @@ function buildTraces({name, run, color: colorNumber, is_evaluation, line: {steps
   return traces
 }
 
-function buildLayout(panel, range, isLogarithmic) {
+// Returns the layout that all charts share.
+function buildLayout() {
   const [text, muted, grid, card] = ["--text", "--muted", "--line", "--card"].map(resolveColor)
   const axis = {gridcolor: grid, linecolor: grid, zeroline: false, automargin: true}
-  const hasFewSteps = range[1] - range[0] < 8
-  const hasOneRun = new Set(panel.curves.map(curve => curve.run)).size === 1
   return {
     margin: {l: 8, r: 12, t: 8, b: 8},
     font: {family: "system-ui, sans-serif", size: 11, color: muted},
     paper_bgcolor: card,
     plot_bgcolor: card,
-    xaxis: {
-      ...axis,
-      title: {text: "step", standoff: 2, font: {size: 11}},
-      range: [...range],
-      dtick: hasFewSteps ? 1 : undefined,
-      showgrid: false,
-      showline: true,
-    },
-    yaxis: {
-      ...axis,
-      type: isLogarithmic ? "log" : "linear",
-      tickformat: ",.4~g",
-      ticksuffix: " ",
-      minorloglabels: "complete",
-      fixedrange: true,
-    },
-    showlegend: hasOneRun && panel.curves.length > 1,
-    legend: {orientation: "h", x: 1, xanchor: "right", y: 1, yanchor: "bottom", uirevision: "always"},
+    xaxis: {...axis, showgrid: false, showline: true},
+    yaxis: {...axis, tickformat: ",.4~g", ticksuffix: " ", minorloglabels: "complete"},
     // The nearest point in both directions, so that the tip of a spike can be hit among thousands of steps.
     hovermode: "closest",
     hoverdistance: 80,
@@ -220,4 +206,116 @@ function buildLayout(panel, range, isLogarithmic) {
   }
 }
 
+function buildCurveLayout(panel, range, isLogarithmic) {
+  const layout = buildLayout()
+  const hasFewSteps = range[1] - range[0] < 8
+  const hasOneRun = new Set(panel.curves.map(curve => curve.run)).size === 1
+  return {
+    ...layout,
+    xaxis: {
+      ...layout.xaxis,
+      title: {text: "step", standoff: 2, font: {size: 11}},
+      range: [...range],
+      dtick: hasFewSteps ? 1 : undefined,
+    },
+    yaxis: {...layout.yaxis, type: isLogarithmic ? "log" : "linear", fixedrange: true},
+    showlegend: hasOneRun && panel.curves.length > 1,
+    legend: {orientation: "h", x: 1, xanchor: "right", y: 1, yanchor: "bottom", uirevision: "always"},
+  }
+}
+
 customElements.define("raylm-curves", Curves)
+
+// <raylm-settings data-charts>: a sweep's metric against each of its settings (tuning/report.py). Points come best first.
+class SettingCharts extends HTMLElement {
+  #resizing = new ResizeObserver(resizeCharts)
+  #colorScheme = matchMedia("(prefers-color-scheme: dark)")
+
+  async connectedCallback() {
+    await loadPlotly()
+    this.#colorScheme.onchange = () => this.#draw()
+    if (this.isConnected) this.#draw()
+  }
+
+  disconnectedCallback() {
+    this.#colorScheme.onchange = null
+    this.#clear()
+  }
+
+  #clear() {
+    this.#resizing.disconnect()
+    for (const chart of this.querySelectorAll(".chart")) Plotly.purge(chart)
+    this.replaceChildren()
+  }
+
+  #draw() {
+    this.#clear()
+    const {metric, mode, charts} = JSON.parse(this.dataset.charts)
+    for (const {key, axis, has_lines, series} of charts.filter(({series}) => series.length)) {
+      const points = series.flatMap(([, points]) => points)
+      const [best, worst] = findTypicalRange(series, mode)
+      const hasOutliers = points.some(({y}) => y !== null && (y - worst) * (worst - best) > 0)
+      const margin = 0.06 * (worst - best)
+      const isWide = series.length > 1 || (axis === "category" && new Set(points.map(({x}) => x)).size > NUM_COLORS)
+      const chart = create("div", {className: series.length > NUM_COLORS ? "chart large" : "chart"})
+      const hint = create("span", {className: "muted"}, hasOutliers ? " Double-click to include the outliers." : "")
+      const caption = create("figcaption", {}, `${metric} by ${key}`, hint)
+      this.append(create("figure", {className: isWide ? "card wide" : "card"}, caption, chart))
+      const layout = buildLayout()
+      Object.assign(layout.xaxis, {type: axis, exponentformat: "e", minorloglabels: "complete"})
+      if (hasOutliers) layout.yaxis.range = [best - margin, worst + margin].sort((a, b) => a - b)
+      layout.showlegend = series.length > 1
+      layout.legend = {tracegroupgap: 0}
+      const traces = series.flatMap(([name, points], index) => buildSettingTraces(name, points, index, has_lines, worst))
+      Plotly.newPlot(chart, traces, layout, PLOTLY_CONFIG)
+      chart.on("plotly_hover", ({points: [{data}]}) => {
+        Plotly.restyle(chart, {opacity: traces.map(trace => trace.legendgroup === data.legendgroup ? 1 : 0.15)})
+      })
+      chart.on("plotly_unhover", () => Plotly.restyle(chart, {opacity: 1}))
+      this.#resizing.observe(chart)
+    }
+  }
+}
+
+// Returns the best value, and the worst one that isn't an outlier by Tukey's rule, which would flatten the other lines.
+function findTypicalRange(series, mode) {
+  const sign = mode === "min" ? 1 : -1
+  const costs = series.flatMap(([, points]) => points.flatMap(({seeds}) => seeds)).map(y => sign * y).sort((a, b) => a - b)
+  const [lower, upper] = [0.25, 0.75].map(fraction => costs[Math.round(fraction * (costs.length - 1))])
+  const typical = costs.filter(cost => cost <= upper + 1.5 * (upper - lower) || upper === lower)
+  return [sign * (typical[0] ?? 0), sign * (typical.at(-1) ?? 0)]
+}
+
+// Returns a line through the best point at each position, all points with their seeds' range, and marks for failures.
+function buildSettingTraces(name, points, index, hasLine, failedY) {
+  const color = resolveColor(`--color-${index % NUM_COLORS}`)
+  const {dash, symbol} = LINE_STYLES[Math.floor(index / NUM_COLORS) % LINE_STYLES.length]
+  const trace = (points, options) => ({
+    x: points.map(({x}) => typeof x === "string" ? escapeForPlotly(x) : x),
+    y: points.map(({y}) => y ?? failedY),
+    text: points.map(({settings}) => Object.entries(settings).map(pair => escapeForPlotly(pair.join("="))).join("<br>")),
+    name: escapeForPlotly(name),
+    legendgroup: name,
+    showlegend: false,
+    mode: "markers",
+    marker: {color, symbol, size: 7},
+    ...options,
+  })
+  const scored = points.filter(({y}) => y !== null)
+  const line = scored.filter(point => point === scored.find(({x}) => x === point.x)).sort((a, b) => a.x - b.x)
+  const distances = pick => scored.map(({y, seeds}) => Math.abs(pick(...seeds) - y))
+  return [
+    trace(hasLine ? line : [], {mode: "lines+markers", line: {color, dash, width: 1.5}, showlegend: true, hoverinfo: "skip"}),
+    trace(scored, {
+      error_y: {array: distances(Math.max), arrayminus: distances(Math.min), color, thickness: 1, width: 3},
+      hovertemplate: "%{text}<br><b>%{y:.5~g}</b><extra></extra>",
+    }),
+    trace(points.filter(({y}) => y === null), {
+      marker: {color, symbol: "x", size: 9},
+      showlegend: !scored.length,
+      hovertemplate: "%{text}<br><b>failed</b><extra></extra>",
+    }),
+  ]
+}
+
+customElements.define("raylm-settings", SettingCharts)

@@ -4,15 +4,16 @@ import contextlib
 import logging
 import secrets
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
 import torch
 
+from raylm.config.metrics import is_batch_metric
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
 from raylm.runs.checkpoints.reader import SavedState
-from raylm.runs.checkpoints.state import TensorRange
+from raylm.runs.checkpoints.state import EMA, TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import Phase
@@ -104,17 +105,18 @@ class Checkpoints(Callback):
         ranges = run.strategy.collect_ranges()
         if run.scaler and run.strategy.rank == 0:
             ranges |= {name: TensorRange(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
-        score = run.config.checkpoint.compute_score(run.metrics) if _can_be_best(run) else None
         metric = run.job.attempts[-1].score_name if run.job.attempts else run.config.checkpoint.metric
         loss = run.metrics.get("eval/loss")
         meta = CheckpointMeta(
             run.step,
             loss,
-            score=score,
+            score=_compute_score(run) if _can_be_best(run) else None,
             metric=metric,
             attempts=run.job.attempts,
             window_start=self._data.find_window_start(run),
             epoch=self._data.count_epochs(run),
+            metric_value=run.metrics.get(run.config.checkpoint.metric),
+            optimizer_bytes=int(run.strategy.sum_numbers([_count_optimizer_bytes(ranges)])),
         )
         in_background = run.config.checkpoint.asynchronous and not run.is_over and self._can_copy(run, ranges.values())
         self._writer.save(ranges, meta, copy=in_background)
@@ -146,6 +148,19 @@ class Checkpoints(Callback):
         """Waits for any pending checkpoint, even if the run failed."""
         with contextlib.suppress(CheckpointError):
             self._writer.wait()
+
+
+def _count_optimizer_bytes(ranges: Mapping[str, TensorRange]) -> int:
+    names = [name for name in ranges if name.startswith("optimizer/") and not name.endswith(f"/{EMA}")]
+    return sum(ranges[name].values.nbytes for name in names)
+
+
+def _compute_score(run: Run) -> float | None:
+    """Returns `CheckpointMeta.score`. A sweep ranks a `train/` metric by its last report, so that's the one to keep."""
+    score = run.config.checkpoint.compute_score(run.metrics)
+    if score is not None and run.job.is_trial and is_batch_metric(run.config.checkpoint.metric):
+        return -run.step
+    return score
 
 
 def _can_be_best(run: Run) -> bool:

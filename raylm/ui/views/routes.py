@@ -135,7 +135,10 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
 
     @router.get("/sweep")
     def show_sweep(name: str) -> str:
-        return render("ui/views/sweep.html.jinja", sweep=read_sweep(catalog, name), max_runs=MAX_COMPARED_RUNS)
+        sweep = read_sweep(catalog, name)
+        runs = {trial.number: catalog.name(trial.run_dir) for trial in sweep.trials if trial.run_dir}
+        charted = [runs[trial.number] for trial in sweep.charted]
+        return render("ui/views/sweep.html.jinja", sweep=sweep, runs=runs, charted=charted)
 
     @router.get("/evaluation")
     def show_evaluation(name: str) -> str:

@@ -11,6 +11,9 @@ import raylm
 from raylm.reports.pages.charts import MAX_POINTS
 from raylm.reports.run_report import write_run_report
 from raylm.runs.metrics import MetricsWriter
+from raylm.tuning.ranking import build_ranking
+from raylm.tuning.report import write_sweep_report
+from raylm.tuning.trials import Trial, TrialReport, locate_trial, write_trial
 from tests.support.ports import free_port
 from tests.ui.browser import click_point, locate_point, open_page
 from tests.ui.folders import write_run
@@ -89,3 +92,25 @@ def test_a_report_draws_its_charts_without_any_request(tmp_path: Path) -> None:
         page.wait_for_function("() => document.querySelector('.chart').data.length === 3")
         assert read_trace(page, 1) == pytest.approx({1: 4, 2: 4 / 1.5, 3: None, 4: 3 / 1.75})
     assert requests == [report.as_uri()]
+
+
+def test_a_sweep_has_a_line_for_each_optimizer_in_its_report_and_in_the_ui(tmp_path: Path) -> None:
+    folder = tmp_path / "sweep"
+    trials = []
+    for name, rate, loss in [("adamw", 0.1, 3), ("adamw", 0.01, 2), (MARKUP, 0.1, 1), (MARKUP, 0.01, 4)]:
+        settings = {"optimizer.name": name, "optimizer.learning_rate": rate}
+        trials.append(Trial(len(trials), settings, "finished", reports=[TrialReport(1, loss)]))
+        write_run(locate_trial(folder, trials[-1].number), [loss])
+        write_trial(folder, trials[-1])
+    (folder / "sweep.yaml").write_text("metric: eval/loss\n")
+    (folder / ".raylm-sweep").touch()
+    report = write_sweep_report(folder, trials, build_ranking(trials, "eval/loss", "min", {}), "min")
+    with raylm.serve_ui(tmp_path, {"port": free_port()}) as ui, open_page() as page:
+        page.goto(ui.login_url)
+        page.get_by_role("link", name="sweep").click()
+        for show in (page.locator(".legend").wait_for, lambda: page.goto(report.as_uri())):
+            show()
+            expect(page.locator("raylm-settings .legendtext")).to_have_text([MARKUP, "adamw"])
+            assert (read_trace(page), read_trace(page, 3)) == ({0.01: 4, 0.1: 1}, {0.01: 2, 0.1: 3})
+            assert page.evaluate("document.querySelector('.chart').layout.xaxis.type") == "log"
+            page.locator("raylm-curves .chart").first.wait_for()

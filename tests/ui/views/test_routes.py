@@ -192,7 +192,9 @@ def test_a_sweep_shows_its_trials_while_it_runs(client: TestClient, folder: Path
     write_trial(sweep, Trial(0, {"lora.rank": 8}, "stopped", NASTY, [TrialReport(4, 0.5)]))
     write_trial(sweep, Trial(1, {"lora.rank": 16}, reports=[TrialReport(4, 0.75)]))
     with lock_file(sweep / ".raylm-sweep"), lock_file(trials[1] / MARKER):
-        assert [row[1:] for row in show(client, "sweep", name="sweeps/rates").tables[0]] == [
+        ranking, listed_trials = show(client, "sweep", name="sweeps/rates").tables
+        assert ranking[1:] == [["16", "0.7500", "", "1 (unfinished)"], ["8", "0.5000", "-0.2500", "0 (stopped)"]]
+        assert listed_trials == [
             ["trial", "state", "eval/accuracy", "at step", "lora.rank", ""],
             ["trial 1", "running", "0.75", "4", "16", ""],
             ["trial 0", "stopped", "0.5", "4", "8", NASTY],

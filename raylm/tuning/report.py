@@ -1,0 +1,122 @@
+"""Prepares what a sweep's report.html and its page in the web UI show, with the macros in parts.html.jinja."""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic_core import to_json
+
+from raylm.config.search_space import flatten_overrides
+from raylm.config.sweep import LEARNING_RATE_KEY
+from raylm.reports.pages.render import render, write_report
+from raylm.runs.run_dir import CONFIG_FILE, MARKER
+from raylm.storage.locks import is_locked
+from raylm.storage.urls import hide_secrets
+from raylm.tuning.ranking import Ranking, label_settings, read_positive_number
+from raylm.tuning.space import OPTIMIZER_KEY
+from raylm.tuning.trials import Trial, TrialReport, describe_states, locate_trial, rank_trials
+
+_MAX_CURVES = 10
+"""As many as the charts have colors."""
+_LOG_AXIS_RATIO = 8
+
+
+@dataclass(frozen=True, slots=True)
+class ListedTrial:
+    """A trial with the report that ranks it. `run_dir` is None if it hasn't started."""
+
+    number: int
+    run_dir: Path | None
+    state: str
+    reason: str
+    best: TrialReport | None
+    settings: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class ListedSweep:
+    """A sweep and its trials, best first."""
+
+    name: str
+    is_running: bool
+    mode: str
+    ranking: Ranking
+    trials: list[ListedTrial]
+
+    @property
+    def states(self) -> str:
+        """The number of trials in each state: `3 finished, 1 failed`."""
+        return describe_states([trial.state for trial in self.trials])
+
+    @property
+    def setting_keys(self) -> list[str]:
+        """Every setting that appears in a trial."""
+        return list(dict.fromkeys(key for trial in self.trials for key in trial.settings))
+
+    @property
+    def charted(self) -> list[ListedTrial]:
+        """The trials whose curves are shown: those that lead the ranking's rows, then the next best. They're in the
+        order of their numbers, so that a trial keeps its color when its rank changes."""
+        leaders = {row.trials[0] for row in self.ranking.rows if row.values}
+        started = [trial for trial in self.trials if trial.run_dir]
+        started.sort(key=lambda trial: trial.number not in leaders)
+        return sorted(started[:_MAX_CURVES], key=lambda trial: trial.number)
+
+    def dump_setting_charts(self) -> str:
+        """Returns the JSON for <raylm-settings> in charts.js: the metric against each setting that varies."""
+        groups = self.ranking.groups
+        labels = [label_settings(group.settings, groups) for group in groups]
+        charts = []
+        for key in dict.fromkeys(key for group in groups for key in group.settings):
+            tried = [(group, label) for group, label in zip(groups, labels, strict=True) if key in label]
+            if len({label[key] for _, label in tried}) < 2:
+                continue
+            settings = [group.settings for group, _ in tried]
+            is_numeric = all(type(one[key]) in (int, float) for one in settings)
+            is_rate = is_numeric and key == LEARNING_RATE_KEY
+            axis = "linear" if is_numeric else "category"
+            if all(read_positive_number(one, key) for one in settings):
+                numbers = [one[key] for one in settings]
+                axis = "log" if is_rate or max(numbers) >= _LOG_AXIS_RATIO * min(numbers) else axis
+            series: dict[str, list[dict[str, object]]] = {}
+            for group, label in tried:
+                if group.values or "failed" in group.states:
+                    position = group.settings[key] if is_numeric else label[key]
+                    point = {"x": position, "y": group.value, "seeds": group.values, "settings": label}
+                    series.setdefault(label.get(OPTIMIZER_KEY, "") if is_rate else "", []).append(point)
+            chart = {"key": key, "axis": axis, "has_lines": is_rate, "series": list(series.items())}
+            charts.insert(0 if is_rate else len(charts), chart)
+        return to_json({"metric": self.ranking.metric, "mode": self.mode, "charts": charts}).decode()
+
+
+def list_sweep(
+    name: str, folder: Path, trials: Collection[Trial], ranking: Ranking, mode: str, *, is_running: bool
+) -> ListedSweep:
+    """Returns a sweep as its pages show it."""
+    listed = []
+    for trial in rank_trials(trials, ranking.metric, mode):
+        run_dir = locate_trial(folder, trial.number)
+        state: str = trial.state
+        if is_running and not trial.has_ended:
+            state = "running" if is_locked(run_dir / MARKER) else "waiting"
+        listed.append(
+            ListedTrial(
+                number=trial.number,
+                run_dir=run_dir if (run_dir / CONFIG_FILE).is_file() else None,
+                state=state,
+                reason=trial.reason,
+                best=trial.find_best_report(ranking.metric, mode),
+                settings=label_settings(hide_secrets(flatten_overrides(trial.settings)), ranking.groups),
+            )
+        )
+    return ListedSweep(name, is_running, mode, ranking, listed)
+
+
+def write_sweep_report(folder: Path, trials: Collection[Trial], ranking: Ranking, mode: str) -> Path:
+    """Writes report.html into a sweep's folder, and returns its path."""
+    from raylm.reports.curves import build_panels, read_series  # imports PyArrow
+
+    sweep = list_sweep(folder.name, folder, trials, ranking, mode, is_running=False)
+    series = {f"trial {trial.number}": read_series(locate_trial(folder, trial.number)) for trial in sweep.charted}
+    body = render("tuning/report.html.jinja", sweep=sweep, panels=to_json(build_panels(series)).decode())
+    return write_report(folder, f"Sweep {folder.name}", body, has_charts=True)
