@@ -99,10 +99,13 @@ def build_ranking(trials: Collection[Trial], metric: str, mode: str, space: Spac
         leaders.setdefault(str(group.settings.get(OPTIMIZER_KEY)), group)
     rows = list(leaders.values()) if len(leaders) > 1 else groups[:_MAX_ROWS]
     notes = [*_describe_edges(leaders.values(), groups, space), *_describe_noise(groups, metric)]
+    for row in rows:
+        if len(leaders) > 1 and "failed" in row.states and not row.values:
+            notes.append(f"No trial with {label_settings(row.settings, groups).get(OPTIMIZER_KEY)} has succeeded.")
     best = find_best(trials, metric, mode)
     if best and best[0].number not in groups[0].trials:
         notes.append(
-            f"Trial {best[0].number} has the best single score, so it's the one in best/ and best.yaml. "
+            f"Trial {best[0].number} has the best single score, so the sweep keeps its model and settings. "
             f"Averaged over seeds, trial {groups[0].trials[0]}'s settings did better."
         )
     return Ranking(metric, groups, rows, notes)

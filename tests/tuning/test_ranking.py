@@ -53,6 +53,7 @@ def test_each_optimizer_gets_a_row_even_if_all_its_trials_failed() -> None:
         ["adamw", "2", "2.2500", "+0.2500", "1.5 s", "2.00 GiB", "1"],
         ["sgd", "1", "", "", "", "", "2 (failed)"],
     ]
+    assert "sgd" in rank(trials).notes[-1]
 
 
 def test_with_one_optimizer_the_top_ten_are_shown(mode: str) -> None:

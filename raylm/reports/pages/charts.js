@@ -256,7 +256,7 @@ class SettingCharts extends HTMLElement {
       const [best, worst] = findTypicalRange(series, mode)
       const hasOutliers = points.some(({y}) => y !== null && (y - worst) * (worst - best) > 0)
       const margin = 0.06 * (worst - best)
-      const isWide = series.length > 1 || (axis === "category" && new Set(points.map(({x}) => x)).size > NUM_COLORS)
+      const isWide = (axis === "category" ? new Set(points.map(({x}) => x)).size : series.length) > NUM_COLORS
       const chart = create("div", {className: series.length > NUM_COLORS ? "chart large" : "chart"})
       const hint = create("span", {className: "muted"}, hasOutliers ? " Double-click to include the outliers." : "")
       const caption = create("figcaption", {}, `${metric} by ${key}`, hint)

@@ -46,7 +46,7 @@ def test_a_checkpoint_records_the_size_of_the_optimizers_state(
     method: str, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     """Lion keeps one number per trained weight. The moving average is stored with its state, but doesn't count."""
-    extra = "lisa.num_active_layers=1" if method == "lisa" else "optimizer.ema_decay=0.9"
+    extra = "lisa.num_active_layers=1" if method == "lisa" else "training.ema_decay=0.9"
     settings = [f"method={method}", "optimizer.name=lion", extra, f"callbacks=['{__name__}:TrainedBytes']"]
     run_in_process(make_config(tiny_model_dir, tmp_path, *settings), Rows(1))
     meta = read_meta(find_checkpoint(tmp_path / "checkpoints", "last"))
