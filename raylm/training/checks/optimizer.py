@@ -148,7 +148,7 @@ class _PlainLoop:
 
     def __init__(self, config: TrainConfig) -> None:
         torch.manual_seed(0)
-        shapes = {"layers.0.weight": (16, 8), _SECOND_BLOCK: (8, 16)}
+        shapes: dict[str, tuple[int, ...]] = {"layers.0.weight": (16, 8), _SECOND_BLOCK: (8, 16)}
         if not config.method.adapter:
             shapes["norm.weight"] = (128,)
         self.weights = {name: nn.Parameter(0.1 * torch.randn(shape)) for name, shape in shapes.items()}
