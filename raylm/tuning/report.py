@@ -66,7 +66,7 @@ class ListedSweep:
         """Returns the JSON for <raylm-settings> in charts.js: the metric against each setting that varies."""
         groups = self.ranking.groups
         labels = [label_settings(group.settings, groups) for group in groups]
-        charts = []
+        charts: list[dict[str, object]] = []
         for key in dict.fromkeys(key for group in groups for key in group.settings):
             tried = [(group, label) for group, label in zip(groups, labels, strict=True) if key in label]
             if len({label[key] for _, label in tried}) < 2:
