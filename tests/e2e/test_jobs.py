@@ -78,6 +78,7 @@ def working_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copytree(ROOT / "jobs", folder / "jobs", ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "examples/tiny.yaml", folder)
     shutil.copytree(ROOT / "examples/data", folder / "examples/data")
+    shutil.copy(ROOT / "examples/signum.py", folder / "examples")
     write_conversations(folder / "train.json", PAIRS)
     write_conversations(folder / "eval.json", PAIRS[:6])
     chats = [{"messages": [{"role": "user", "content": question}]} for question in QUESTIONS]
