@@ -134,10 +134,10 @@ def _remove_seed(settings: Settings) -> Settings:
 
 
 def _select_seeds(trials: Sequence[Trial]) -> list[Trial]:
-    """Returns the trials to average: one per seed, and none that's still on its way once another has ended."""
+    """Returns the trials to average: one per seed, and none that was cut short if another has finished."""
     scored = [trial for trial in trials if trial.reports and trial.state != "failed"]
     by_seed: dict[object, Trial] = {}
-    for trial in [trial for trial in scored if trial.has_ended] or scored:
+    for trial in [trial for trial in scored if trial.state == "finished"] or scored:
         by_seed.setdefault(flatten_overrides(trial.settings).get(SEED_KEY), trial)  # a random search can repeat a point
     return list(by_seed.values())
 
@@ -205,4 +205,4 @@ def _describe_noise(groups: Sequence[TrialGroup], metric: str) -> list[str]:
 
 
 def _format_bytes(size: int) -> str:
-    return f"{size / 2**30:.2f} GiB" if size >= 2**30 else f"{size / 2**20:.1f} MiB"
+    return f"{size / 2**30:.2f} GiB" if size >= 999 * 2**20 else f"{size / 2**20:.3g} MiB"

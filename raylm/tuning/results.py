@@ -146,9 +146,9 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
     states = Counter[str](trial.state for trial in trials)
     result = SweepResult(str(sweep_dir), configs.metric, mode, dict(states), str(sweep_dir / RESULTS_FILE), interrupted)
     ranking = build_ranking(trials, configs.metric, mode, configs.config.space)
-    result = replace(result, ranking=ranking, report=str(write_sweep_report(sweep_dir, trials, ranking, mode)))
-    best = find_best(trials, configs.metric, mode)
-    return _add_best(result, configs, *best) if best else result
+    if best := find_best(trials, configs.metric, mode):
+        result = _add_best(result, configs, *best)
+    return replace(result, ranking=ranking, report=str(write_sweep_report(sweep_dir, trials, ranking, mode)))
 
 
 def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> None:

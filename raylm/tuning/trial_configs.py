@@ -13,18 +13,20 @@ from typing import Any
 
 from raylm.cluster.connection import is_local
 from raylm.cluster.ray_jobs import make_job_paths_relative
-from raylm.config.base import attach_objects, flatten_settings, read_scalars
+from raylm.config.base import Mark, attach_objects, flatten_settings, read_scalars
 from raylm.config.load import check_key, load_config, read_yaml
 from raylm.config.migration import refuse_other_tool
+from raylm.config.names import map_marked
 from raylm.config.placement import WORKER_PLACEMENT_KEYS
 from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
-from raylm.optim.registry import OPTIMIZERS, is_own_optimizer
+from raylm.optim.registry import OPTIMIZERS
 from raylm.runs.attempts import read_attempts
 from raylm.runs.trackers.uploader import check_trackers
+from raylm.storage.absolute_paths import make_path_absolute
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.tuning.resources import count_local_cpus
 from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point
@@ -111,13 +113,17 @@ class TrialConfigs:
         if self._base.get("training.resume") is not None:
             problem = "is not supported in a sweep, whose trials start from scratch."
             raise ConfigError(f"{self._base_name}: training.resume", problem, "Remove it.")
+        chosen = [name for dimension in config.space.get(OPTIMIZER_KEY, ()) for name in dimension.choice or ()]
+        optimizers = [*OPTIMIZERS, *map(str, chosen), str((self._base | config.set).get(OPTIMIZER_KEY, "adamw"))]
         for key, alternatives in config.space.items():
             for name, wanted in [pair for dimension in alternatives for pair in dimension.when.items()]:
                 where = f"space.{key}: when"
                 for value in wanted if isinstance(wanted, list | tuple) else [wanted]:
                     check_key(TrainConfig, name, where, value)
-                    if name == OPTIMIZER_KEY and value not in OPTIMIZERS and not is_own_optimizer(str(value)):
-                        raise ConfigError(where, f"{name} is never {value!r}.", suggest_name(str(value), OPTIMIZERS))
+                    if name == OPTIMIZER_KEY and value not in optimizers:
+                        raise ConfigError(
+                            where, f"{name} is never {value!r}.", suggest_name(str(value), set(optimizers))
+                        )
 
     def _build_first_config(self) -> TrainConfig:
         """Returns the configuration of a point of the space. Its conditions refer to the unchecked base, which may need
@@ -325,6 +331,7 @@ def _check_optimizer(config: TrainConfig, settings: Mapping[str, Any]) -> None:
     from raylm.optim.build import check_optimizer
     from raylm.training.checks.optimizer import check_own_optimizer
 
+    config = map_marked(config, Mark.CODE, make_path_absolute)
     with name_trial_in_errors(settings):
         check_optimizer_use(config)
         check_optimizer(config.optimizer)

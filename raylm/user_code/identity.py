@@ -163,6 +163,10 @@ def _list_class_parts(cls: type) -> list[object]:
     """Omits the special attributes that are not methods: Python and libraries keep caches and addresses in them."""
     parts: list[object] = [cls.__name__, cls.__bases__]
     for name, attribute in sorted(vars(cls).items()):
+        if name == "step" and getattr(attribute, "hooked", False):  # an optimizer's first instance wraps its step
+            attribute = attribute.__wrapped__
+            if not attribute.__qualname__.endswith(f"{cls.__name__}.step"):  # it's inherited
+                continue
         is_special = name.endswith("__") or name == "_abc_impl"
         if not is_special or isinstance(attribute, FunctionType | staticmethod | classmethod):
             parts += [name, attribute]

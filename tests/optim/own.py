@@ -107,6 +107,20 @@ class FirstGroupOnly(Stateful):
 
 
 class NeedsValues(Sgd):
+    """Keeps a copy of the gradient, and a number for each row."""
+
     def compute_direction(self, group, p):
-        self.state[p]["last"] = torch.from_numpy(p.grad.numpy().copy())
+        if not p.grad.isnan().any():
+            self.state[p].update(last=p.grad.flatten().clone(), rows=p.grad.reshape(len(p), -1).sum(1))
         return p.grad
+
+
+class ReplacesState(Sgd):
+    def compute_direction(self, group, p):
+        self.state[p] = {"last": p.grad.clone()}
+        return p.grad
+
+
+class DropsFrozen(Sgd):
+    def __init__(self, groups, lr):
+        super().__init__([{**group, "params": [p for p in group["params"] if p.requires_grad]} for group in groups], lr)

@@ -8,7 +8,7 @@ import pytest
 from raylm.config.search_space import DimensionConfig
 from raylm.tuning.ranking import Ranking, build_ranking
 from raylm.tuning.space import Settings
-from raylm.tuning.trials import Trial
+from raylm.tuning.trials import Trial, TrialState
 from tests.tuning.support import RATE, SIGNS, make_reports
 
 NAME = "optimizer.name"
@@ -49,7 +49,7 @@ def test_each_optimizer_gets_a_row_even_if_all_its_trials_failed() -> None:
         "trial",
     ]
     assert [list(row.values()) for row in table] == [
-        ["lion", "1", "2.0000", "", "0.25 s", "0.0 MiB", "3"],
+        ["lion", "1", "2.0000", "", "0.25 s", "0 MiB", "3"],
         ["adamw", "2", "2.2500", "+0.2500", "1.5 s", "2.00 GiB", "1"],
         ["sgd", "1", "", "", "", "", "2 (failed)"],
     ]
@@ -63,16 +63,17 @@ def test_with_one_optimizer_the_top_ten_are_shown(mode: str) -> None:
     assert SEED in ranking.notes[0]
 
 
-def test_seeds_are_averaged_and_a_lucky_one_is_pointed_out(mode: str) -> None:
+@pytest.mark.parametrize("state", ["unfinished", "stopped"])
+def test_seeds_are_averaged_and_a_lucky_one_is_pointed_out(mode: str, state: TrialState) -> None:
     results = [(4, 0, 1.0), (4, 1, 5.0), (8, 0, 2.5), (8, 1, 2.0), (8, 2, None), (8, 3, 9.0), (8, 0, 2.5)]
     trials = make_trials([({"lora.rank": size, SEED: seed}, loss) for size, seed, loss in results], mode)
-    trials[5].state = "unfinished"
+    trials[5].state = state
     ranking = rank(trials, mode)
     assert [(row.settings, row.value, row.spread) for row in ranking.rows] == [
         ({"lora.rank": 8}, SIGNS[mode] * 2.25, 0.5),
         ({"lora.rank": 4}, SIGNS[mode] * 3.0, 4.0),
     ]
-    assert ranking.rows[0].states == "3 finished, 1 unfinished, 1 failed"
+    assert ranking.rows[0].states == f"3 finished, 1 {state}, 1 failed"
     noise, export = ranking.notes
     assert "0.5000" in noise
     assert export.startswith("Trial 0 ")

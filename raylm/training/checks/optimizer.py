@@ -17,7 +17,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError
 from raylm.optim.build import build_optimizer, list_arguments, load_optimizer_class
 from raylm.optim.registry import is_own_optimizer
-from raylm.runs.checkpoints.state import collect_state, restore_state
+from raylm.runs.checkpoints.state import EMA, collect_state, restore_state
 from raylm.training.strategies.base import select_trained
 from raylm.training.strategies.sharded_optimizer import OneRankOptimizer, ParameterShard
 from raylm.user_code.imports import describe_error, remove_fingerprint
@@ -32,6 +32,10 @@ _RESUMED_STEP = 5
 _SECOND_BLOCK = "layers.1.weight"
 _TOLERANCE = 1e-4
 """Relative to the largest update. Kernels may round differently when they get fewer tensors at once."""
+_BASICS = (
+    "It must take parameter groups and lr, step without a closure, and work on the CPU. Except with LoRA, it also gets "
+    "one-dimensional weights."
+)
 _USE_STATE = "Keep all that outlasts a step in self.state[p], as tensors or numbers, and create it in step()."
 
 
@@ -39,7 +43,7 @@ def check_own_optimizer(config: TrainConfig) -> None:
     """Raises ConfigError if a user's optimizer would train differently in this run than in a plain PyTorch loop."""
     if not is_own_optimizer(config.optimizer.name):
         return
-    with _refuse(config, "doesn't work in a plain loop", "It needs Class(groups, lr=...) and step() with no closure."):
+    with _refuse(config, "doesn't work in a plain loop", _BASICS):
         plain = _PlainLoop(config)
         _check_kind(config, plain.optimizer)
         attributes = _describe_attributes(plain.optimizer)
@@ -54,14 +58,18 @@ def check_own_optimizer(config: TrainConfig) -> None:
     freezes = config.training.method == "lisa"
     if freezes:
         with _refuse(config, "doesn't work with LISA", "Skip parameters whose grad is None, or use another method."):
-            expected = _SingleLoop(config).train(freezes=True)
+            unfrozen = expected
+            expected = _LisaLoop(config).train(freezes=True)
+            _compare(expected[0], unfrozen[0])
             _compare(expected[_FROZEN_STEPS[-1], 1], expected[_FROZEN_STEPS[0] - 1, 1])
     with _refuse(config, "wouldn't resume exactly", _USE_STATE):
         _compare(_ResumedLoop(config).train(freezes=freezes), expected)
+    if config.training.ema_decay:
+        with _refuse(config, "doesn't work with training.ema_decay", "Only change its own keys of self.state[p]."):
+            _compare(_AveragedLoop(config).train(freezes=freezes), expected)
     if config.strategy == "ddp":
-        remedy = "Clone the gradients that it keeps and draw no random numbers, or set training.strategy=fsdp."
-        with _refuse(config, "doesn't work with DDP", remedy):
-            _compare(_ReplicaLoop(config).train(freezes=freezes), expected)
+        with _refuse(config, "doesn't work with DDP, which reuses the gradients' memory", "Clone any that it keeps."):
+            _compare(_DdpLoop(config).train(freezes=freezes), expected)
     elif config.strategy != "single":
         remedy = "Update each parameter on its own, and skip any whose grad is None. Or set training.strategy=ddp."
         with _refuse(config, f"doesn't work with {config.strategy}, which updates a few weights at a time", remedy):
@@ -208,6 +216,12 @@ class _SingleLoop(_PlainLoop):
         return build_optimizer(self.weights.items(), self.config)
 
 
+class _LisaLoop(_SingleLoop):
+    def build(self) -> torch.optim.Optimizer:
+        self.weights[_SECOND_BLOCK].requires_grad_(False)  # as with offloaded master weights
+        return super().build()
+
+
 class _ResumedLoop(_SingleLoop):
     def prepare(self, step: int, trained: frozenset[str]) -> None:
         super().prepare(step, trained)
@@ -218,11 +232,18 @@ class _ResumedLoop(_SingleLoop):
             restore_state(list(self.weights.items()), self.optimizer, state)
 
 
-class _ReplicaLoop(_SingleLoop):
-    """Another rank of DDP, which has its own random numbers and reuses its gradients' memory."""
-
+class _AveragedLoop(_SingleLoop):
     def update(self, gradients: Mapping[str, Tensor]) -> None:
-        torch.manual_seed(torch.initial_seed() + 1)
+        averaged = [weight for weight, slots in self.optimizer.state.items() if EMA in slots]
+        super().update(gradients)
+        if any(EMA not in self.optimizer.state[weight] for weight in averaged):
+            raise _MismatchError("step() drops the average, which raylm keeps in self.state[p]")
+        for name in gradients:
+            self.optimizer.state[self.weights[name]][EMA] = self.weights[name].detach().clone()
+
+
+class _DdpLoop(_SingleLoop):
+    def update(self, gradients: Mapping[str, Tensor]) -> None:
         super().update(gradients)
         for gradient in gradients.values():
             gradient.zero_()

@@ -20,7 +20,7 @@ from raylm.training.strategies.sharded_optimizer import BUCKET_ELEMENTS
 
 _BLOCK = 256
 """Number of elements that share a scale in 8-bit state."""
-_SMALL_SIDE = 64
+_SMALL_SIDES = (288, 272)
 _SCALARS = {Tensor.item: 0.5, Tensor.__float__: 0.5, Tensor.__int__: 1, Tensor.__bool__: True}
 """Values returned when an optimizer reads a number from a fake tensor. 1.0 would divide by zero in bias corrections."""
 
@@ -62,20 +62,27 @@ def _estimate_parameter_state_bytes(request: _Request, shape: tuple[int, ...], i
             return spec.eight_bit * 4 * elements
         return spec.eight_bit * (elements + 4 * math.ceil(elements / _BLOCK))
     name = "0.experts.weight" if is_hidden_matrix else "weight"
-    try:
-        with FakeTensorMode(allow_non_fake_inputs=True), _FakeScalarMode():
-            return _measure_state_bytes(config, name, shape)
-    except Exception:  # a user's optimizer may need real values, so it gets a small weight
-        small = [min(size, _SMALL_SIDE) for size in shape]
-        return _measure_state_bytes(config, name, small) * math.prod(shape) // math.prod(small)
+    if is_own_optimizer(config.name):
+        return _extrapolate_state_bytes(config, name, shape)
+    with FakeTensorMode(allow_non_fake_inputs=True), _FakeScalarMode():
+        return sum(value.nbytes for value in _list_state(config, name, shape))
 
 
-def _measure_state_bytes(config: OptimizerConfig, name: str, shape: Sequence[int]) -> int:
+def _extrapolate_state_bytes(config: OptimizerConfig, name: str, shape: Sequence[int]) -> int:
+    """A user's code may branch on values or cache tensors, so it gets a real weight, with small, distinct sides."""
+    limits = [3] * (len(shape) - 2) + list(_SMALL_SIDES)
+    small = [min(size, limit) for size, limit in zip(shape, limits, strict=False)]
+    sizes = {math.prod(small): math.prod(shape), **dict(zip(small, shape, strict=True))}
+    state = _list_state(config, name, small)
+    return sum(value.itemsize * math.prod(sizes.get(side, side) for side in value.shape) for value in state)
+
+
+def _list_state(config: OptimizerConfig, name: str, shape: Sequence[int]) -> list[Tensor]:
     parameter = nn.Parameter(torch.ones(shape))
     optimizer = build_optimizer([(name, parameter)], config)
     parameter.grad = torch.ones_like(parameter)
     optimizer.step()
-    return sum(value.nbytes for value in optimizer.state[parameter].values() if isinstance(value, Tensor))
+    return [value for value in optimizer.state[parameter].values() if isinstance(value, Tensor)]
 
 
 class _FakeScalarMode(TorchFunctionMode):

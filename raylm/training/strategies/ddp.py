@@ -8,6 +8,7 @@ needs both sets in the first two steps of a run or a LISA interval.
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
+import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
@@ -69,6 +70,11 @@ class DdpStrategy(Strategy):
         if last:
             self._next_gradients = self._get_bucket_views() if self._has_final_buckets else self._make_placeholders()
             self._has_final_buckets = True
+
+    def optimizer_step(self) -> None:
+        """Updates the weights. An optimizer that draws random numbers must get the same ones on every replica."""
+        torch.manual_seed(torch.initial_seed() - self.rank + self.world_size)  # the loop has added the rank
+        super().optimizer_step()
 
     def _attach_gradients(self) -> None:
         for parameter, gradient in self._next_gradients.items():

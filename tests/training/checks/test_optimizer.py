@@ -1,6 +1,8 @@
 """A user's optimizer trains as in a plain PyTorch loop, or is refused before the model loads."""
 
+import copy
 import logging
+import math
 import shutil
 from pathlib import Path
 from typing import Any
@@ -23,12 +25,15 @@ from raylm.training.checks.run import check_run
 from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.resolve import make_inputs_absolute
 from raylm.training.resume.fingerprint import digest_code
+from raylm.training.step import train_step
 from raylm.training.strategies import sharded_optimizer
 from raylm.tuning.trial_configs import TrialConfigs
+from raylm.user_code.imports import name_object
 from tests.data.support import write_rows
 from tests.optim import own
 from tests.support import in_process
 from tests.support.ranks import Ranks, train_rank
+from tests.training.strategies.cells import strategy_of
 from tests.training.support import Rows, find_sequences, make_config, make_plan, read_checkpoint, run_in_process
 
 OWN = own.__file__
@@ -38,6 +43,7 @@ RUNS = {
     "lora": {"method": "lora"},
     "lisa": {"method": "lisa"},
     "decay": {"method": "full", "weight_decay": 0.1},
+    "ema": {"method": "full", "ema_decay": 0.9},
     "ddp": {"method": "full", "num_workers": 2},
     "zero": {"method": "full", "num_workers": 2, "strategy": "deepspeed"},
 }
@@ -47,16 +53,18 @@ ROWS = Rows(24)
 @pytest.mark.parametrize(
     ("name", "accepted"),
     [
-        (f"{OWN}:Stateful", "single lora lisa decay ddp zero"),
-        ("torch.optim:ASGD", "single lora lisa decay ddp zero"),
-        ("torch.optim:Adagrad", "single lora lisa decay ddp zero"),  # it creates its state again if that's missing
+        (f"{OWN}:Stateful", "single lora lisa decay ema ddp zero"),
+        ("torch.optim:ASGD", "single lora lisa decay ema ddp zero"),
+        ("torch.optim:Adagrad", "single lora lisa decay ema ddp zero"),  # it creates its state again if that's missing
         ("torch.optim:Muon", "lora"),  # it takes only matrices
-        (f"{OWN}:Sgd", "single lora lisa ddp zero"),
-        (f"{OWN}:GlobalNorm", "single lora lisa ddp"),
-        (f"{OWN}:KeepsGradient", "single lora lisa zero"),
-        (f"{OWN}:Noisy", "single lora lisa zero"),
-        (f"{OWN}:ShrinksFrozen", "single lora ddp"),
-        (f"{OWN}:FirstGroupOnly", "single lora lisa ddp zero"),
+        (f"{OWN}:Sgd", "single lora lisa ema ddp zero"),
+        (f"{OWN}:GlobalNorm", "single lora lisa ema ddp"),
+        (f"{OWN}:KeepsGradient", "single lora lisa ema zero"),
+        (f"{OWN}:Noisy", "single lora lisa ema ddp zero"),
+        (f"{OWN}:ReplacesState", "single lora lisa ddp zero"),
+        (f"{OWN}:DropsFrozen", "single lora ema ddp zero"),
+        (f"{OWN}:ShrinksFrozen", "single lora ema ddp"),
+        (f"{OWN}:FirstGroupOnly", "single lora lisa ema ddp zero"),
         (f"{OWN}:CountsInGroup", ""),
         (f"{OWN}:CountsInAttribute", ""),
         (f"{OWN}:StateFromConstructor", ""),
@@ -116,9 +124,43 @@ def test_a_built_in_name_is_never_taken_for_a_file(tmp_path: Path, monkeypatch: 
     assert (config.optimizer.name, digest_code(config)) == ("lion", {})
 
 
-@pytest.mark.parametrize("optimizer", [own.Stateful, own.NeedsValues])
-def test_the_plan_counts_its_state(optimizer: type) -> None:
-    assert estimate_state_bytes(OptimizerConfig(name=optimizer), [(4096, 1024), (7,)]) == 4 * (4096 * 1024 + 7)
+@pytest.mark.parametrize(("optimizer", "num_rows"), [(own.Stateful, 0), (own.NeedsValues, 4096 + 8 + 7)])
+def test_the_plan_counts_its_state(optimizer: type, num_rows: int) -> None:
+    shapes = [(4096, 1024), (8, 500, 300), (7,)]
+    assert estimate_state_bytes(OptimizerConfig(name=optimizer), shapes) == 4 * (sum(map(math.prod, shapes)) + num_rows)
+
+
+def test_using_a_class_changes_neither_its_name_nor_what_workers_get() -> None:
+    class Base(torch.optim.Optimizer):
+        def __init__(self, params: Any, lr: float) -> None:
+            super().__init__(params, {"lr": lr})
+
+        def step(self) -> str:
+            return "stepped"
+
+    class Inherits(Base):
+        pass
+
+    weights = [torch.zeros(1)]
+    for cls in (Inherits, Base):
+        before = name_object(cls)
+        cls(weights, 0.1)
+        assert name_object(cls) == before
+        assert copy.copy(name_object(cls)).load()(weights, 0.1).step() == "stepped"
+
+
+def step_noisily(rank: int, world_size: int, config: TrainConfig) -> list[float]:
+    strategy = strategy_of(config)
+    torch.manual_seed(5 + rank)  # as the loop does
+    train_step(strategy, [ROWS.batch([rank])], max_grad_norm=1.0, precision="fp32", step=1)
+    return strategy.get_local_weights()[-1].flatten()[:20].tolist()
+
+
+@pytest.mark.integration
+def test_replicas_draw_the_same_random_numbers(pool: Ranks, tiny_model_dir: Path, tmp_path: Path) -> None:
+    config = make_config(tiny_model_dir, tmp_path, f"optimizer={OWN}:Noisy", "num_workers=2", "strategy=ddp")
+    first, second = pool.run(2, step_noisily, config)
+    assert first == second
 
 
 def train_plainly(config: TrainConfig, num_steps: int) -> list[float]:
@@ -217,3 +259,6 @@ def test_it_is_swept_beside_built_in_names(tiny_model_dir: Path, tmp_path: Path,
     with pytest.raises(ConfigError) as caught:
         check(suggested)
     assert caught.value.where == "optimizer.learning_rate"
+    with pytest.raises(ConfigError) as caught:
+        check({"choice": [0.5], "when": {"optimizer.name": f"{OWN}:Statefull"}}, {"choice": [0.1]})
+    assert caught.value.where == "space.optimizer.learning_rate: when"
