@@ -50,6 +50,7 @@ ONLINE = {**TRAIN, "objective.name": "grpo"}
 CODE_SETTINGS: dict[str, tuple[type[BaseConfig], dict[str, Any]]] = {
     "objective.function": (TrainConfig, TRAIN),
     "training.callbacks": (TrainConfig, TRAIN),
+    "optimizer.name": (TrainConfig, TRAIN),
     "rollout.rewards": (TrainConfig, ONLINE),
     "rollout.environment": (TrainConfig, ONLINE),
     "rollout.agent": (TrainConfig, ONLINE),

@@ -196,7 +196,7 @@ def test_an_end_token_that_a_dataset_writes_is_the_end_token(tokenizer: Any, all
     ]
     plain = [json.loads(json.dumps(row).replace("<|im_end|>", "").replace("\\n", "")) for row in ended]
     rows = rows_of(tokenizer, allow_special_tokens=allowed)
-    without_text_hashes = {"prompt": None, "prefixes": None}
+    without_text_hashes = {"prompt": None, "prefixes": None, "blocks": None}
     assert _table(rows, *ended) | without_text_hashes == _table(rows, *plain) | without_text_hashes
 
 
