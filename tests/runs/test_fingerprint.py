@@ -90,6 +90,7 @@ ROWS = [
     Row("train", "data.template", "template.yaml", "template.yaml"),
     Row("train", "training.callbacks", ["identity_code.py:Hook"], HELPER),
     Row("train", "objective.function", FUNCTION, HELPER),
+    Row("train", "optimizer.name", FUNCTION, HELPER, {"optimizer.learning_rate": 0.01}),
     Row("train", "objective.teacher", "second", SECOND, {"objective.name": "distill"}),
     Row("train", "rollout.rewards", FUNCTION, HELPER, GRPO),
     Row("train", "rollout.rewards", "second", SECOND, GRPO),
