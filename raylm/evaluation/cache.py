@@ -94,7 +94,7 @@ class EvaluationCache:
 
 @contextmanager
 def open_cache(config: EvaluateConfig) -> Iterator[EvaluationCache]:
-    """Yields the cache. If the block succeeds, its served answers replace those of the last finished evaluation.
+    """Yields the cache. If the block succeeds, its served answers replace the last finished evaluation's answers.
 
     Raises:
         RunDirError: An earlier attempt left a server's answers, and `resume` isn't set.
