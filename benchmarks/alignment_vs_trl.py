@@ -133,10 +133,11 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.data.batching.batch import collate
+    from raylm.data.dataset import FileDataset
     from raylm.data.sources.raw_tables import build_raw_table
     from raylm.data.sources.readers import RawRow
     from raylm.data.sources.resolve import SourceFile
-    from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+    from raylm.data.tokenization.source import TokenizerSource
     from raylm.models.load import load_model
     from raylm.objectives.base import compute_sequence_log_probs
     from raylm.objectives.build import make_objective
@@ -161,7 +162,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
             "optimizer": {"learning_rate": RATE},
         },
     )
-    rows = build_row_tokenizer([SourceFile("pairs.jsonl")], config.data, TokenizerSource(folder, folder))
+    rows = FileDataset((SourceFile("pairs.jsonl"),), config.data, model=TokenizerSource(folder, folder))
     texts = [json.dumps(row) for row in preferences(steps * pairs)]
     table = rows.tokenize(
         build_raw_table(0, [RawRow(place, place + 1, text) for place, text in enumerate(texts)])

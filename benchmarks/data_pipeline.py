@@ -216,14 +216,16 @@ def compare_start(model: Path, chat_counts: Sequence[float]) -> dict[str, object
 
 def cache_piece(file: Path, lines: Sequence[str], model: Path, *, max_seq_len: int) -> CachedPiece:
     """Writes as many lines as fit into one piece, and tokenizes them."""
+    from raylm.data.dataset import Use, open_dataset
     from raylm.data.tokenization.source import TokenizerSource
-    from raylm.data.tokenization.window_reader import tokenize_files
+    from raylm.data.tokenization.window_reader import tokenize_all
 
     cache = file.with_name("cache")
     config = DataConfig.model_validate({"train": str(file), "max_seq_len": max_seq_len, "cache": str(cache)})
     num_rows = sum(size <= config.piece_bytes for size in accumulate(map(len, lines)))
     file.write_text("".join(lines[:num_rows]))
-    _, report = tokenize_files(config.train, config, TokenizerSource(str(model), "benchmark"))
+    source = TokenizerSource(str(model), "benchmark")
+    _, report = tokenize_all(open_dataset(config.train, Use.EXAMPLES, "data", config=config, model=source))
     return CachedPiece(file, model, cache, max_seq_len, report.tokens, report.used)
 
 

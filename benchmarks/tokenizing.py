@@ -182,14 +182,15 @@ def measure_datasets_map(tokenizer: "PreTrainedTokenizerBase", chats: Sequence[C
 def tokenize_with_raylm(file: Path, tokenizer_folder: Path) -> int:
     """Reads all windows of a file with an empty cache, as a run with `training.num_epochs` does. Returns the number of
     tokens."""
-    from raylm.data.sources.resolve import list_files
+    from raylm.data.dataset import Use, open_dataset
     from raylm.data.tokenization.source import TokenizerSource
-    from raylm.data.tokenization.window_reader import WindowReader, open_dataset
+    from raylm.data.tokenization.window_reader import WindowReader, split_into_windows
 
     with tempfile.TemporaryDirectory() as scratch:
         config = DataConfig.model_validate({"train": str(file), "cache": scratch})
         source = TokenizerSource(str(tokenizer_folder), "benchmark")
-        dataset = open_dataset(config.train, list_files(config.train), config, source, scratch=Path(scratch))
+        files = open_dataset(config.train, Use.EXAMPLES, "data", config=config, model=source)
+        dataset = split_into_windows(files, Path(scratch))
         return sum(report.tokens for _, report in WindowReader(dataset, "benchmark").read_all())
 
 

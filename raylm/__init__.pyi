@@ -61,6 +61,7 @@ from .inference.generate import GenerateResult as GenerateResult
 from .inference.score import ScoreResult as ScoreResult
 from .reports.explain import ExplainedRow as ExplainedRow
 from .sdk.chat import chat as chat
+from .sdk.data import tokenize as tokenize
 from .sdk.inference import compare as compare
 from .sdk.inference import evaluate as evaluate
 from .sdk.inference import generate as generate

@@ -6,7 +6,6 @@ import json
 import sys
 import textwrap
 from argparse import Namespace
-from functools import partial
 from typing import TYPE_CHECKING
 
 import raylm
@@ -19,9 +18,8 @@ from raylm.utils.silence import log_when_silent
 
 if TYPE_CHECKING:
     from raylm.config.train import TrainConfig
+    from raylm.data.dataset import FileDataset
     from raylm.data.preview import PreviewRow
-    from raylm.data.tokenization.piece_tokenizer import PromptOptions
-    from raylm.data.tokenization.source import TokenizerSource
 
 _EXAMPLE = "Qwen/Qwen3-0.6B data=chats.jsonl"
 
@@ -56,15 +54,10 @@ def add(commands: Commands) -> None:
         add_settings(command, "raylm.config.train:TrainConfig", raylm.train, first=first)
 
 
-def _load_config(options: Namespace) -> "TrainConfig":
+def _open_data(options: Namespace) -> "tuple[TrainConfig, FileDataset]":
     from raylm.config.load import DATA_FILE, is_yaml_file, load_config
     from raylm.config.train import TrainConfig
-    from raylm.data.sources.resolve import list_files, log_layouts
-    from raylm.data.thinking import resolve_thinking
-    from raylm.models.files.folder import has_vision_tower
-    from raylm.models.image_options import check_image_options
-    from raylm.rollouts.lengths import choose_rollout_lengths
-    from raylm.training.resolve import find_context, make_inputs_absolute, resolve_lengths
+    from raylm.training.resolve import resolve_data
 
     first = options.config
     overrides = options.overrides
@@ -72,42 +65,20 @@ def _load_config(options: Namespace) -> "TrainConfig":
     if first and not is_yaml_file(first) and (has_model or DATA_FILE.search(first)):
         overrides = [format_override("data", first), *overrides]
         first = None
-    config = make_inputs_absolute(load_config(TrainConfig, first, overrides))
-    accepts_images = partial(has_vision_tower, config.model.path, config.model.revision)
-    files = list_files(config.data.train, by_line=config.objective.is_online, accepts_images=accepts_images)
-    log_layouts(files)
-    check_image_options(config.model)
-    source = _locate_tokenizer(config)
-    tokenizer = source.load()
-    config = resolve_thinking(config, files, source, tokenizer)
-    if config.objective.is_online:
-        return choose_rollout_lengths(config, [files], source, tokenizer, context=find_context(config))
-    return resolve_lengths(config)
-
-
-def _make_prompt_options(config: "TrainConfig") -> "PromptOptions | None":
-    """Returns how an online run reads its prompts. Its rewards aren't imported, so they may use any other column."""
-    from raylm.data.formats.content import PromptUse
-    from raylm.data.tokenization.piece_tokenizer import PromptOptions
-
-    if not (config.rollout and config.objective.is_online):
-        return None
-    use = PromptUse(has_rewards=bool(config.rollout.reward_names))
-    return PromptOptions(config.max_seq_len - config.rollout.completion_tokens, use)
+    config, dataset = resolve_data(load_config(TrainConfig, first, overrides))
+    dataset.log_layouts()
+    return config, dataset
 
 
 @log_when_silent()
 def _preview(options: Namespace) -> None:
     from raylm.data.preview import check_dataset, preview_rows
-    from raylm.data.sources.resolve import NUM_FIRST_ROWS
 
-    config = _load_config(options)
-    prompts = _make_prompt_options(config)
-    tokenizer = _locate_tokenizer(config)
-    rows = list(preview_rows(config.data, tokenizer, count=options.rows, prompts=prompts))
+    config, dataset = _open_data(options)
+    rows = list(preview_rows(dataset, count=options.rows))
     if not options.json:
         _print_rows(rows, config.max_seq_len)
-    check_dataset(config, config.data.train, tokenizer, "data.train", prompts=prompts, max_rows=NUM_FIRST_ROWS)
+    check_dataset(dataset, config.objective, only_first_rows=True)
     if options.json:
         print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
 
@@ -134,19 +105,11 @@ def _show_stats(options: Namespace) -> None:
     from raylm.evaluation.training_rows import read_task_rows
     from raylm.runs.progress import show_phases
 
-    config = _load_config(options)
-    source = _locate_tokenizer(config)
+    config, dataset = _open_data(options)
     with contextlib.redirect_stdout(sys.stderr):  # lm-evaluation-harness prints
         tasks = read_task_rows(config.evaluation) if config.evaluation else {}
     with connect_when_needed(config.cluster.address), show_phases("tokenizing") as show_phase:
-        stats = compute_data_stats(
-            config.data,
-            source,
-            prompts=_make_prompt_options(config),
-            tasks=tasks,
-            address=config.cluster.address,
-            show_phase=show_phase,
-        )
+        stats = compute_data_stats(dataset, tasks=tasks, address=config.cluster.address, show_phase=show_phase)
     print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(format_data_stats(stats)))
 
 
@@ -188,14 +151,3 @@ def _list_templates(options: Namespace) -> None:
     print(textwrap.fill(", ".join(PRESETS), 100, initial_indent="  ", subsequent_indent="  "))
     print("dataset format: auto (detected from each row's keys), or one of")
     print(*(f"  {name:24}{form.summary}" for name, form in FORMATS.items()), sep="\n")
-
-
-def _locate_tokenizer(config: "TrainConfig") -> "TokenizerSource":
-    from raylm.data.tokenization.source import TokenizerSource
-    from raylm.models.files.folder import resolve_model_folder
-    from raylm.models.files.hub_snapshot import resolve_commit
-
-    model = config.model
-    folder = resolve_model_folder(model.path)
-    commit = resolve_commit(folder, model.revision)
-    return TokenizerSource(folder, model.path, commit, model.trust_remote_code, model.image_processor)

@@ -11,12 +11,13 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
+from raylm.data.dataset import Use, open_dataset
 from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import find_own_names, rename_columns
 from raylm.data.schema import load_json
-from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
+from raylm.data.sources.resolve import SourceFile, log_layouts
 from raylm.data.sources.rows import check_unused_content, iterate_file, parse_text
 from raylm.errors import DataError
 from raylm.storage.locks import work_folder
@@ -41,7 +42,7 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
         raise DataError(str(target), "already exists.", "Remove it, or choose another name.")
     if any(source.weight != 1 for source in config.train):
         raise DataError("weight", "has no effect on a conversion.", "Remove it.")
-    listed = list_files(config.train, for_training=False, accepts_images=lambda: True, skips_links=True)
+    listed = open_dataset(config.train, Use.CONVERSION, "the source").files
     files = [replace(file, column_syntax=_COLUMN_SYNTAX) for file in listed]
     check_unused_content(files, config.role_map)
     log_layouts(files)

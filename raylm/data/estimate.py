@@ -1,40 +1,39 @@
 """Estimates a dataset's sequence count and lengths before a run, without Ray.
 
-It uses the first window if that is small or cached, which is exact when there's only one window. Otherwise, it
-extrapolates from the first rows of each file.
+Rows are counted with training's own index, which a run then finds in the cache. Their lengths come from a
+sample, unless the dataset is small or its tokens are cached. Only a very large one isn't counted in full.
 """
 
+import logging
+import math
 import tempfile
-from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from math import ceil, inf
+from itertools import groupby
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.compute as pc
 
-from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.batching.split import select_held_out, select_part
-from raylm.data.sources.files import get_file_size, get_suffix
-from raylm.data.sources.index import PieceSource
-from raylm.data.sources.raw_tables import read_files
-from raylm.data.sources.readers import count_rows
-from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.tokenization.piece_tokenizer import PromptOptions, choose_row_tokenizer
-from raylm.data.tokenization.prompts import PromptReader
-from raylm.data.tokenization.report import DataReport, make_table
-from raylm.data.tokenization.row_tokenizer import RowTokenizer
-from raylm.data.tokenization.source import TokenizerSource
+from raylm.data.dataset import FileDataset
+from raylm.data.sources.index import READ_THREADS, find_stored_size
+from raylm.data.sources.parquet import is_read_in_place
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.sources.windows import sample_rows
+from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
-from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset
-from raylm.storage.filesystem import WEB_SCHEMES, get_scheme
+from raylm.data.tokenization.window_reader import WindowReader, split_into_windows
+from raylm.storage.filesystem import get_scheme
+from raylm.utils.formatting import format_count
 
-SAMPLE_ROWS = 512
-"""Number of rows sampled per file. Reduced when there are more than 32 files."""
+logger = logging.getLogger(__name__)
 
-MAX_SEQUENCES = 2**20
-"""Maximum number of sequences in an estimate's table."""
+SAMPLE_ROWS = 2048
+MAX_COUNTED_BYTES = 2**29
+"""How much of each dataset is read to count its rows, unless a single file is larger."""
+_QUICK_BYTES = 2**24
+_REMOTE_FOOTER_BYTES = 2**23
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,20 +41,16 @@ class DatasetEstimate:
     """The sequences of a dataset, exact or estimated.
 
     Attributes:
-        table: All sequences, which may have no tokens. Sequences that were not read are represented by copies of
-            others.
-        tokenized: Sequences that were read, with their tokens, in the same mix as `table` but without copies.
+        table: The sequences that were read.
         report: Counts of the rows that were read.
-        source: `cache` or `tokenized` (exact), `window` (estimated from the first of several windows), `sample`
-            (estimated from the first rows), or `beginning` (only the first rows, because the size of compressed and
-            remote files is unknown).
+        source: `cache` or `tokenized` (exact), `sample` (all rows were counted, and some tokenized), or `files` (only
+            some of the files were counted).
         scale: Number of sequences that each entry of the table represents.
     """
 
     table: TokenTable
-    tokenized: TokenTable
     report: DataReport
-    source: str
+    source: Literal["cache", "tokenized", "sample", "files"]
     scale: float = 1.0
 
     @property
@@ -79,161 +74,59 @@ class DatasetEstimate:
         return self.report.loss_tokens / max(1, self.report.tokens)
 
 
-@dataclass(frozen=True, slots=True)
-class _FileSample:
-    """The first rows of each file.
-
-    Attributes:
-        blocks: The tokenized rows.
-        size_factors: For each file, the rows that a run uses per row that was read.
-        origin: See `DatasetEstimate.source`.
-    """
-
-    blocks: list[pa.Table]
-    size_factors: np.ndarray
-    origin: str
-
-
-def estimate_dataset(
-    sources: Sequence[SourceConfig],
-    config: DataConfig,
-    tokenizer_source: TokenizerSource,
-    *,
-    where: str,
-    prompts: PromptOptions | None = None,
-) -> DatasetEstimate:
-    """Estimates datasets, and rejects the same rows as a run.
-
-    Args:
-        where: `data.train` or `data.eval`, for messages.
-        prompts: Reads the rows as prompts.
+def estimate_dataset(dataset: FileDataset, *, is_validation: bool = False) -> DatasetEstimate:
+    """Estimates the sequences that a run gets from a dataset, and rejects the same rows.
 
     Raises:
         DataError: The data can't be read or used.
         ModelError: The tokenizer or its template can't be used.
     """
-    files = list_files(sources, by_line=prompts is not None, accepts_images=tokenizer_source.accepts_images)
-    if where == "data.eval":
-        config = config.model_copy(update={"train_ratio": 1.0})
+    config = dataset.config
+    files, factors = _select_counted_files(dataset)
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as folder:
-        scratch = Path(folder)
-        if PieceSource(tuple(files), config, scratch).is_quick():
-            dataset = open_dataset(
-                sources,
-                files,
-                config,
-                tokenizer_source,
-                scratch=scratch,
-                in_one_window=where == "data.eval",
-                prompts=prompts,
-            )
-            reader = WindowReader(dataset, "raylm-plan")
-            if reader.is_quick(0):
-                return _estimate_from_window(reader, dataset, config, where=where)
-    row_tokenizer = choose_row_tokenizer(files, config, tokenizer_source, tokenizer_source.load(), prompts)
-    sample = _sample_files(files, config, row_tokenizer)
-    return _estimate_from_sample(sample, sources, files, config, where=where)
-
-
-def _estimate_from_window(
-    reader: WindowReader, dataset: WindowedDataset, config: DataConfig, *, where: str
-) -> DatasetEstimate:
-    num_windows = len(dataset.windows)
-    table, report = reader.read(0)
-    report.check(
-        where,
-        on_bad_row=config.on_bad_row,
-        max_bad_ratio=config.max_bad_ratio if num_windows == 1 else 1,
-        is_partial=num_windows > 1,
-    )
+        counted = dataset.copy_with(files=tuple(files))
+        windowed = split_into_windows(counted, Path(folder), in_one_window=is_validation, may_use_ray=False)
+        has_all_files = len(files) == len(dataset.files)
+        is_whole = has_all_files and len(windowed.windows) == 1 and WindowReader(windowed, "raylm-plan").is_quick(0)
+        if windowed.pieces and not is_whole:
+            sample = sample_rows(windowed.pieces, files, factors, max_rows=SAMPLE_ROWS, max_bytes=config.piece_bytes)
+            windowed = replace(windowed, windows=[sample, []], cache=None)
+        reader = WindowReader(windowed, "raylm-plan", may_use_ray=False)
+        table, report = reader.read(0)
+    max_bad_ratio = config.max_bad_ratio if is_whole else 1
+    report.check(dataset.setting, on_bad_row=config.on_bad_row, max_bad_ratio=max_bad_ratio, is_partial=not is_whole)
     if config.eval_ratio:
         table = table.take(~select_held_out(table, config.eval_ratio)[0].find(table))
-    if config.train_ratio < 1:
+    if config.train_ratio < 1 and not is_validation:
         table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
-    if num_windows > 1:
-        return DatasetEstimate(table, table, report, "window", dataset.estimate_scale(table))
-    return DatasetEstimate(table, table, report, "tokenized" if reader.num_tokenized else "cache")
+    if is_whole:
+        return DatasetEstimate(table, report, "tokenized" if reader.num_tokenized else "cache")
+    scale = windowed.estimate_scale(table, factors)
+    return DatasetEstimate(table, report, "sample" if has_all_files else "files", scale)
 
 
-def _estimate_from_sample(
-    sample: _FileSample,
-    sources: Sequence[SourceConfig],
-    files: Sequence[SourceFile],
-    config: DataConfig,
-    *,
-    where: str,
-) -> DatasetEstimate:
-    is_exact = sample.origin == "tokenized"
-    table, report = make_table(sample.blocks, files, sources)
-    # The fraction of bad rows may be lower in the rest of large files, but a malformed row may stop the run.
-    if is_exact:
-        report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=config.max_bad_ratio)
-    elif config.sample == 1:
-        report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=1)
-    else:  # the run may not select the malformed row
-        report.check(where, on_bad_row="quarantine", max_bad_ratio=1)
-    selected = np.arange(len(table.lengths))
-    scale = 1.0
-    if not is_exact:
-        file_of_sequence = np.asarray(table.stored["file"])
-        parts = [np.flatnonzero(file_of_sequence == number) for number in range(len(files))]
-        sizes = [len(part) * factor for part, factor in zip(parts, sample.size_factors, strict=True)]
-        scale = max(1.0, sum(sizes) / MAX_SEQUENCES)
-        selected = np.concatenate(
-            [np.resize(part, ceil(size / scale)) for part, size in zip(parts, sizes, strict=True)]
-        )
-        if config.max_rows is not None:
-            parts = [selected[table.weights.sources[selected] == number] for number in range(len(sources))]
-            selected = np.concatenate([part[: ceil(config.max_rows / scale)] for part in parts])
-    if config.eval_ratio:
-        is_evaluated = select_held_out(table, config.eval_ratio)[0].find(table)
-        selected = selected[~is_evaluated[selected]]
-    tokenized = _thin_out(table, np.bincount(selected, minlength=len(table.lengths)))
-    table = replace(table, stored=table.stored.drop_columns(["input_ids", "loss_mask", "images"])).take(selected)
-    if config.train_ratio < 1:
-        table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
-    return DatasetEstimate(table, tokenized, report, sample.origin, scale)
+def _select_counted_files(dataset: FileDataset) -> tuple[list[SourceFile], list[float]]:
+    """Returns evenly spaced files of each dataset, or all of them, and how many times larger each dataset is."""
+    if dataset.config.max_rows:  # which limits what's read
+        return list(dataset.files), [1.0] * len(dataset.sources)
+    counted: list[SourceFile] = []
+    factors = []
+    for _, group in groupby(dataset.files, lambda file: file.source):
+        files = list(group)
+        with ThreadPoolExecutor(READ_THREADS) as threads:
+            sizes = [size or 1 for size in threads.map(find_stored_size, files)]
+        cost = sum(map(_estimate_cost, files, sizes))
+        step = min(len(files), math.ceil(cost / MAX_COUNTED_BYTES))
+        chosen = slice(step // 2, None, step)
+        counted += files[chosen]
+        factors.append(sum(sizes) / sum(sizes[chosen]))
+        if cost > _QUICK_BYTES:
+            logger.info("%s: counting the rows in %s", dataset.setting, format_count(len(files[chosen]), "file"))
+    return counted, factors
 
 
-def _thin_out(table: TokenTable, counts: np.ndarray) -> TokenTable:
-    """Samples rows with probability proportional to `counts`, which has shape (sequences,)."""
-    draws = np.random.default_rng(0).random(len(counts))[table.rows]
-    return table.take(draws * counts.max(initial=0) < counts)
-
-
-def _sample_files(
-    files: Sequence[SourceFile], config: DataConfig, row_tokenizer: RowTokenizer | PromptReader
-) -> _FileSample:
-    """Tokenizes the first rows of each file, and estimates how much larger the file is."""
-    sample_rows = max(8, min(SAMPLE_ROWS, 32 * SAMPLE_ROWS // len(files)))
-    source_of_file = np.array([file.source for file in files])
-    num_rows = np.zeros(len(files))
-    blocks: list[pa.Table] = []
-    size_factors = np.full(len(files), config.sample)
-    origin = "tokenized" if config.sample == 1 else "sample"
-    for number, file in enumerate(files):
-        remaining_rows = (config.max_rows or inf) - (num_rows * size_factors)[source_of_file == file.source].sum()
-        if remaining_rows <= 0:
-            continue  # the run does not read this file
-        max_rows = sample_rows
-        if config.sample == 1:
-            max_rows = ceil(min(sample_rows, remaining_rows))
-        sample_config = config.model_copy(update={"sample": 1.0, "max_rows": max_rows})
-        raw_tables = list(read_files([number], files, sample_config))
-        blocks += [row_tokenizer.tokenize(raw) for raw in raw_tables]
-        num_rows[number] = sum(raw.num_rows for raw in raw_tables)
-        if num_rows[number] < sample_rows:
-            continue  # all rows that the run uses from this file
-        size = get_file_size(file.path)
-        if origin == "tokenized":
-            origin = "sample"
-        rows = file.options
-        has_footer = get_suffix(file.path) == ".parquet" and get_scheme(file.path) not in WEB_SCHEMES
-        if has_footer or rows.start or rows.stop:
-            size_factors[number] *= ((rows.stop or count_rows(file.path, rows)) - rows.start) / sample_rows
-        elif size is None:
-            origin = "beginning"
-        else:
-            read_bytes = sum(pc.sum(pc.binary_length(raw["text"])).as_py() or 0 for raw in raw_tables)
-            size_factors[number] *= max(1, size / max(1, read_bytes))
-    return _FileSample(blocks, size_factors, origin)
+def _estimate_cost(file: SourceFile, size: int) -> int:
+    """Returns how many bytes could be read in the time it takes to count a file's rows. Parquet has a footer."""
+    if not is_read_in_place(file.path):
+        return size
+    return min(size, _REMOTE_FOOTER_BYTES) if get_scheme(file.path) else 1

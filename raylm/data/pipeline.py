@@ -13,6 +13,7 @@ keeps the tokenizer. So an execution starts quickly, and each window can have it
 import gc
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -20,11 +21,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.cluster.connection import set_default_variables
+from raylm.data.dataset import FileDataset
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.pieces import PieceContent, group_reads
 from raylm.data.sources.windows import PieceSlice
 from raylm.data.stages import as_stage, as_table_stage, from_values, place_reads, place_work, stream_values
-from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PieceTokens, TokenizerSettings
+from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PieceTokens
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -38,7 +40,7 @@ _BLOCKS_PER_PIECE = 8
 def read_and_tokenize(
     slices: Sequence[PieceSlice],
     source: PieceSource,
-    settings: "ObjectRef[TokenizerSettings]",
+    dataset: "ObjectRef[FileDataset]",
     *,
     name: str,
     is_background: bool,
@@ -65,17 +67,19 @@ def read_and_tokenize(
 
     def tokenize_piece(read: PieceContent) -> pa.Table:
         number = pieces.index(read.piece)
-        tokens = _tokenize(_load_tokenizer(settings), slices[number], read.content, only_slice=only_slices)
+        tokenizer = PieceTokenizer(load_shared(dataset))
+        with tokenizing_in_task():
+            tokens = tokenizer.tokenize(slices[number], read.content, only_slice=only_slices)
         piece = {"number": number, "num_sequences": tokens.table.num_rows, "may_cache": tokens.may_cache}
         return tokens.table.append_column("piece", pa.repeat(piece, tokens.table.num_rows))
 
     block_bytes = source.config.max_piece_bytes // _BLOCKS_PER_PIECE if has_large_reads else None
-    dataset = (
+    pipeline = (
         from_values(reads, block_bytes=block_bytes)
         .flat_map(as_stage(source.read_pieces), **reading)
         .map_batches(as_table_stage(tokenize_piece), batch_size=None, batch_format="pyarrow", **work)
     )
-    return _collect_pieces(stream_values(dataset, name=name), slices)
+    return _collect_pieces(stream_values(pipeline, name=name), slices)
 
 
 def _collect_pieces(blocks: Iterable[pa.Table], slices: Sequence[PieceSlice]) -> Iterator[PieceTokens]:
@@ -91,17 +95,20 @@ def _collect_pieces(blocks: Iterable[pa.Table], slices: Sequence[PieceSlice]) ->
                 yield PieceTokens(slices[number], pa.concat_tables(arrived.pop(number)), piece["may_cache"])
 
 
-def _tokenize(tokenizer: PieceTokenizer, slice_: PieceSlice, content: bytes, *, only_slice: bool) -> PieceTokens:
+@contextmanager
+def tokenizing_in_task() -> Iterator[None]:
+    """Sets up a Ray task's process for tokenizing, until the block ends."""
     gc.disable()  # garbage collection would take a fifth of the time
     try:
         with set_default_variables({"TOKENIZERS_PARALLELISM": "false"}):  # or each task would use all cores
-            return tokenizer.tokenize(slice_, content, only_slice=only_slice)
+            yield
     finally:
         gc.enable()
 
 
 @lru_cache(maxsize=2)
-def _load_tokenizer(settings: "ObjectRef[TokenizerSettings]") -> PieceTokenizer:
+def load_shared(dataset: "ObjectRef[FileDataset]") -> FileDataset:
+    """Returns a dataset from the object store. The process keeps it, with its tokenizer, for its later tasks."""
     import ray
 
-    return PieceTokenizer(ray.get(settings))
+    return ray.get(dataset)

@@ -2,22 +2,17 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby, islice
+from itertools import groupby
 from os.path import commonprefix
 from typing import TYPE_CHECKING
 
-from raylm.config.data import DataConfig, SourceConfig
-from raylm.config.objective import PAIRS
-from raylm.config.train import TrainConfig
-from raylm.data.sources.raw_tables import read_files
+from raylm.config.objective import PAIRS, ObjectiveConfig
+from raylm.data.dataset import FileDataset
 from raylm.data.sources.readers import format_position, name_row
-from raylm.data.sources.resolve import list_files
-from raylm.data.sources.rows import check_first_rows, iterate_file
+from raylm.data.sources.resolve import NUM_FIRST_ROWS
 from raylm.data.templates.resolve import warn_about_unknown_variables
-from raylm.data.tokenization.piece_tokenizer import PromptOptions, choose_row_tokenizer
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA
-from raylm.data.tokenization.source import TokenizerSource
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerFast
@@ -49,23 +44,20 @@ class PreviewRow:
     omitted: Sequence[str] = ()
 
 
-def preview_rows(
-    config: DataConfig, source: TokenizerSource, *, count: int, prompts: PromptOptions | None = None
-) -> Iterator[PreviewRow]:
-    """Yields the untruncated sequences for the first `count` rows of data.train.
+def preview_rows(dataset: FileDataset, *, count: int) -> Iterator[PreviewRow]:
+    """Yields the untruncated sequences for the first `count` rows.
 
     Raises:
         DataError: The dataset can't be found or read.
         ModelError: The tokenizer or its chat template can't be loaded.
     """
-    limits = {"max_seq_len": 2**31 - 1, "chunk_len": None, "max_rows": min(count, config.max_rows or count)}
-    config = config.model_copy(update=limits)
-    files = list_files(config.train, by_line=prompts is not None, accepts_images=source.accepts_images)
-    tokenizer = source.load()
-    warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
-    row_tokenizer = choose_row_tokenizer(files, config, source, tokenizer, prompts)
-    for raw in read_files(range(len(files)), files, config):
-        for row in row_tokenizer.tokenize(raw.slice(0, count)).to_pylist():
+    config = dataset.config
+    files = dataset.files
+    tokenizer = dataset.tokenizer
+    warn_about_unknown_variables(config.template, tokenizer, dataset.tokenizer_source.name, config.chat_template_kwargs)
+    first = dataset.with_settings(max_seq_len=2**31 - 1, chunk_len=None, max_rows=min(count, config.max_rows or count))
+    for raw in first.read_batches():
+        for row in first.tokenize(raw.slice(0, count)).to_pylist():
             where = format_position(files[row["file"]].path, row["index"], row["line"])
             position = name_row(files[row["file"]].path, row["index"], row["line"])
             first_length = row["first"]
@@ -81,37 +73,28 @@ def preview_rows(
             return
 
 
-def check_dataset(
-    config: TrainConfig,
-    sources: Sequence[SourceConfig],
-    tokenizer: TokenizerSource,
-    where: str,
-    *,
-    prompts: PromptOptions | None = None,
-    max_rows: int | None = None,
-) -> DataReport:
-    """Runs training's checks in this process, on up to `max_rows` rows of each dataset, and returns their counts.
+def check_dataset(dataset: FileDataset, objective: ObjectiveConfig, *, only_first_rows: bool = False) -> DataReport:
+    """Runs training's checks in this process, on all rows or the first rows of each dataset, and returns their counts.
 
     Raises:
         DataError: Training on these rows would stop.
     """
-    data = config.data
-    files = list_files(sources, by_line=prompts is not None, accepts_images=tokenizer.accepts_images)
+    data = dataset.config
+    where = dataset.setting
+    dataset.check_first_rows(objective)
+    max_rows = NUM_FIRST_ROWS if only_first_rows else None
     if max_rows:
-        if any(read.row and read.row.has_images for read in islice(iterate_file(files[0], data.role_map), max_rows)):
+        if not dataset.prompts and any(read.row and read.row.has_images for read in dataset.read_first_rows()):
             max_rows = min(max_rows, _MAX_IMAGE_ROWS)
-        data = data.model_copy(update={"max_rows": min(max_rows, data.max_rows or max_rows)})
-    if prompts is None:
-        check_first_rows(files, data.role_map, config.objective, on_bad_row=data.on_bad_row)
-    row_tokenizer = choose_row_tokenizer(files, data, tokenizer, tokenizer.load(), prompts)
-    tables = map(row_tokenizer.tokenize, read_files(range(len(files)), files, data))
-    _, report = make_table([table.select(METADATA_SCHEMA.names) for table in tables], files, sources)
+        dataset = dataset.with_settings(max_rows=min(max_rows, data.max_rows or max_rows))
+    tables = [dataset.tokenize(batch).select(METADATA_SCHEMA.names) for batch in dataset.read_batches()]
+    _, report = make_table(tables, dataset.files, dataset.sources)
     is_partial = any(source.rows == max_rows for source in report.sources)
     if is_partial:
         where += f" (first {max_rows} rows)"
     max_bad_ratio = 1 if is_partial else data.max_bad_ratio  # the first rows aren't a fair sample
     report.check(where, on_bad_row=data.on_bad_row, max_bad_ratio=max_bad_ratio, is_partial=is_partial)
-    report.check_kind(where, config.objective)
+    report.check_kind(where, objective)
     return report
 
 

@@ -14,22 +14,20 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.batching.split import select_held_out
+from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.duplicates.datasets import open_texts
 from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates, describe_count
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_unused_content
 from raylm.data.templates.resolve import warn_about_unknown_variables
-from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.progress import ShowProgress
 from raylm.data.tokenization.report import make_table
-from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
-from raylm.data.tokenization.window_reader import WindowReader, open_dataset
+from raylm.data.tokenization.window_reader import WindowReader, split_into_windows
 from raylm.errors import DataError, RaylmError
 
 _NUM_EXAMPLES = 5
@@ -40,10 +38,8 @@ TRAIN = "data.train"
 
 
 def compute_data_stats(
-    config: DataConfig,
-    source: TokenizerSource,
+    dataset: FileDataset,
     *,
-    prompts: PromptOptions | None = None,
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError] | None = None,
     address: str | None = None,
     show_phase: Callable[[str, str], None] = lambda phase, detail: None,
@@ -51,7 +47,6 @@ def compute_data_stats(
     """Describes data.train before the data.eval_ratio split. Fills the token cache, for data.eval too.
 
     Args:
-        prompts: How online training reads the rows, if they are its prompts.
         tasks: Name -> the questions that are searched for in the training rows, or the error of reading them.
         address: `cluster.address`. Large datasets are searched for near duplicates with Ray Data.
         show_phase: Called with what's being done, and how far it has come.
@@ -70,18 +65,19 @@ def compute_data_stats(
         DataError: The data can't be read or used.
         ModelError: The tokenizer or its template can't be used.
     """
-    is_online = prompts is not None
-    files = list_files(config.train, by_line=is_online, accepts_images=source.accepts_images)
+    config = dataset.config
+    files = dataset.files
+    is_online = dataset.prompts is not None
     if not is_online:
         check_unused_content(files, config.role_map)
-    warn_about_unknown_variables(config.template, source.load(), source.name, config.chat_template_kwargs)
+    name = dataset.tokenizer_source.name
+    warn_about_unknown_variables(config.template, dataset.tokenizer, name, config.chat_template_kwargs)
     show_progress = partial(show_phase, "tokenizing")
-    metadata = _read_metadata(config.train, files, config, source, show_progress, prompts)
-    table, report = make_table([metadata], files, config.train)
+    metadata = _read_metadata(dataset, show_progress)
+    table, report = make_table([metadata], files, dataset.sources)
     if not is_online and config.eval:
         with suppress(DataError):  # the search for near duplicates reports it
-            eval_files = list_files(config.eval, "data.eval", accepts_images=source.accepts_images)
-            _read_metadata(config.eval, eval_files, config, source, show_progress)
+            _read_metadata(_open_validation(dataset), show_progress)
     report.warn_about_internal_error()
     counts = {**report.summarize(), "rejected_examples": _group_by_problem(metadata, files)}
     del counts["for_evaluation"]  # these statistics are computed before the split
@@ -97,7 +93,7 @@ def compute_data_stats(
     if report.used or is_online:
         show_phase("searching for near duplicates", "")
         used = None if is_online else table
-        near_duplicates = _count_near_duplicates(files, config, source, used, tasks or {}, address=address)
+        near_duplicates = _count_near_duplicates(dataset, used, tasks or {}, address=address)
         counts["near_duplicates"] = {name: _summarize(duplicates) for name, duplicates in near_duplicates.items()}
     if not report.used:
         return counts
@@ -119,19 +115,16 @@ def compute_data_stats(
     }
 
 
-def _read_metadata(
-    sources: Sequence[SourceConfig],
-    files: Sequence[SourceFile],
-    config: DataConfig,
-    source: TokenizerSource,
-    show_progress: ShowProgress,
-    prompts: PromptOptions | None = None,
-) -> pa.Table:
-    """Tokenizes datasets the way training does, and returns METADATA_SCHEMA for all rows, in file order."""
-    in_order = config.model_copy(update={"shuffle": False})
+def _open_validation(dataset: FileDataset) -> FileDataset:
+    use = Use.PROMPTS if dataset.prompts else Use.EXAMPLES
+    return open_dataset(dataset.config.eval, use, "data.eval", config=dataset.config, model=dataset.model)
+
+
+def _read_metadata(dataset: FileDataset, show_progress: ShowProgress) -> pa.Table:
+    """Tokenizes a dataset the way training does, and returns METADATA_SCHEMA for all rows, in file order."""
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch:
-        dataset = open_dataset(sources, files, in_order, source, scratch=Path(scratch), prompts=prompts)
-        return WindowReader(dataset, "raylm-stats", show_progress=show_progress).read_metadata()
+        windowed = split_into_windows(dataset.with_settings(shuffle=False), Path(scratch))
+        return WindowReader(windowed, "raylm-stats", show_progress=show_progress).read_metadata()
 
 
 def _summarize(duplicates: NearDuplicates) -> dict[str, Any]:
@@ -194,9 +187,7 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
 
 
 def _count_near_duplicates(
-    files: Sequence[SourceFile],
-    config: DataConfig,
-    source: TokenizerSource,
+    dataset: FileDataset,
     table: TokenTable | None,
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError],
     *,
@@ -207,21 +198,21 @@ def _count_near_duplicates(
     Rows that cannot be read give a result with a `problem`.
 
     Args:
-        files: The data.train files.
-        table: Their usable rows. None for the prompts of online training: all are compared, and none is held out.
+        table: The dataset's usable rows. None for online training's prompts, which are all compared.
         tasks: Name -> questions, or the error of reading them.
         address: `cluster.address`.
 
     Raises:
         DataError: data.train can't be read.
     """
+    config = dataset.config
     others = {f"task {name}": questions for name, questions in tasks.items()}
-    with open_texts(files, config, address=address) as texts:
+    with open_texts(dataset.files, config, address=address) as texts:
         search = DuplicateSearch(texts, [rows for rows in tasks.values() if not isinstance(rows, RaylmError)])
         keys = None if table is None else make_row_keys(table.stored["file"], table.stored["index"])
         results = {TRAIN: search.find_within(keys)}
         if config.eval:
-            others = {**_read_evaluation_rows(config, source, address, by_line=table is None), **others}
+            others = {**_read_evaluation_rows(dataset, address), **others}
         elif table is not None and keys is not None and config.eval_ratio:
             is_held_out = select_held_out(table, config.eval_ratio)[0].find(table)
             others = {"data.eval_ratio": texts.read_rows(keys[is_held_out]), **others}
@@ -235,14 +226,14 @@ def _count_near_duplicates(
 
 
 def _read_evaluation_rows(
-    config: DataConfig, source: TokenizerSource, address: str | None, *, by_line: bool
+    dataset: FileDataset, address: str | None
 ) -> Mapping[str, Sequence[ComparedRow] | RaylmError]:
     """Returns the rows of each dataset of data.eval, or the error of reading them."""
+    config = dataset.config
     names = [f"data.eval {name}" for name in config.eval_names] or ["data.eval"]
     datasets: dict[str, list[ComparedRow]] = {name: [] for name in names}
     try:
-        files = list_files(config.eval, "data.eval", by_line=by_line, accepts_images=source.accepts_images)
-        with open_texts(files, config, address=address) as texts:
+        with open_texts(_open_validation(dataset).files, config, address=address) as texts:
             for row in texts.read_rows():
                 datasets[names[texts.get_file(row.id).source]].append(row)
     except RaylmError as error:

@@ -5,18 +5,16 @@ and the rows, so previews, sweep trials and resumed runs all make the same one.
 """
 
 import logging
-import math
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import groupby
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
+from raylm.data.dataset import FileDataset
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
-from raylm.data.sources.raw_tables import read_files, select_rows
 from raylm.data.sources.readers import RawRow, format_position
-from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile
+from raylm.data.sources.resolve import NUM_FIRST_ROWS
 from raylm.data.sources.rows import parse_raw_row
 from raylm.data.templates.jinja import list_variables
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
@@ -28,7 +26,6 @@ from raylm.data.templates.thinking_switch import (
     find_switch_default,
     render_trial_prompt,
 )
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.models.template_defaults import TemplateValue
 
 if TYPE_CHECKING:
@@ -36,37 +33,35 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_MAX_SEARCHED_CHARS = 2**27
-_MAX_SEARCHED_FILES = 64
-"""Limits on the search for reasoning in each dataset, so that a large one doesn't delay the first step."""
 _SWITCH_NAMES = frozenset({"reasoning_effort", *(switch.name for switch in SWITCHES)})
 _HINTS = ("think", "THINK", "reasoning", "<|channel")
 """A row's JSON is only worth parsing if it contains one of these, or one of the template's own markers."""
 
 
 def resolve_thinking(
-    config: TrainConfig, files: Sequence[SourceFile], source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase"
+    config: TrainConfig, dataset: FileDataset, rows: Iterable[tuple[int, RawRow]] | None = None
 ) -> TrainConfig:
     """Adds the thinking switch to `data.chat_template_kwargs` if it's unset and the template's default doesn't fit.
 
     Args:
         config: The run's settings.
-        files: The files of `data.train`.
-        source: Where `tokenizer` was loaded from.
-        tokenizer: The model's tokenizer.
+        dataset: Its `data.train`.
+        rows: The (file, row) pairs to search for reasoning, if the dataset's files have only the first rows.
     """
     data = config.data
+    tokenizer = dataset.tokenizer
     if data.template != AUTO or not tokenizer.chat_template or config.objective.spec.scores:
         return config
     template = _get_default_template(tokenizer)
     switch = find_switch(template)
     if switch is None or _SWITCH_NAMES & list_variables(template) & data.chat_template_kwargs.keys():
         return config
-    if config.objective.is_online or not _affects_first_rows(switch, data, files, source, tokenizer):
+    if config.objective.is_online or not _affects_first_rows(switch, dataset):
         return config
-    if where := _find_reasoning(data, files, find_reasoning_markers(AUTO, tokenizer, source.name)):
+    markers = find_reasoning_markers(AUTO, tokenizer, dataset.tokenizer_source.name)
+    if where := _find_reasoning(dataset, rows or dataset.read_searched_rows(), markers):
         value = switch.on
-        reason = f"{where} has reasoning"
+        reason = f"{'a row' if rows else where} has reasoning"
     else:
         value = switch.off
         reason = "no reasoning was found in data.train"
@@ -103,19 +98,13 @@ def _set_switch(data: DataConfig, switch: ThinkingSwitch, value: TemplateValue) 
     return data.model_copy(update={"chat_template_kwargs": {**data.chat_template_kwargs, switch.name: value}})
 
 
-def _affects_first_rows(
-    switch: ThinkingSwitch,
-    data: DataConfig,
-    files: Sequence[SourceFile],
-    source: TokenizerSource,
-    tokenizer: "PreTrainedTokenizerBase",
-) -> bool:
+def _affects_first_rows(switch: ThinkingSwitch, dataset: FileDataset) -> bool:
     """Returns whether the switch changes what's trained. It doesn't for plain text or prompts that are pre-rendered."""
-    data = data.model_copy(update={"max_seq_len": 2**31 - 1, "max_rows": NUM_FIRST_ROWS, "sample": 1.0})
-    on = build_row_tokenizer(files, _set_switch(data, switch, switch.on), source, tokenizer)
-    off = build_row_tokenizer(files, _set_switch(data, switch, switch.off), source, tokenizer)
+    first = dataset.with_settings(max_seq_len=2**31 - 1, max_rows=NUM_FIRST_ROWS, sample=1.0)
+    on = first.copy_with(config=_set_switch(first.config, switch, switch.on))
+    off = first.copy_with(config=_set_switch(first.config, switch, switch.off))
     compared = ["input_ids", "loss_mask"]
-    for batch in read_files(range(len(files)), files, data):
+    for batch in first.read_batches():
         for index in range(batch.num_rows):
             row = batch.slice(index, 1)
             if on.tokenize(row).select(compared) != off.tokenize(row).select(compared):
@@ -123,32 +112,18 @@ def _affects_first_rows(
     return False
 
 
-def _find_reasoning(data: DataConfig, files: Sequence[SourceFile], markers: Sequence[ReasoningMarkers]) -> str | None:
+def _find_reasoning(
+    dataset: FileDataset, rows: Iterable[tuple[int, RawRow]], markers: Sequence[ReasoningMarkers]
+) -> str | None:
     """Returns the position of the first row that has reasoning and doesn't set the switch itself."""
     hints = (*_HINTS, *(each.closing for each in markers))
-    for index, raw in read_searched_rows(data, files):
-        file = files[index]
+    for index, raw in rows:
+        file = dataset.files[index]
         if raw.text and any(hint in raw.text for hint in hints):
-            row = parse_raw_row(raw, file, data.role_map).row
+            row = parse_raw_row(raw, file, dataset.config.role_map).row
             if row and _has_reasoning(row, markers):
                 return format_position(file.path, raw.index, raw.line)
     return None
-
-
-def read_searched_rows(data: DataConfig, files: Sequence[SourceFile]) -> Iterator[tuple[int, RawRow]]:
-    """Yields (file index, row): all of a small dataset, or the start of evenly spaced files in a large one."""
-    for _, group in groupby(range(len(files)), lambda index: files[index].source):
-        indices = list(group)
-        if data.max_rows is None:
-            indices = indices[:: math.ceil(len(indices) / _MAX_SEARCHED_FILES)]
-        remaining_chars = 0.0
-        for index, rows in select_rows(indices, files, data):
-            remaining_chars += _MAX_SEARCHED_CHARS * data.sample / min(len(indices), _MAX_SEARCHED_FILES)
-            for raw in rows:
-                yield index, raw
-                remaining_chars -= len(raw.text or "")
-                if remaining_chars < 0:
-                    break
 
 
 def _has_reasoning(row: ParsedRow, markers: Sequence[ReasoningMarkers]) -> bool:

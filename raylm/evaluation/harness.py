@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.evaluation import HARNESS, TaskConfig
-from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.dataset import Use, open_dataset
+from raylm.data.sources.resolve import SourceFile
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_extra, suggest_name
 from raylm.evaluation.tasks import Question, read_questions
 from raylm.utils.formatting import format_count
@@ -38,7 +39,7 @@ def read_task(
         RaylmError: A row does not fit, or lm-eval cannot load its task.
     """
     if not task.data.path.startswith(HARNESS):
-        files = list_files([task.data], f"the data for task {name}", by_line=True)
+        files = list(open_dataset([task.data], Use.TASK, f"the data for task {name}").files)
         return task, files, read_questions(name, task, files, limit)
     members = _load_harness_tasks(name, task.data.path.removeprefix(HARNESS), folder)
     kinds = {(member.OUTPUT_TYPE, str(member.config.generation_kwargs)) for member in members}

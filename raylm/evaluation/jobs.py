@@ -4,14 +4,14 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any
 
-from raylm.config.data import EvalSourceConfig
+from raylm.config.data import DataConfig, EvalSourceConfig
 from raylm.config.evaluation import ANSWER_METRICS, EvaluateConfig, TaskConfig
 from raylm.config.objective import LABELED, PAIRS
 from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.cache import compute_key
+from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.drop_reason import ERROR_REASONS
 from raylm.data.duplicates.texts import read_row_text
 from raylm.data.formats.content import PromptUse
@@ -19,10 +19,10 @@ from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.prompts import is_trained_bare, warn_about_unused_content
 from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
-from raylm.data.sources.rows import parse_text, read_first_rows
+from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.resolve import AUTO, PLAIN, applies_to_text2text
 from raylm.data.tokenization.row_renderer import BARE_ROWS
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.tool_parsers import lacks_chat_template, read_own_template
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.harness import read_task
@@ -35,7 +35,6 @@ from raylm.evaluation.tasks import (
     load_tasks,
     read_source_rows,
 )
-from raylm.models.files.folder import has_vision_tower
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_models
 from raylm.storage.filesystem import format_path
@@ -136,10 +135,12 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
     jobs = []
     num_files = 0
     has_only_prompts = bool(config.rewards) or not (config.scores_rows or config.scores_answers)
-    accepts_images = partial(has_vision_tower, model, config.revision)
+    use = Use.PROMPTS if has_only_prompts else Use.EXAMPLES
+    weights = TokenizerSource(model, model, config.revision) if model else None
     for source in config.data:
-        files = list_files([source], "the data setting", by_line=has_only_prompts, accepts_images=accepts_images)
-        log_layouts(files)
+        dataset = open_dataset([source], use, "the data setting", model=weights)
+        dataset.log_layouts()
+        files = dataset.files
         source_rows = read_source_rows(files, config.max_rows)
         first = None if config.rewards else _read_first_row(config, files, is_needed=not has_only_prompts)
         is_plain = first is not None and _is_bare(first, config.template, folder)
@@ -219,7 +220,7 @@ def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None])
 
 def _digest_scored_images(config: EvaluateConfig, row: SourceRow, file: SourceFile) -> tuple[str, ...]:
     with suppress(Exception):  # whatever is wrong with the row becomes its result when it's scored
-        parsed = parse_text(row.raw.text or "", row.raw.format, file, config.role_map)
+        parsed = _as_dataset(config, [file]).parse(0, row.raw)
         if parsed.kind == "image_text":
             return digest_images(parsed.fields["messages"], file.path)
     return ()
@@ -268,7 +269,7 @@ def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile], *, is_n
     Raises:
         DataError: It `is_needed`, but it's a labeled completion, or a malformed row comes before it.
     """
-    for first in read_first_rows(files[0], config.role_map):
+    for first in _as_dataset(config, files).read_first_rows():
         if is_needed and first.reason in ERROR_REASONS:
             raise DataError(first.where, first.problem)
         if is_needed and first.row and classify_row(first.row) == LABELED:
@@ -277,6 +278,10 @@ def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile], *, is_n
         if first.row:
             return first.row
     return None
+
+
+def _as_dataset(config: EvaluateConfig, files: Sequence[SourceFile]) -> FileDataset:
+    return FileDataset(tuple(files), DataConfig(train=config.data, role_map=config.role_map))
 
 
 def _build_generative_job(

@@ -15,8 +15,8 @@ from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.batching.micro_batches import MicroBatch, PackingOptions, plan_micro_batches
 from raylm.data.cache import compute_key
+from raylm.data.dataset import FileDataset
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.data.tokenization.table import Example
@@ -183,10 +183,21 @@ class LoglikelihoodScorer(ABC):
             warn_about_unknown_variables,
         )
         from raylm.data.tokenization.row_renderer import detect_added_bos
-        from raylm.data.tokenization.source import build_row_tokenizer
 
         config = self._config
-        self._tokenizer = source.load()
+        data = DataConfig(
+            train=config.data or "none",
+            template=config.template,
+            chat_template_kwargs=config.chat_template_kwargs,
+            role_map=config.role_map,
+            system=config.system,
+            loss_on=config.loss_on,
+            allow_special_tokens=config.allow_special_tokens,
+            max_seq_len=max_seq_len,
+        )
+        source = replace(source, text_only=text_only, allows_fallback=not self._is_reward_model)
+        self._dataset = FileDataset(tuple(self._files), data, model=source)
+        self._tokenizer = self._dataset.tokenizer
         warn_about_unknown_variables(config.template, self._tokenizer, source.name, config.chat_template_kwargs)
         self._bos = detect_added_bos(self._tokenizer)
         self._template = None
@@ -197,27 +208,10 @@ class LoglikelihoodScorer(ABC):
         markers = find_reasoning_markers(AUTO, self._tokenizer, source.name, config.chat_template_kwargs)
         self._completion_reader = CompletionReader(self._tokenizer, markers)
         self._max_seq_len = max_seq_len
-        data = DataConfig(
-            train=config.data or "none",
-            template=config.template,
-            chat_template_kwargs=config.chat_template_kwargs,
-            role_map=config.role_map,
-            system=config.system,
-            loss_on=config.loss_on,
-            allow_special_tokens=config.allow_special_tokens,
-            max_seq_len=self._max_seq_len,
-        )
-        self._row_tokenizer = build_row_tokenizer(
-            self._files, data, source, self._tokenizer, text_only=text_only, allow_fallback=not self._is_reward_model
-        )
+        self._dataset.check_template()
 
     def _tokenize_rows(self, rows: Sequence[SourceRow]) -> list[dict[str, Any]]:
-        import pyarrow as pa
-
-        from raylm.data.sources.raw_tables import build_raw_table
-
-        raw = [build_raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
-        return list(self._row_tokenizer.tokenize(pa.concat_tables(raw)).to_pylist())
+        return list(self._dataset.tokenize((row.file, replace(row.raw, index=row.number)) for row in rows).to_pylist())
 
     def _rank_pair(self, row: SourceRow, pair: Sequence[TokenSequence], scores: Sequence[float]) -> RowResult:
         """Returns a pair's result. The chosen side comes first, and a tie counts as wrong."""
@@ -262,7 +256,7 @@ class LoglikelihoodScorer(ABC):
         return pairs
 
     def _is_document(self, row: SourceRow) -> bool:
-        parsed = parse_text(row.raw.text or "", row.raw.format, self._files[row.file], self._config.role_map)
+        parsed = self._dataset.parse(row.file, row.raw)
         return parsed.kind in ("text", "tokens")
 
     def _describe_tokens(self, ids: list[int]) -> RowResult:

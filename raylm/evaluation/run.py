@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raylm.cluster.connection import connect_when_needed
 from raylm.config.evaluation import EvaluateConfig
-from raylm.data.sources.resolve import list_files
+from raylm.data.dataset import Use, open_dataset
 from raylm.errors import ConfigError
 from raylm.evaluation.cache import open_cache
 from raylm.evaluation.candidates import (
@@ -173,7 +173,7 @@ def check_evaluation(config: EvaluateConfig) -> None:
     """Raises RaylmError for an unknown task, or a missing file or model. Reads no rows."""
     load_tasks(config.tasks, config.suite, config.task_data)
     for source in config.data:
-        list_files([source], "the data setting")
+        open_dataset([source], Use.TASK, "the data setting")
     locate_models(config)
 
 

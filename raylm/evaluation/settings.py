@@ -4,20 +4,18 @@ system prompt."""
 import json
 import logging
 import shlex
-from functools import partial
 
 from raylm.cluster.ray_jobs import warn_about_job_files
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.rollout import RewardSources
 from raylm.config.train import TrainConfig
+from raylm.data.dataset import Use, open_dataset
 from raylm.data.schema import MESSAGE_LISTS
-from raylm.data.sources.resolve import list_files
-from raylm.data.sources.rows import iterate_file
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, DataError
 from raylm.inference.plan import EnginePlan
 from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import has_vision_tower
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.user_code.imports import is_object_name
@@ -90,11 +88,10 @@ def _add_validation_set(config: EvaluateConfig, run: TrainConfig | None) -> Eval
 
 def _refuse_image_paths(run: TrainConfig) -> None:
     """Training may have skipped such validation rows, but evaluation would open their files and URLs."""
-    accepts_images = partial(has_vision_tower, run.model.path, run.model.revision)
-    for file in list_files(run.data.eval, "data.eval", accepts_images=accepts_images):
-        for file_row in iterate_file(file, run.data.role_map):
-            fields = file_row.row.fields if file_row.row and file_row.row.has_images else {}
-            messages = [message for key in MESSAGE_LISTS for message in fields.get(key, ())]
-            if any(not image.startswith("data:") for message in messages for image in message.get("images", ())):
-                problem = "names an image by a path or URL, which the run's data.allow_image_paths=false forbids."
-                raise DataError(file_row.where, problem, "If you trust this file, pass it with data=FILE.")
+    model = TokenizerSource(run.model.path, run.model.path, run.model.revision)
+    for file_row in open_dataset(run.data.eval, Use.EXAMPLES, "data.eval", config=run.data, model=model).read_rows():
+        fields = file_row.row.fields if file_row.row and file_row.row.has_images else {}
+        messages = [message for key in MESSAGE_LISTS for message in fields.get(key, ())]
+        if any(not image.startswith("data:") for message in messages for image in message.get("images", ())):
+            problem = "names an image by a path or URL, which the run's data.allow_image_paths=false forbids."
+            raise DataError(file_row.where, problem, "If you trust this file, pass it with data=FILE.")

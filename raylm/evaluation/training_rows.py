@@ -7,21 +7,21 @@ data files, which must be unchanged.
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 
 from raylm.config.evaluation import PeriodicEvaluationConfig
+from raylm.data.dataset import Use, open_dataset
 from raylm.data.duplicates.datasets import DatasetTexts, open_texts
 from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates
 from raylm.data.duplicates.texts import ComparedRow, RowText, join_user_messages, read_compared_row
 from raylm.data.sources.pieces import digest_pieces
 from raylm.data.sources.raw_tables import make_row_keys
-from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError, RaylmError, RunDirError
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.tasks import Question, SourceRow, load_tasks, read_source_rows
-from raylm.models.files.folder import has_vision_tower
 from raylm.models.resolved import Ancestor
 from raylm.runs.row_log import Stage, list_row_files, list_stages, read_trained_rows
 from raylm.runs.run_dir import RunDir
@@ -98,18 +98,17 @@ def search_training_rows(
 def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | None) -> dict[str, NearDuplicates]:
     stages = _list_complete_stages(run)
     config = run.find_snapshots(stages[-1].attempt.load_config())
-    accepts_images = partial(has_vision_tower, config.model.path, config.model.revision)
-    files = list_files(
-        config.data.train, "the run's data.train", by_line=config.objective.is_online, accepts_images=accepts_images
-    )
-    with open_texts(files, config.data, address=address) as texts:
+    model = TokenizerSource(config.model.path, config.model.path, config.model.revision)
+    use = Use.PROMPTS if config.objective.is_online else Use.EXAMPLES
+    dataset = open_dataset(config.data.train, use, "the run's data.train", config=config.data, model=model)
+    with open_texts(dataset.files, config.data, address=address) as texts:
         _check_unchanged(run, stages, texts)
         logger.info("%s: searching its training rows for near duplicates", run.store)
         # The records of online training name rollouts, so all its prompts count, except the held-out ones.
         if not config.objective.is_online:
             texts.restrict(_read_trained_keys(run))
         elif config.data.eval_ratio:
-            held_out = list_files(run.read_config().data.eval, "the run's held-out rows")
+            held_out = open_dataset(run.read_config().data.eval, Use.TASK, "the run's held-out rows").files
             texts.exclude(convert_rows(read_source_rows(held_out, None), held_out, config.data.role_map).rows)
         search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
         return {name: search.find(task.rows) for name, task in tasks.items()}

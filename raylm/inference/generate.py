@@ -15,7 +15,6 @@ import warnings
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
-from functools import partial
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from queue import SimpleQueue
@@ -23,11 +22,13 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.cluster.connection import connect_to_ray
 from raylm.config.generate import GenerateConfig
+from raylm.data.dataset import Use, open_dataset
 from raylm.data.formats.content import NO_REWARDS
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import RawRow, read_rows
-from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
@@ -59,7 +60,7 @@ from raylm.inference.plan import (
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.reading import INHERITED_SETTINGS, check_files_exist, read_like_run
 from raylm.inference.result_log import ResultLog
-from raylm.models.files.folder import has_vision_tower, resolve_model_folder
+from raylm.models.files.folder import resolve_model_folder
 from raylm.models.rope import check_lengths
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import parse_path, to_location
@@ -140,7 +141,7 @@ class CheckedGeneration:
 
     config: GenerateConfig
     plan: EnginePlan
-    files: list[SourceFile]
+    files: Sequence[SourceFile]
     uses_ray_data: bool
 
 
@@ -154,11 +155,13 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     check_settings_apply(config)
     check_files_exist(config.data)
     located = locate_engine(config)
-    accepts_images = partial(has_vision_tower, located.config.model if located.model else None, located.config.revision)
+    name = located.config.model
+    model = TokenizerSource(name, name, located.config.revision) if located.model else None
     config = read_like_run(config, located.record, as_prompts=True)
-    files = list_files(config.data, "the data setting", for_training=False, by_line=True, accepts_images=accepts_images)
+    dataset = open_dataset(config.data, Use.GENERATION, "the data setting", model=model)
+    files = dataset.files
     _check_output_is_no_input(config, files)
-    log_layouts(files)
+    dataset.log_layouts()
     warn_about_unused_content(files, config.role_map, NO_REWARDS)
     located = located.use_prompt(config)
     max_tokens = choose_max_tokens(config.max_tokens, [located], is_dataset=bool(config.data))

@@ -20,11 +20,12 @@ from raylm.cluster.placement import list_nodes, plan_replica_gpus
 from raylm.config.data import DataConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
+from raylm.data.dataset import Use, open_dataset
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import split_completions
 from raylm.data.schema import RowProblem, as_row_problem, build_conversation, load_json, parse_messages
 from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import get_final_answer
 from raylm.errors import ModelError
@@ -86,7 +87,7 @@ class ScoreResult(ReadableResult):
 def check_scoring(config: ScoreConfig) -> None:
     """Raises RaylmError for an invalid output, file or model. Reads no rows."""
     check_output(config.output)
-    list_files(config.data, "the data setting", for_training=False)
+    open_dataset(config.data, Use.SCORING, "the data setting")
     _check_model(resolve_models(config))
 
 
@@ -98,7 +99,7 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     folder = resolve_model_folder(config.model)
     use = _check_model(config)
     config = read_like_run(config, find_record(folder, use.config.revision))
-    files = list_files(config.data, "the data setting", for_training=False, by_line=True)
+    files = open_dataset(config.data, Use.SCORING, "the data setting").files
     use = replace(use, config=use.config.model_copy(update={"path": folder}))
     with ResultLog(
         config.output, fingerprint_inference(config, [folder], files), overwrite=config.overwrite

@@ -1,6 +1,7 @@
 """Scores conversations with any Transformers sequence classifier, through its own forward pass on padded batches."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import torch
 from torch import Tensor, nn
@@ -12,7 +13,7 @@ from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.resolve import AUTO, warn_about_unknown_variables
 from raylm.data.tokenization.encoder import Encoder
-from raylm.data.tokenization.source import build_row_tokenizer
+from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.errors import explain_non_finite
 from raylm.models.load import load_classifier
 from raylm.models.precision import convert_weights, look_up_in_fp32, resolve_precision
@@ -44,7 +45,7 @@ class RewardModel:
         self.max_seq_len = use.max_seq_len or get_max_positions(hf_config) or MAX_FORWARD_TOKENS
         self._has_template = data.template != AUTO or bool(self.tokenizer.chat_template)
         if self._has_template:
-            self._renderer = build_row_tokenizer(files, data, source, self.tokenizer, text_only=True).renderer
+            self._renderer = RowTokenizer(files, data, replace(source, text_only=True), self.tokenizer).renderer
             self._encoder = Encoder(self.tokenizer)
         else:  # RoBERTa has more positions than it can use
             self.max_seq_len = min(self.max_seq_len, self.tokenizer.model_max_length)

@@ -16,12 +16,11 @@ import numpy as np
 
 from raylm.config.objective import PAIRS
 from raylm.config.train import TrainConfig
+from raylm.data.dataset import Use, open_dataset
 from raylm.data.preview import Span, decode_tokens, format_spans, join_spans
-from raylm.data.sources.raw_tables import build_raw_table
-from raylm.data.sources.resolve import list_files, name_files
-from raylm.data.sources.rows import read_selected_rows
+from raylm.data.sources.resolve import name_files
 from raylm.data.sources.snapshots import find_digest
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError, RunDirError
 from raylm.models.files.folder import resolve_model_folder
 from raylm.runs.metrics import read_metrics
@@ -145,17 +144,15 @@ def _read_spans(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
     source = TokenizerSource(
         resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code, model.image_processor
     )
-    files = list_files(config.data.train, accepts_images=source.accepts_images)
-    tokenizer = source.load()
+    dataset = open_dataset(config.data.train, Use.EXAMPLES, "data.train", config=config.data, model=source)
     texts = dict[bytes, list[Span]]()
-    encoder = build_row_tokenizer(files, config.data, source, tokenizer)
-    for number, (file, name) in enumerate(zip(files, name_files(files), strict=True)):
+    for number, name in enumerate(name_files(dataset.files)):
         wanted = rows[[_is_same_file(paths[file_number], name) for file_number in rows["file"]]]
-        raw_rows = read_selected_rows(file, set(wanted["index"].tolist()))
-        for line in encoder.tokenize(build_raw_table(number, raw_rows)).to_pylist():
+        raw_rows = dataset.read_raw_rows(number, set(wanted["index"].tolist()))
+        for line in dataset.tokenize((number, raw) for raw in raw_rows).to_pylist():
             for origin in wanted[wanted["index"] == line["index"]]:
                 if origin["digest"] == line["digest"] % 2**32:
-                    texts[origin.tobytes()] = _decode_spans(line, tokenizer)
+                    texts[origin.tobytes()] = _decode_spans(line, dataset.tokenizer)
     return texts
 
 

@@ -7,39 +7,26 @@ the longest one needs, if the context allows. The choice depends only on the set
 import heapq
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.rollout import AUTO_MAX_TOKENS, THINKING_MAX_TOKENS
 from raylm.config.train import TrainConfig
+from raylm.data.dataset import FileDataset
 from raylm.data.formats.content import PromptUse
-from raylm.data.sources.raw_tables import build_raw_table
-from raylm.data.sources.resolve import SourceFile
-from raylm.data.thinking import read_searched_rows, template_thinks
-from raylm.data.tokenization.prompts import PromptReader
-from raylm.data.tokenization.source import TokenizerSource
+from raylm.data.thinking import template_thinks
+from raylm.data.tokenization.prompts import PromptOptions
 from raylm.errors import ConfigError
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
 
 _MIN_PROMPT_TOKENS = 512
 _ROUNDING_TOKENS = 128
 _NUM_MEASURED_ROWS = 1000
 
 
-def choose_rollout_lengths(
-    config: TrainConfig,
-    splits: Sequence[Sequence[SourceFile]],
-    source: TokenizerSource,
-    tokenizer: "PreTrainedTokenizerBase",
-    *,
-    context: int,
-) -> TrainConfig:
+def choose_rollout_lengths(config: TrainConfig, datasets: Sequence[FileDataset], *, context: int) -> TrainConfig:
     """Returns the configuration with numbers for both lengths.
 
     Args:
-        splits: The files whose rows are prompts: `data.train`'s, `data.eval`'s or both.
+        datasets: Where the prompts come from: `data.train`, `data.eval` or both.
         context: The most tokens that the model and its teacher accept.
 
     Raises:
@@ -58,12 +45,12 @@ def choose_rollout_lengths(
         return config
 
     max_prompt_tokens = limit * 3 // 4 if is_auto else limit - max_tokens
-    longest = max(_measure_longest_prompt(data, files, source, tokenizer, max_prompt_tokens) for files in splits)
+    longest = max(_measure_longest_prompt(dataset, data, max_prompt_tokens) for dataset in datasets)
     needed = _ROUNDING_TOKENS * math.ceil((longest + 1) / _ROUNDING_TOKENS)
     if rollout.is_multi_turn:  # earlier turns become part of the prompt
         needed += AUTO_SEQ_LEN
     if is_auto:
-        thinks = template_thinks(data.template, tokenizer, source.name, data.chat_template_kwargs)
+        thinks = template_thinks(data.template, datasets[0].tokenizer, config.model.path, data.chat_template_kwargs)
         wanted = THINKING_MAX_TOKENS if thinks else AUTO_MAX_TOKENS
         max_tokens = min(wanted, limit - min(needed, max_prompt_tokens))
     if data.max_seq_len == "auto":
@@ -72,15 +59,8 @@ def choose_rollout_lengths(
     return config.model_copy(update={"data": data, "rollout": rollout.model_copy(update={"max_tokens": max_tokens})})
 
 
-def _measure_longest_prompt(
-    data: DataConfig,
-    files: Sequence[SourceFile],
-    source: TokenizerSource,
-    tokenizer: "PreTrainedTokenizerBase",
-    max_tokens: int,
-) -> int:
+def _measure_longest_prompt(dataset: FileDataset, data: DataConfig, max_tokens: int) -> int:
     """Returns the longest usable prompt's tokens. Unusable rows are reported later, when the run reads them."""
-    reader = PromptReader(files, data, source, tokenizer, max_tokens=max_tokens, use=PromptUse(has_rewards=True))
-    rows = heapq.nlargest(_NUM_MEASURED_ROWS, read_searched_rows(data, files), lambda pair: len(pair[1].text or ""))
-    tables = (reader.tokenize(build_raw_table(index, [raw])) for index, raw in rows)
-    return max((table["length"][0].as_py() for table in tables), default=0)
+    dataset = dataset.copy_with(config=data, prompts=PromptOptions(max_tokens, PromptUse(has_rewards=True)))
+    rows = heapq.nlargest(_NUM_MEASURED_ROWS, dataset.read_searched_rows(), lambda pair: len(pair[1].text or ""))
+    return max(dataset.tokenize(rows)["length"].to_pylist(), default=0)

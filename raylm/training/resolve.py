@@ -8,11 +8,10 @@ import logging
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from raylm.config.base import Mark
 from raylm.config.data import AUTO_CHUNK_LEN
@@ -21,9 +20,13 @@ from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.names import map_marked, read_marked
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
+from raylm.data.dataset import FileDataset
+from raylm.data.formats.content import PromptUse
+from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.rows import check_first_rows
 from raylm.data.templates.thinking_switch import SWITCHES
+from raylm.data.tokenization.prompts import PromptOptions
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, suggest_name
 from raylm.inference.reading import INHERITED_SETTINGS, add_training_columns
 from raylm.models.files.export_record import find_record
@@ -33,6 +36,7 @@ from raylm.models.files.folder import (
     read_hidden_size,
     resolve_model_folder,
 )
+from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.models.resolved import ResolvedModel
 from raylm.models.rope import get_max_positions
@@ -52,9 +56,6 @@ from raylm.training.resume.pins import HubPins
 from raylm.training.resume.point import find_origin, find_resumed_attempt
 from raylm.user_code.imports import load_function
 
-if TYPE_CHECKING:
-    from raylm.data.tokenization.source import TokenizerSource
-
 logger = logging.getLogger(__name__)
 
 
@@ -64,7 +65,7 @@ class ResolvedRun:
 
     config: TrainConfig
     """The settings with absolute paths, the commits of Hub models, and the date of the run's first start."""
-    tokenizer: "TokenizerSource"
+    tokenizer: TokenizerSource
     train_files: tuple[SourceFile, ...]
     eval_files: tuple[SourceFile, ...]
     code: Mapping[str, str]
@@ -82,6 +83,16 @@ class ResolvedRun:
     def aliases(self) -> list[Mapping[str, str]]:
         """See `Attempt.aliases`."""
         return [next(files).aliases for _, files in groupby(self.train_files, lambda file: file.source)]
+
+    def open_train(self, prompts: PromptOptions | None = None) -> FileDataset:
+        """Returns `data.train` with its pinned files. With `prompts`, its rows are read as prompts."""
+        data = self.config.data
+        return FileDataset(self.train_files, data, data.train, "data.train", self.tokenizer, prompts)
+
+    def open_eval(self, prompts: PromptOptions | None = None) -> FileDataset:
+        """Returns `data.eval` in the same way."""
+        data = self.config.data
+        return FileDataset(self.eval_files, data, data.eval, "data.eval", self.tokenizer, prompts)
 
 
 def resolve(
@@ -107,33 +118,27 @@ def resolve(
         config = pin_defaults(config, earlier)
     pins = HubPins(earlier.commits if earlier else commits or {})
     config = _inherit_columns(config, pins)
-    train_sources, train_files = pins.pin_datasets(config.data.train, "data.train", config)
-    eval_sources, eval_files = pins.pin_datasets(config.data.eval, "data.eval", config)
-    data = config.data.model_copy(update={"train": train_sources, "eval": eval_sources})
+    train = pins.open_dataset(config.data.train, "data.train", config)
+    validation = pins.open_dataset(config.data.eval, "data.eval", config)
+    data = config.data.model_copy(update={"train": train.sources, "eval": validation.sources})
     config = config.model_copy(update={"data": data})
     check_optimizer_use(config)
     for path in filter(None, (config.model.path, config.objective.teacher)):
         locate_model(path, needs_weights=needs_weights)
     if not config.objective.is_online:
-        for files in (train_files, eval_files):
-            check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
-    from raylm.data.tokenization.source import TokenizerSource
-
+        train.check_first_rows(config.objective)
+        validation.check_first_rows(config.objective)
     config = resolve_learning_rate(pins.pin_models(config))
     config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"name": config.schedule_name})})
     if not config.objective.is_online:  # online lengths need the tokenizer, so `resolve_with_tokenizer` chooses them
         config = resolve_lengths(config)
-    folder = resolve_model_folder(config.model.path, needs_weights=needs_weights)
-    record = replace(find_record(folder, config.model.revision), rope=None)  # its config.json has the scaling
-    model = record.configure_base(config.model)  # the next record must still list the image options
-    config = config.model_copy(update={"model": model})
-    tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code, model.image_processor)
-    names = {"model.path": model.path, "lora.adapter": config.lora.adapter}
+    config, tokenizer = _locate_tokenizer(config, needs_weights=needs_weights)
+    names = {"model.path": config.model.path, "lora.adapter": config.lora.adapter}
     parents = {setting: resolve_model(name) for setting, name in names.items() if name}
     for parent in parents.values():
         warn_if_parent_changed(parent.name)
     code = digest_code(config)
-    return ResolvedRun(config, tokenizer, train_files, eval_files, code, pins.commits, requested, parents)
+    return ResolvedRun(config, tokenizer, train.files, validation.files, code, pins.commits, requested, parents)
 
 
 def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
@@ -142,7 +147,6 @@ def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
     config = resolved.config
     from raylm.data.templates.resolve import warn_about_unknown_variables
     from raylm.data.thinking import resolve_thinking
-    from raylm.data.tokenization.source import build_row_tokenizer
     from raylm.exporting.checkpoint import prepare_export_tokenizer
     from raylm.exporting.save import check_savable
     from raylm.optim.build import check_optimizer
@@ -163,28 +167,66 @@ def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
         environment = check_rewards(config.rollout, needs_rewards=config.objective.needs_rewards)
         has_tools = bool(environment.tools)
         resolved = replace(resolved, agent_ignores_columns=environment.ignores_columns)
-    source = resolved.tokenizer
-    tokenizer = source.load()
+    train = resolved.open_train()
+    tokenizer = train.tokenizer
     if has_tools:
         from raylm.rollouts.agents.server import resolve_template_and_parser
 
         if resolve_template_and_parser(tokenizer, config.data)[1] is None:
             problem = "has tools, but the chat template omits them or writes calls in an unknown format."
             raise ConfigError("rollout.environment", problem, "Set a different data.template, such as qwen3.")
-    build_row_tokenizer(resolved.train_files, config.data, source, tokenizer)
+    train.check_template()
     warn_about_unknown_variables(config.data.template, tokenizer, model.path, config.data.chat_template_kwargs)
-    config = resolve_thinking(config, resolved.train_files, source, tokenizer)
+    config = resolve_thinking(config, train)
     if config.rollout:
         from raylm.rollouts.lengths import choose_rollout_lengths
 
-        splits = [resolved.train_files, resolved.eval_files] if config.objective.is_online else [resolved.eval_files]
-        config = choose_rollout_lengths(config, splits, source, tokenizer, context=find_context(config))
-    check_tokenizers(config, model_config, tokenizer, resolved.train_files)
+        validation = train.copy_with(files=resolved.eval_files, sources=config.data.eval, setting="data.eval")
+        datasets = [train, validation] if config.objective.is_online else [validation]
+        config = choose_rollout_lengths(config, datasets, context=find_context(config))
+    check_tokenizers(config, model_config, train)
     tokenizer, _ = prepare_export_tokenizer(config, tokenizer)
     check_embedding(config, tokenizer, model_config, model.path)
     if config.export.enabled:
         check_savable(model.path, model_config.save_pretrained, tokenizer.save_pretrained)
     return replace(resolved, config=config)
+
+
+def resolve_data(
+    config: TrainConfig, *, searched_rows: Iterable[tuple[int, RawRow]] | None = None
+) -> tuple[TrainConfig, FileDataset]:
+    """Opens `data.train` as a run would, for commands that only look at the data. Unlike `resolve`, it needs no run
+    directory, loads none of the user's code, and leaves the rows' problems to the caller.
+
+    Args:
+        searched_rows: See `resolve_thinking`.
+
+    Returns:
+        The settings with the thinking switch and lengths that suit the data, and the dataset.
+
+    Raises:
+        RaylmError: The settings, tokenizer or files can't be used.
+    """
+    from raylm.data.thinking import resolve_thinking
+    from raylm.models.image_options import check_image_options
+    from raylm.rollouts.lengths import choose_rollout_lengths
+
+    pins = HubPins({})
+    config = _inherit_columns(make_inputs_absolute(config), pins)
+    dataset = pins.open_dataset(config.data.train, "data.train", config)
+    model = config.model.model_copy(update={"revision": resolve_commit(config.model.path, config.model.revision)})
+    config, tokenizer = _locate_tokenizer(config.model_copy(update={"model": model}), needs_weights=False)
+    check_image_options(config.model)
+    dataset = dataset.copy_with(model=tokenizer)
+    config = resolve_thinking(config, dataset, searched_rows)
+    if not (config.rollout and config.objective.is_online):
+        config = resolve_lengths(config)
+        return config, dataset.copy_with(config=config.data)
+    use = PromptUse(has_rewards=bool(config.rollout.reward_names))  # they aren't imported, so may use any column
+    config = choose_rollout_lengths(config, [dataset], context=find_context(config))
+    assert config.rollout is not None
+    prompts = PromptOptions(config.max_seq_len - config.rollout.completion_tokens, use)
+    return config, dataset.copy_with(config=config.data, prompts=prompts)
 
 
 def resolve_lengths(config: TrainConfig) -> TrainConfig:
@@ -259,6 +301,15 @@ def check_settings(config: TrainConfig) -> None:
         from raylm.training.callbacks.tasks import TaskScores
 
         TaskScores().check(config)
+
+
+def _locate_tokenizer(config: TrainConfig, *, needs_weights: bool) -> tuple[TrainConfig, TokenizerSource]:
+    """Returns the configuration with the image options that the model was trained with, and its tokenizer's source."""
+    folder = resolve_model_folder(config.model.path, needs_weights=needs_weights)
+    record = replace(find_record(folder, config.model.revision), rope=None)  # its config.json has the scaling
+    model = record.configure_base(config.model)  # the next record must still list the image options
+    tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code, model.image_processor)
+    return config.model_copy(update={"model": model}), tokenizer
 
 
 def _inherit_settings(config: TrainConfig) -> TrainConfig:

@@ -16,11 +16,11 @@ from raylm.data.prompts import check_prompt_content
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
 from raylm.data.sources.rows import check_unused_content
-from raylm.data.tokenization.prompts import PromptReader
+from raylm.data.tokenization.prompts import PromptOptions, PromptReader
 from raylm.data.tokenization.report import make_table
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.errors import DataError
-from tests.data.support import bot, user
+from tests.data.support import TEXT_SOURCE, bot, user
 
 Row = dict[str, Any]
 SYSTEM = "You are a harbor guide."
@@ -59,27 +59,16 @@ def train_on(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> l
     """Returns the rendered rows of a dataset. Raises the errors with which training stops."""
     section = load_config(DataConfig, {"template": "qwen2_5", "max_seq_len": 4096}, [f"train={dataset}"])
     files = list_files(section.train)
-    source = _Loaded("m", "m")
-    _Loaded.tokenizer = tokenizer
-    reader: Any = build_row_tokenizer(files, section, source, text_only=True)
+    reader: Any = RowTokenizer(files, section, TEXT_SOURCE, tokenizer)
     if use:
         check_prompt_content(files, {}, use)
-        reader = PromptReader(files, section, source, max_tokens=4096, use=use)
+        reader = PromptReader(files, section, TEXT_SOURCE, tokenizer, PromptOptions(4096, use))
     else:
         check_unused_content(files, {})
     blocks = [reader.tokenize(raw) for raw in read_files(range(len(files)), files, section)]
     _, report = make_table(blocks, files, section.train)
     report.check("data.train", on_bad_row="error", max_bad_ratio=0)
     return [tokenizer.decode(ids) for block in blocks for ids in block["input_ids"].to_pylist()]
-
-
-class _Loaded(TokenizerSource):
-    """A source whose tokenizer is already loaded."""
-
-    tokenizer: Any = None
-
-    def load(self) -> Any:
-        return _Loaded.tokenizer
 
 
 def refuse(path: Path, tokenizer: Any, use: PromptUse | None = None) -> str:

@@ -3,8 +3,8 @@
 import gzip
 import json
 import threading
-from collections.abc import Callable, Iterable
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,18 +12,32 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from raylm.config.data import DataConfig
+from raylm.config.data import DataConfig, SourceConfig
+from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.schema import load_json
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.rows import FileRow
 from raylm.data.sources.windows import PieceSlice
+from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable
-from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset
+from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, split_into_windows
 from tests.support.worker_data import build_table
+
+TEXT_SOURCE = TokenizerSource("m", "m", text_only=True)
+"""For a tokenizer that's already loaded."""
+
+
+@dataclass(frozen=True)
+class LoadedSource(TokenizerSource):
+    tokenizer: Any = None
+
+    def load(self) -> Any:
+        return self.tokenizer
 
 
 def user(text: str) -> dict[str, Any]:
@@ -55,8 +69,22 @@ def bare(prompt: str, completion: str) -> dict[str, Any]:
 def rows_of(tokenizer: Any, template: str = "auto", form: str = "auto", **options: Any) -> RowTokenizer:
     section = DataConfig.model_validate({"train": "a.json", "max_seq_len": 512, "template": template, **options})
     files = [SourceFile("a.json", format=form)]
-    source = TokenizerSource("m", "m")
-    return build_row_tokenizer(files, section, source, tokenizer, text_only=True)
+    return RowTokenizer(files, section, TEXT_SOURCE, tokenizer)
+
+
+def open_train(
+    config: DataConfig, model: Path | str | TokenizerSource, prompts: PromptOptions | None = None
+) -> FileDataset:
+    """Opens `data.train` as a run does."""
+    source = model if isinstance(model, TokenizerSource) else TokenizerSource(str(model), "tiny")
+    dataset = open_dataset(
+        config.train, Use.PROMPTS if prompts else Use.EXAMPLES, "data.train", config=config, model=source
+    )
+    return dataset.copy_with(prompts=prompts)
+
+
+def iterate_rows(sources: Sequence[SourceConfig]) -> Iterator[FileRow]:
+    return open_dataset(sources, Use.CORPUS, "data").read_rows()
 
 
 def table_of(texts: list[str | None]) -> pa.Table:
@@ -92,9 +120,7 @@ def make_piece_source(folder: Path, train: Any, **options: Any) -> PieceSource:
 
 def open_windows(model: Path, folder: Path, train: Any, **options: Any) -> WindowedDataset:
     """Opens datasets, with the cache and the scratch folder in `folder`."""
-    config = make_data_config(folder, train, **options)
-    source = TokenizerSource(str(model), "tiny")
-    return open_dataset(config.train, list_files(config.train), config, source, scratch=folder / "scratch")
+    return split_into_windows(open_train(make_data_config(folder, train, **options), model), folder / "scratch")
 
 
 def fill_cache(dataset: WindowedDataset) -> int:

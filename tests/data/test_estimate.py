@@ -1,15 +1,23 @@
 """The number of sequences before a run: exact if that is quick, and otherwise estimated. None of it needs Ray."""
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from raylm.data.estimate import DatasetEstimate, estimate_dataset
-from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
-from tests.data.support import fill_cache, make_data_config, make_texts, open_windows, write_rows
+from tests.data.support import (
+    fill_cache,
+    make_data_config,
+    make_texts,
+    open_train,
+    open_windows,
+    write_rows,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -19,7 +27,7 @@ def small_sample(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _estimate(model: Path, folder: Path, train: Any, where: str = "data.train", **options: Any) -> DatasetEstimate:
     config = make_data_config(folder, train, **options)
-    return estimate_dataset(config.train, config, TokenizerSource(str(model), "tiny"), where=where)
+    return estimate_dataset(open_train(config, model), is_validation=where == "data.eval")
 
 
 def test_small_data_are_tokenized_once(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -33,29 +41,50 @@ def test_small_data_are_tokenized_once(tiny_model_dir: Path, tmp_path: Path) -> 
 def test_large_data_are_sampled_until_a_run_has_cached_them(tiny_model_dir: Path, tmp_path: Path) -> None:
     file = write_rows(tmp_path / "a.jsonl", make_texts(range(100)))
     found = _estimate(tiny_model_dir, tmp_path, file, piece_bytes=1000)
-    assert (found.source, found.exact, found.report.rows) == ("sample", False, 16)
-    assert found.num_sequences == pytest.approx(100, rel=0.06)
+    assert (found.source, found.exact, found.num_sequences) == ("sample", False, 100)
+    assert found.report.rows < 20
     fill_cache(open_windows(tiny_model_dir, tmp_path, file, piece_bytes=1000))
     found = _estimate(tiny_model_dir, tmp_path, file, piece_bytes=1000)
     assert (found.source, found.num_sequences) == ("cache", 100)
 
 
-def test_the_size_of_a_large_compressed_file_is_unknown(tiny_model_dir: Path, tmp_path: Path) -> None:
-    file = write_rows(tmp_path / "a.jsonl.gz", make_texts(range(1000)))
-    found = _estimate(tiny_model_dir, tmp_path, file, piece_bytes=256)
-    assert (found.source, found.num_sequences) == ("beginning", 16)
-    assert not (tmp_path / "cache").exists(), "it is not read to its end"
-
-
-@pytest.mark.parametrize(("eval_ratio", "count"), [(None, 100), (0.1, 92), (0.2, 75)])
-def test_several_windows_are_estimated_from_the_first(
-    tiny_model_dir: Path, tmp_path: Path, eval_ratio: float | None, count: int
+@pytest.mark.parametrize("suffix", [".jsonl", ".jsonl.gz", ".csv", ".parquet"])
+def test_a_file_sorted_by_length_is_counted_exactly(
+    tiny_model_dir: Path, tmp_path: Path, suffix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of the first window's 25 rows, 2 and 7 are held out."""
-    file = write_rows(tmp_path / "a.jsonl", make_texts(range(100)))
-    options = {"eval_ratio": eval_ratio} if eval_ratio else {}
-    found = _estimate(tiny_model_dir, tmp_path, file, window_bytes=625, **options)
-    assert (found.source, found.exact, found.report.rows, found.num_sequences) == ("window", False, 12, count)
+    monkeypatch.setattr("raylm.data.estimate.SAMPLE_ROWS", 400)
+    frame = pd.DataFrame({"text": ["a"] * 1500 + ["ab " * 15] * 500})
+    file = tmp_path / f"a{suffix}"
+    writers = {".csv": partial(frame.to_csv, index=False), ".parquet": frame.to_parquet}
+    writers.get(suffix, partial(frame.to_json, orient="records", lines=True))(file)
+    found = _estimate(tiny_model_dir, tmp_path, file, piece_bytes=8000)
+    exact = _estimate(tiny_model_dir, tmp_path, file)
+    assert (found.source, exact.source, found.num_sequences) == ("sample", "tokenized", 2000)
+    assert found.scale * found.table.lengths.sum() == pytest.approx(exact.table.lengths.sum(), rel=0.03)
+
+
+def test_a_very_large_dataset_is_estimated_from_some_files(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The malformed files aren't read, and the small dataset keeps its share of the mix."""
+    monkeypatch.setattr("raylm.data.estimate.MAX_COUNTED_BYTES", 2500)
+    for number in range(8):
+        write_rows(tmp_path / "a" / f"{number}.jsonl", make_texts(range(50)) if number % 4 == 2 else ["{" * 24] * 50)
+    paths = [str(tmp_path / "a"), str(write_rows(tmp_path / "b.jsonl", make_texts(range(100))))]
+    for _ in range(2):
+        found = _estimate(tiny_model_dir, tmp_path, paths)
+        assert (found.source, found.exact, found.num_sequences) == ("files", False, 500)
+        assert np.mean(found.table.weights.sources) == pytest.approx(0.2, abs=0.05)
+
+
+def test_held_out_rows_are_left_out_of_a_sample(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.data.estimate.SAMPLE_ROWS", 400)
+    file = write_rows(tmp_path / "a.jsonl", make_texts(range(1000)))
+    found = _estimate(tiny_model_dir, tmp_path, file, window_bytes=10_000, eval_ratio=0.2)
+    exact = _estimate(tiny_model_dir, tmp_path, file, eval_ratio=0.2)
+    assert (found.source, found.num_sequences) == ("sample", pytest.approx(exact.num_sequences, rel=0.08))
 
 
 def test_evaluation_rows_are_one_window(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -69,8 +98,8 @@ def test_the_ratio_of_bad_rows_is_checked_only_if_all_rows_are_read(tiny_model_d
     file = write_rows(tmp_path / "a.jsonl", ["{"] * 15 + make_texts(range(40)))
     with pytest.raises(DataError, match="15 of 55 rows are rejected"):
         _estimate(tiny_model_dir, tmp_path, file, on_bad_row="quarantine")
-    assert _estimate(tiny_model_dir, tmp_path, file, on_bad_row="quarantine", window_bytes=600).source == "window"
-    with pytest.raises(DataError, match=r"a\.jsonl: line \d: "):
+    assert _estimate(tiny_model_dir, tmp_path, file, on_bad_row="quarantine", window_bytes=600).source == "sample"
+    with pytest.raises(DataError, match=r"a\.jsonl: line \d+: "):
         _estimate(tiny_model_dir, tmp_path, file, window_bytes=600)
 
 
@@ -82,4 +111,4 @@ def test_an_estimate_reads_the_same_rows(tiny_model_dir: Path, tmp_path: Path, p
     paths = [str(tmp_path / "a"), str(write_rows(tmp_path / "b.jsonl", make_texts(range(70))))]
     found = _estimate(tiny_model_dir, tmp_path, paths, max_rows=55, piece_bytes=piece_bytes)
     assert (found.source, found.num_sequences) == (source, 110)
-    assert np.bincount(found.table.weights.sources).tolist() == [55, 55]
+    assert np.mean(found.table.weights.sources) == pytest.approx(0.5, abs=0.1)

@@ -33,10 +33,10 @@ def test_ray_sees_a_typed_row_per_sequence_and_pieces_arrive_whole(
     executions = []
     monkeypatch.setattr("ray.data.Dataset.set_name", lambda self, name: executions.append(self))
 
-    results = read_and_tokenize(slices, dataset.piece_source, ray.put(dataset.settings), name="a", is_background=True)
+    results = read_and_tokenize(slices, dataset.piece_source, ray.put(dataset.base), name="a", is_background=True)
     tables = {tokens.slice: tokens.table for tokens in results}
 
-    tokenizer = PieceTokenizer(dataset.settings)
+    tokenizer = PieceTokenizer(dataset.base)
     for slice_, read in zip(slices, dataset.piece_source.read_pieces(dataset.pieces), strict=True):
         assert set(tables[slice_]["reason"].to_pylist()) == {""}
         assert tables[slice_].to_pylist() == tokenizer.tokenize(slice_, read.content).table.to_pylist()

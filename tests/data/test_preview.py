@@ -6,8 +6,8 @@ import pytest
 
 from raylm.config.data import DataConfig
 from raylm.data.preview import decode_tokens, mark_trained, preview_rows
-from raylm.data.tokenization.source import TokenizerSource
 from raylm.models.tokenizer import load_tokenizer
+from tests.data.support import open_train
 
 TEXTS = [
     "My kettle hums.  Remove the scale , please !\n\n    indented",
@@ -90,6 +90,6 @@ def test_a_misspelled_template_variable_gets_a_warning(
     (tmp_path / "chat_template.jinja").write_text("{{ 'Think.' if enable_thinking }}" + tokenizer.chat_template)
     (tmp_path / "a.jsonl").write_text('{"question": "hi", "answer": "yes"}')
     config = DataConfig(train=str(tmp_path / "a.jsonl"), chat_template_kwargs={key: True})
-    (row,) = preview_rows(config, TokenizerSource(str(tmp_path), "tiny"), count=1)
+    (row,) = preview_rows(open_train(config, tmp_path), count=1)
     assert "".join(text for _, text, _ in row.tokens).startswith("Think.") == (key == "enable_thinking")
     assert ("Did you mean enable_thinking?" in caplog.text) == (key == "enable_thinkng")

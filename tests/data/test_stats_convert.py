@@ -10,11 +10,9 @@ from raylm.cli import main
 from raylm.config.data import DataConfig
 from raylm.data.convert import convert_dataset
 from raylm.data.preview import preview_rows
-from raylm.data.sources.rows import iterate_rows
 from raylm.data.stats import compute_data_stats, format_data_stats
-from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
-from tests.data.support import bot, call, chat, result, user
+from tests.data.support import bot, call, chat, iterate_rows, open_train, result, user
 
 TOOLS = [
     {"type": "function", "function": {"name": "f", "parameters": {"z": 1, "a": {"y": "é"}}}},
@@ -40,8 +38,8 @@ def test_conversions_keep_every_value(tmp_path: Path) -> None:
     source = _written(tmp_path / "a.jsonl", *ROWS)
     target = tmp_path / "b.jsonl"
     assert convert_dataset(_section(source), target) == 2
-    back = [found.row.value for found in iterate_rows(_section(target).train, {}) if found.row]
-    assert back == [found.row.value for found in iterate_rows(_section(source).train, {}) if found.row]
+    back = [found.row.value for found in iterate_rows(_section(target).train) if found.row]
+    assert back == [found.row.value for found in iterate_rows(_section(source).train) if found.row]
     assert json.dumps(back[0]["tools"]) == json.dumps(TOOLS)
 
 
@@ -97,7 +95,7 @@ def test_a_preview_ends_as_training_would(
 def test_stats_count_everything(tiny_model_dir: Path, tmp_path: Path) -> None:
     rows = [chat("hello", "yes"), chat("hello", "yes"), chat("hello", "yes " * 80), "{", chat("world", "the answer")]
     source = _written(tmp_path / "a.jsonl", *rows)
-    stats = compute_data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))
+    stats = compute_data_stats(open_train(_section(source), tiny_model_dir))
     assert (stats["rows"], stats["used"], stats["rejected"]) == (5, 3, {"too_long": 1, "malformed": 1})
     assert any("more than data.max_seq_len" in problem for _, _, problem in stats["rejected_examples"])
     assert stats["duplicates"] == 1
@@ -112,7 +110,7 @@ def test_stats_group_unused_rows_by_problem(tiny_model_dir: Path, tmp_path: Path
     """Numbers in a problem make no difference."""
     rows = ["{", chat("a", "yes " * 80), {"q": "a"}, chat("a", "yes " * 90), {"q": "b"}, {"q": "c"}, chat("a", "b")]
     source = _written(tmp_path / "a.jsonl", *rows)
-    stats = compute_data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))
+    stats = compute_data_stats(open_train(_section(source), tiny_model_dir))
     found = [(count, where.rpartition(" ")[2], problem[:9]) for count, where, problem in stats["rejected_examples"]]
     assert found == [(3, "3", "has keys "), (2, "2", "has 102 t"), (1, "1", "column 2:")]
     assert f"  3 x  {source}: line 3: has keys (q) that match no format." in "\n".join(format_data_stats(stats))
@@ -120,7 +118,7 @@ def test_stats_group_unused_rows_by_problem(tiny_model_dir: Path, tmp_path: Path
 
 def test_a_period_in_a_column_name_does_not_end_the_problem(tiny_model_dir: Path, tmp_path: Path) -> None:
     source = _written(tmp_path / "a.jsonl", {"No. a": "x"}, {"No. b": "x"}, {"No. b": "y"})
-    stats = compute_data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))
+    stats = compute_data_stats(open_train(_section(source), tiny_model_dir))
     assert [count for count, _, _ in stats["rejected_examples"]] == [2, 1]
 
 
@@ -162,21 +160,19 @@ def test_max_rows_limits_each_dataset_and_later_rows_are_not_read(tiny_model_dir
     _written(tmp_path / "a" / "2.jsonl", chat("e", "f"), "{", "{")
     other = _written(tmp_path / "b.jsonl", chat("g", "h"), "{", chat("i", "j"), chat("k", "l"))
     section = DataConfig.model_validate({"train": [str(tmp_path / "a"), str(other)], "max_rows": 3})
-    stats = compute_data_stats(section, TokenizerSource(str(tiny_model_dir), "tiny"))
+    stats = compute_data_stats(open_train(section, tiny_model_dir))
     assert [(source["rows"], source["used"]) for source in stats["sources"]] == [(3, 3), (3, 2)]
     assert stats["rejected"] == {"malformed": 1}
 
 
 def test_stats_without_a_usable_row(tiny_model_dir: Path, tmp_path: Path) -> None:
     source = _written(tmp_path / "a.jsonl", "{")
-    assert compute_data_stats(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"))["rejected"] == {
-        "malformed": 1
-    }
+    assert compute_data_stats(open_train(_section(source), tiny_model_dir))["rejected"] == {"malformed": 1}
 
 
 def test_previews_show_rows_and_problems(tiny_model_dir: Path, tmp_path: Path) -> None:
     source = _written(tmp_path / "a.jsonl", chat("hello", "yes"), "{", {"messages": [user("x")]})
-    rows = list(preview_rows(_section(source), TokenizerSource(str(tiny_model_dir), "tiny"), count=5))
+    rows = list(preview_rows(open_train(_section(source), tiny_model_dir), count=5))
     assert [bool(row.problem) for row in rows] == [False, True, True]
     assert "".join(text for _, text, loss in rows[0].tokens if loss) == "yes<|im_end|>"
     assert rows[1].where == f"{source}: line 2"
@@ -193,7 +189,7 @@ def test_previews_name_the_keys_that_are_not_used(
 def test_previews_show_all_sequences(tiny_model_dir: Path, tmp_path: Path) -> None:
     silent = {"messages": [user("hello"), bot("yes", train=False), user("who?"), bot("no"), user("what?"), bot("this")]}
     source = _written(tmp_path / "a.jsonl", silent)
-    rows = preview_rows(_section(source, template="qwen3"), TokenizerSource(str(tiny_model_dir), "tiny"), count=5)
+    rows = preview_rows(open_train(_section(source, template="qwen3"), tiny_model_dir), count=5)
     trained = ["".join(text for _, text, loss in row.tokens if loss) for row in rows]
     assert trained == ["<think>\n\n</think>\n\nno<|im_end|>", "<think>\n\n</think>\n\nthis<|im_end|>"]
 

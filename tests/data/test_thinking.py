@@ -43,7 +43,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def choose(model: Path, folder: Path, rows: list[Any], *settings: str) -> dict[str, Any]:
     data = write_rows(folder / "chosen.jsonl", rows)
     run = resolve(make_config(model, folder / "planned", f"data.train={data}", "data.max_seq_len=512", *settings))
-    config = thinking.resolve_thinking(run.config, run.train_files, run.tokenizer, run.tokenizer.load())
+    config = thinking.resolve_thinking(run.config, run.open_train())
     return config.data.chat_template_kwargs
 
 
@@ -114,7 +114,7 @@ def test_all_trials_get_the_choice_and_it_is_logged_once(
 def test_reasoning_beyond_the_search_stops_the_run(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(thinking, "_MAX_SEARCHED_CHARS", 100)
+    monkeypatch.setattr("raylm.data.sources.raw_tables.MAX_SEARCHED_CHARS", 100)
     data = write_rows(tmp_path / "rows.jsonl", [*[PLAIN] * 20, REASONED])
     with pytest.raises(DataError, match=r"line 21.*has thinking.*\{enable_thinking: true\}"):
         in_process.train(make_config(model, tmp_path / "run", f"data.train={data}"))
@@ -128,7 +128,7 @@ def test_official_templates_train_only_the_answer(name: str, tmp_path: Path) -> 
     (model / "chat_template.jinja").write_text(OFFICIAL_TEMPLATES[name].read_text())
     data = write_rows(tmp_path / "rows.jsonl", [PLAIN])
     run = check_planned_run(make_config(model, tmp_path / "run", f"data.train={data}"))
-    [row] = preview_rows(run.config.data, run.tokenizer, count=1)
+    [row] = preview_rows(run.open_train(), count=1)
     _, texts, loss_mask = zip(*row.tokens, strict=True)
     assert "⟦4<|im_end|>⟧" in mark_trained(texts, loss_mask)
 

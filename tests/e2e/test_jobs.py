@@ -201,6 +201,19 @@ def test_train_lisa_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
     assert (run_dir / "export/model.safetensors").is_file()
 
 
+def test_a_plain_trainer_learns_from_raylms_tokens(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
+    rows = [{"question": question, "answer": answer} for question, answer in PAIRS * 4]
+    with (tmp_path / "a.csv").open("w", newline="") as file:
+        writer = csv.DictWriter(file, ["question", "answer"])
+        writer.writeheader()
+        writer.writerows(rows)
+    paths = (f"--model={tiny_model_dir}", f"--data={tmp_path / 'a.csv'}", f"--output={tmp_path / 'run'}")
+    job = submit("python", "jobs/train_own_loop.py", *paths, "--learning-rate=0.01")
+    assert job.returncode == 0, job.stdout[-4000:]
+    first, second = map(float, re.findall(r"epoch \d: loss ([\d.]+)", job.stdout))
+    assert second < 0.9 * first
+
+
 def test_sweep_optimizers_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     folder = tmp_path / "sweep"
     job = submit("python", "jobs/sweep_optimizers.py", f"--model={tiny_model_dir}", f"--output={folder}")

@@ -18,7 +18,8 @@ from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.row_renderer import BARE_ROWS
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.row_tokenizer import RowTokenizer
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
 from raylm.evaluation.candidates import inspect_model, locate_models
 from raylm.evaluation.generative import grade_answer
@@ -72,9 +73,7 @@ def test_the_trained_text_gets_a_perfect_score(tiny_model_dir: Path, tmp_path: P
     (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=data, metrics="chrf"))
     source = TokenizerSource(str(tiny_model_dir), "tiny")
     tokenizer = source.load()
-    training = build_row_tokenizer(
-        job.files, DataConfig(train=data, max_seq_len=256), source, tokenizer, text_only=True
-    )
+    training = RowTokenizer(job.files, DataConfig(train=data, max_seq_len=256), source, tokenizer)
     sequences = training.tokenize(build_raw_table(0, [row.raw for row in job.source_rows])).to_pylist()
     assert job.task
     for question, sequence in zip(job.rows, sequences, strict=True):

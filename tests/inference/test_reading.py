@@ -14,7 +14,6 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.config.load import dump_yaml, load_config
-from raylm.data.sources.rows import iterate_rows
 from raylm.errors import ConfigError, DataError, RunDirError
 from raylm.exporting.checkpoint import prepare_export_tokenizer, record_settings
 from raylm.inference.backends.codec import TextCodec
@@ -27,7 +26,7 @@ from raylm.runs.attempts import Attempt, append_attempt
 from raylm.runs.run_dir import HELD_OUT_FILE, MARKER, RunDir
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve, resolve_with_tokenizer
-from tests.data.support import bare, bot, user
+from tests.data.support import bare, bot, iterate_rows, user
 
 Train = Callable[..., list[int]]
 SHOP = "sample_id,product,question,answer,label\ns3,Kettle,who?,yes,1\n"
@@ -165,7 +164,7 @@ def test_the_output_keeps_other_columns_and_can_be_trained_on(train: Train) -> N
     with pytest.raises(RunDirError, match="columns"):
         generate("columns.prompt=question")
     Path("teacher.jsonl").write_text(json.dumps(line | {"completion": "no", "finish_reason": "stop"}))
-    (read,) = iterate_rows([raylm.SourceConfig(path="teacher.jsonl")], {})
+    (read,) = iterate_rows([raylm.SourceConfig(path="teacher.jsonl")])
     assert read.row.fields["messages"] == [user("Kettle\n\nwho?"), bot("no")]
 
 

@@ -16,9 +16,10 @@ from raylm.data.batching.reader import StepReader, StepRows
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import gather_examples, gather_sequences
-from raylm.data.tokenization.window_reader import tokenize_files
+from raylm.data.tokenization.window_reader import tokenize_all
 from raylm.errors import DataError
 from raylm.training.checks.run import check_run
+from tests.data.support import open_train
 
 EXAMPLE = Path(__file__).parents[2] / "examples/vision/sft.yaml"
 
@@ -35,7 +36,7 @@ def test_micro_batches_have_the_images_of_their_rows(vision_model_dir: Path, tmp
     data = write_data(tmp_path, 12)
     section = DataConfig(train=(str(data),), max_seq_len=64, cache=str(tmp_path / "cache"))
     source = TokenizerSource(str(vision_model_dir), "m")
-    table, report = tokenize_files(section.train, section, source)
+    table, report = tokenize_all(open_train(section, source))
     assert report.used == 12
     assert not any((tmp_path / "cache/tokens").glob("[!.]*"))
     plan = BatchOrder(global_batch_size=2, num_steps=6, steps_per_epoch=(6,))

@@ -14,11 +14,11 @@ import raylm
 from raylm.cli import main
 from raylm.config.data import DataConfig
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.data.tokenization.window_reader import tokenize_files
+from raylm.data.tokenization.window_reader import tokenize_all
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError
 from raylm.models.vision import PROCESSOR_FILES
 from raylm.models.vocabulary import extend_embeddings, get_new_token_ids
-from tests.data.support import chat, write_rows
+from tests.data.support import chat, open_train, write_rows
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.support.vllm_programs import VllmPrograms
 
@@ -267,7 +267,7 @@ def test_added_tags_are_trained_as_tokens_and_appear_in_answers(tiny_model_dir: 
     assert main(["vocab", "extend", str(tiny_model_dir), "--output", str(tmp_path), "--tokens", "[<sum>, </sum>]"]) == 0
     data = DataConfig(train=str(write_rows(tmp_path / "rows.jsonl", [chat("2 + 2?", "<sum>4</sum>")])))
     source = TokenizerSource(str(tmp_path), "extended")
-    (row,) = tokenize_files(data.train, data, source)[0].stored.to_pylist()
+    (row,) = tokenize_all(open_train(data, source))[0].stored.to_pylist()
     trained = list(compress(row["input_ids"], row["loss_mask"]))
     tokenizer = source.load()
     assert tokenizer.convert_ids_to_tokens(trained) == ["<sum>", "4", "</sum>", "<|im_end|>"]

@@ -25,6 +25,7 @@ from raylm.runs.row_log import find_outlier_rows, read_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback
 from raylm.ui.app import create_app
+from tests.data.support import open_train
 from tests.support.in_process import train
 from tests.training.support import make_config
 from tests.ui.browser import open_page
@@ -73,7 +74,7 @@ def test_losses_are_those_of_the_model_in_transformers(run: Path, tiny_model_dir
     """Of the first step, which has the initial weights."""
     config = make_config(tiny_model_dir, run, f"data.train={run.parent}/rows.jsonl")
     model = str(tiny_model_dir)
-    rows = list(preview_rows(config.data, TokenizerSource(model, model), count=NUM_ROWS))
+    rows = list(preview_rows(open_train(config.data, TokenizerSource(model, model)), count=NUM_ROWS))
     causal = AutoModelForCausalLM.from_pretrained(tiny_model_dir, dtype=torch.float32)
     for one in raylm.explain(run, step=1):
         tokens = rows[int(one.row.removeprefix("rows.jsonl:")) - 1].tokens

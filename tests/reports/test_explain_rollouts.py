@@ -7,9 +7,11 @@ import pytest
 from pyarrow import feather
 
 from raylm.config.data import DataConfig
+from raylm.data.dataset import FileDataset
+from raylm.data.formats.content import NO_REWARDS
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.prompts import PromptReader
+from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.reports.explain import _read_rollouts
@@ -33,7 +35,9 @@ def test_a_rollout_has_the_row_of_its_prompt(
     (tmp_path / name).write_text(content)
     config = DataConfig(train=str(tmp_path / name))
     files = list_files(config.train)
-    reader = PromptReader(files, config, TokenizerSource(str(tiny_model_dir), "tiny"), max_tokens=99)
+    reader = FileDataset(
+        tuple(files), config, model=TokenizerSource(str(tiny_model_dir), "tiny"), prompts=PromptOptions(99, NO_REWARDS)
+    )
     table, _ = make_table([reader.tokenize(raw) for raw in read_files([0], files, config)], files, config.train)
     (prompt,) = fetch_prompts(table, [1])
     (row,) = _build_rollout_rows(prompt, Rollout(sequences=[], text="yes", is_truncated=False))

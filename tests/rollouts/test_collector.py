@@ -21,9 +21,9 @@ from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
 from raylm.data.formats.content import NO_REWARDS
-from raylm.data.tokenization.piece_tokenizer import PromptOptions
+from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.data.tokenization.window_reader import tokenize_files
+from raylm.data.tokenization.window_reader import tokenize_all
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.agents.server import AgentServer, RolloutSequence
@@ -47,6 +47,7 @@ from raylm.runs.worker_log import WorkerLog, log_actor_to_events
 from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.job import WorkerJob
 from raylm.training.worker.main import train_worker
+from tests.data.support import open_train
 from tests.support.worker_data import GivenData
 from tests.training.support import CPU, make_attempt, make_config
 
@@ -247,7 +248,7 @@ def make_collector(config: TrainConfig) -> tuple[RolloutCollector, Any]:
             return ray.put([Rollout([tokens], text, False) for text in ("<think>two and two</think>4", "4")])
 
     source = TokenizerSource(config.model.path, "tiny")
-    table, _ = tokenize_files(config.data.train, config.data, source, prompts=PromptOptions(100, NO_REWARDS))
+    table, _ = tokenize_all(open_train(config.data, source, PromptOptions(100, NO_REWARDS)))
     engine = Engine()
     Path(config.run.output).mkdir(exist_ok=True)
     steps = StepReader(table, plan_order(choose_steps(config, table), table))

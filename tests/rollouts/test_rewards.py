@@ -17,10 +17,12 @@ from transformers import AutoTokenizer
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig, RolloutConfig
 from raylm.config.shared import ModelConfig
+from raylm.data.dataset import FileDataset
+from raylm.data.formats.content import NO_REWARDS
 from raylm.data.sources.raw_tables import RAW_SCHEMA
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import ReasoningMarkers
-from raylm.data.tokenization.prompts import PromptReader
+from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
@@ -197,7 +199,12 @@ def test_a_file_can_import_its_neighbors_and_its_objects_can_be_pickled(tmp_path
 def prompts_of(model: Path, *rows: dict[str, Any]) -> list[str]:
     """Returns the rows as reward functions and models get them."""
     section = DataConfig(train=(SourceConfig(path="a.json"),))
-    reader = PromptReader([SourceFile("a.json")], section, TokenizerSource(str(model), "tiny"), max_tokens=99)
+    reader = FileDataset(
+        (SourceFile("a.json"),),
+        section,
+        model=TokenizerSource(str(model), "tiny"),
+        prompts=PromptOptions(99, NO_REWARDS),
+    )
     raw = [{"file": 0, "index": 0, "line": 1, "text": json.dumps(row)} for row in rows]
     return reader.tokenize(pa.Table.from_pylist(raw, RAW_SCHEMA))["row"].to_pylist()
 

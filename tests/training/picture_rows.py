@@ -13,9 +13,10 @@ from raylm.config.data import DataConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.data.batching.prefetch import BatchReader
+from raylm.data.dataset import FileDataset
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
 from tests.support.worker_data import build_table
 from tests.training.support import Rows
@@ -38,7 +39,7 @@ class PictureRows(Rows):
                 file.write(json.dumps({"messages": chat}) + "\n")
         section = DataConfig(train=str(data), max_seq_len=64)
         files = list_files(section.train)
-        rows = build_row_tokenizer(files, section, TokenizerSource(str(model), "m"))
+        rows = FileDataset(tuple(files), section, model=TokenizerSource(str(model), "m")).row_tokenizer
         (table,) = (rows.tokenize(raw) for raw in read_files([0], files, section))
         self.ids = [np.array(ids, np.int32) for ids in table["input_ids"].to_pylist()]
         self.masks = [np.array(mask) for mask in table["loss_mask"].to_pylist()]

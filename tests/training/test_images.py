@@ -16,9 +16,10 @@ from raylm.config.data import DataConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import append_sequences, collate
 from raylm.data.batching.prefetch import BatchReader
+from raylm.data.dataset import FileDataset
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
 from raylm.models.load import load_model
@@ -142,7 +143,7 @@ def test_images_for_gemma_4_are_refused_when_rows_are_tokenized(published: Publi
     def count_rows(data: Path) -> int:
         section = DataConfig(train=str(data), template="chatml")
         files = list_files(section.train)
-        rows = build_row_tokenizer(files, section, source)
+        rows = FileDataset(tuple(files), section, model=source).row_tokenizer
         return sum(len(rows.tokenize(raw)) for raw in read_files([0], files, section))
 
     assert count_rows(Path(__file__).parents[2] / "examples/data/identity_eval.json") > 0

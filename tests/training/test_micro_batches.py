@@ -131,17 +131,13 @@ def test_other_losses_on_trees(settings: str, configure: Configure, tmp_path: Pa
     assert read_curve(trees, "train/computed_tokens") < read_curve(plain, "train/computed_tokens")
 
 
-def test_a_plan_weighs_the_samples_of_large_files_by_their_size(
-    configure: Configure, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raylm.data.sources.index.PieceSource.is_quick", lambda self: False)
-    monkeypatch.setattr("raylm.data.estimate.SAMPLE_ROWS", 32)
+def test_a_plan_weighs_the_samples_of_large_files_by_their_size(configure: Configure, tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     for name, prefix, count in (("small", "7" * 60, 32), ("large", "", 3200)):
         texts = (prefix + rng.bytes(20).hex() for _ in range(count))
         (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
     config = configure(f"data.train={tmp_path}", "training.global_batch_size=32", "training.micro_batch_tokens=2048")
-    plan = raylm.plan(config, tokens_per_second=1000)
+    plan = raylm.plan(config, piece_bytes=8192, tokens_per_second=1000)
     assert (plan.data_source, plan.computed_tokens) == ("sample", plan.tokens)
 
 

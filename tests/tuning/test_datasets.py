@@ -125,7 +125,7 @@ def test_a_shuffled_trial_does_not_reuse_the_windows_of_an_unshuffled_one(
     data = SweepData(samples, tmp_path)
     for settings, run in samples:
         dataset = data.load(settings, run, tmp_path / "trial", tmp_path).dataset
-        assert dataset.settings.config.shuffle == settings["data.shuffle"]
+        assert dataset.base.config.shuffle == settings["data.shuffle"]
 
 
 @pytest.mark.integration

@@ -88,8 +88,8 @@ class PieceSource:
     config: DataConfig
     scratch: Path
 
-    def list_pieces(self) -> list[DataPiece]:
-        """Returns the pieces of all files, in order. Large files need Ray.
+    def list_pieces(self, *, may_use_ray: bool = True) -> list[DataPiece]:
+        """Returns the pieces of all files, in order. Large files are read with Ray Data, if it may be used.
 
         Raises:
             DataError: A file can't be downloaded or read, or its rows can't be copied to the scratch folder.
@@ -103,7 +103,7 @@ class PieceSource:
         pieces = {group: plan.cached for group, plan in plans.items()}
         tasks = [task for plan in plans.values() for task in plan.tasks]
         by_task: list[list[DataPiece]] = [[] for _ in tasks]
-        for number, piece, content in self._run_tasks(tasks):
+        for number, piece, content in self._run_tasks(tasks, on_ray=may_use_ray and _needs_ray(tasks)):
             by_task[number].append(piece)
             if content:
                 self._store_copy(piece, content, may_cache=bool(plans[tasks[number].files].key))
@@ -112,15 +112,6 @@ class PieceSource:
             pieces[group] = joined
             self._write_list(group, plans[group].key, joined)
         return [piece for group in groups for piece in pieces[group]]
-
-    def is_quick(self) -> bool:
-        """Returns whether `list_pieces` takes about a second, because the files are small or their pieces cached."""
-        cost = 0.0
-        for group in self._group_files():
-            cost += sum(task.cost for task in self._plan_group(group).tasks)
-            if cost > 1:
-                return False
-        return True
 
     def read_pieces(self, pieces: Sequence[DataPiece]) -> Iterator[PieceContent]:
         """Yields the contents of pieces, given in file order.
@@ -216,7 +207,7 @@ class PieceSource:
         if self._is_parquet(group):
             is_remote = get_scheme(files[0].path) and not is_read_from_cache(files[0].path)
             return [_IndexTask(group, _REMOTE_FOOTER_COST if is_remote else _LOCAL_FOOTER_COST)]
-        sizes = [_find_stored_size(file) for file in files]
+        sizes = [find_stored_size(file) for file in files]
         if None in sizes:
             return [_IndexTask(group)]
         size = sum(filter(None, sizes))
@@ -228,14 +219,14 @@ class PieceSource:
         ranges = [(start, min(size, start + step)) for start in range(0, size, step)]
         return [_IndexTask(group, (stop - start) / step, (start, stop)) for start, stop in ranges]
 
-    def _run_tasks(self, tasks: Sequence[_IndexTask]) -> Iterator[tuple[int, DataPiece, bytes]]:
+    def _run_tasks(self, tasks: Sequence[_IndexTask], *, on_ray: bool) -> Iterator[tuple[int, DataPiece, bytes]]:
         """Yields the number of a task, a piece and its copy. The pieces of each task are in order."""
 
         def index_pieces(number: int) -> Iterator[tuple[int, DataPiece, bytes]]:
             return ((number, piece, content) for piece, content in self._cut(tasks[number]))
 
         numbers = range(len(tasks))
-        if _needs_ray(tasks):
+        if on_ray:
             dataset = from_values(numbers, block_bytes=2**20)  # starts Ray, which `place_reads` needs
             is_local = any(is_read_from_cache(self.files[index].path) for task in tasks for index in task.files)
             placement = place_reads(is_local=True) if is_local else {}
@@ -340,7 +331,7 @@ def _is_plain_json_lines(path: str) -> bool:
     return get_suffix(path) in (".jsonl", ".ndjson") and not is_compressed
 
 
-def _find_stored_size(file: SourceFile) -> int | None:
+def find_stored_size(file: SourceFile) -> int | None:
     """Returns a file's size in bytes, or None for a web URL.
 
     Raises:

@@ -1,8 +1,9 @@
 """Applies `data.sample` and `data.max_rows` to dataset files, and collects the rows in Arrow tables."""
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import groupby, islice
 
 import numpy as np
 import pyarrow as pa
@@ -25,6 +26,9 @@ RAW_SCHEMA = pa.schema(
 BATCH_ROWS = 1024
 """Maximum number of rows that are tokenized together."""
 _BATCH_BYTES = 8 * 2**20
+MAX_SEARCHED_CHARS = 2**27
+_MAX_SEARCHED_FILES = 64
+"""Limits on a search through each dataset, so that a large one doesn't delay the first step."""
 
 
 def read_files(file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig) -> Iterator[pa.Table]:
@@ -60,6 +64,22 @@ def select_rows(
             yield row
 
     return ((file_index, select(file_index)) for file_index in file_indices)
+
+
+def read_searched_rows(files: Sequence[SourceFile], config: DataConfig) -> Iterator[tuple[int, RawRow]]:
+    """Yields (file index, row): all of a small dataset, or the start of evenly spaced files in a large one."""
+    for _, group in groupby(range(len(files)), lambda index: files[index].source):
+        indices = list(group)
+        if config.max_rows is None:
+            indices = indices[:: math.ceil(len(indices) / _MAX_SEARCHED_FILES)]
+        remaining_chars = 0.0
+        for index, rows in select_rows(indices, files, config):
+            remaining_chars += MAX_SEARCHED_CHARS * config.sample / min(len(indices), _MAX_SEARCHED_FILES)
+            for raw in rows:
+                yield index, raw
+                remaining_chars -= len(raw.text or "")
+                if remaining_chars < 0:
+                    break
 
 
 def make_sample_generator(config: DataConfig, file_index: int, first_index: int) -> np.random.Generator:

@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
-from raylm.config.data import SourceConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.drop_reason import DropReason
 from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
@@ -16,7 +15,6 @@ from raylm.data.sources.readers import RawRow, format_position, read_rows
 from raylm.data.sources.resolve import (
     NUM_FIRST_ROWS,
     SourceFile,
-    list_files,
     select_first_local_files,
     select_sampled_files,
 )
@@ -47,13 +45,6 @@ class FileRow:
     def where(self) -> str:
         """File and position, for messages."""
         return format_position(self.file.path, self.index, self.line)
-
-
-def iterate_rows(sources: Sequence[SourceConfig], role_map: Mapping[str, str]) -> Iterator[FileRow]:
-    """Yields all rows in order, including those with problems. Raises DataError if a file is missing."""
-    files = list_files(sources, for_training=False)
-    for file in files:
-        yield from iterate_file(file, role_map)
 
 
 def check_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str]) -> None:

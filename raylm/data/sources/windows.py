@@ -28,6 +28,8 @@ READ_FACTOR = 4
 _FIRST_WINDOW_DIVISOR = 2
 """With a smaller first window, a fast GPU would finish it before the second one's pieces are tokenized."""
 _SAMPLE_PIECES = 8
+_MAX_READ_FACTOR = 32
+"""`sample_rows` reads at most this many times as much of each dataset as it returns, since pieces are read whole."""
 _SMALL_WINDOW_SHARE = 1 / 16
 _GOLDEN_STEP = np.uint64(0x9E3779B97F4A7C15)
 """2**64 divided by the golden ratio. Sort numbers by their product with it, and any slice is evenly spread."""
@@ -114,6 +116,30 @@ def sample_datasets(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) ->
     datasets = _group_by_dataset(pieces, files)
     sampled = [piece for dataset in datasets for piece in dataset[:: math.ceil(len(dataset) / _SAMPLE_PIECES)]]
     return [PieceSlice(piece, 0, piece.num_rows) for piece in sampled]
+
+
+def sample_rows(
+    pieces: Sequence[DataPiece], files: Sequence[SourceFile], factors: Sequence[float], *, max_rows: int, max_bytes: int
+) -> list[PieceSlice]:
+    """Returns about `max_rows` rows or `max_bytes` of text from all over the datasets, in proportion to their rows.
+
+    Args:
+        factors: How many times larger each dataset is than its `pieces`.
+    """
+    datasets = _group_by_dataset(pieces, files)
+    rows = {piece: piece.num_rows * factors[files[piece.file].source] for piece in pieces}
+    num_bytes = sum(piece.num_bytes * factors[files[piece.file].source] for piece in pieces)
+    fraction = min(max_rows / sum(rows.values()), max_bytes / num_bytes)
+    slices = []
+    for dataset in datasets:
+        num_rows = fraction * sum(rows[piece] for piece in dataset)
+        step = math.ceil(max(len(dataset) / num_rows, _count_bytes(dataset) / (_MAX_READ_FACTOR * max_bytes)))
+        for start in range(0, len(dataset), step):
+            stratum = dataset[start : start + step]
+            piece = stratum[len(stratum) // 2]
+            count = math.ceil(fraction * sum(rows[member] for member in stratum))
+            slices.append(PieceSlice(piece, 0, min(count, piece.num_rows), is_spread=True))
+    return slices
 
 
 def select_small_datasets(

@@ -1,75 +1,41 @@
 """Tokenizes a piece, either in this process or in a Ray Data task (data/pipeline.py)."""
 
-from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED
 from raylm.data.cache import compute_key
+from raylm.data.dataset import FileDataset
 from raylm.data.drop_reason import DropReason
-from raylm.data.formats.content import PromptUse
 from raylm.data.sources.pieces import parse_piece, parse_slice
 from raylm.data.sources.raw_tables import BATCH_ROWS
-from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.windows import PieceSlice
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer, load_template
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
+from raylm.data.tokenization.source import load_template
 
 TOKENS_VERSION = 48
 """Part of the cache key. Bump it whenever a change affects a row's tokens or columns."""
 
 
-@dataclass(frozen=True, slots=True)
-class PromptOptions:
-    """How rows are read as prompts.
-
-    Attributes:
-        max_tokens: The maximum prompt length.
-        use: Which columns the user's code receives.
-    """
-
-    max_tokens: int
-    use: PromptUse
-
-
-@dataclass(frozen=True, slots=True)
-class TokenizerSettings:
-    """Everything a process needs to tokenize a set of files.
-
-    Attributes:
-        tokenizer: The tokenizer of `source`. Loading it would import PyTorch, which takes three times as long as
-            unpickling it. None for remote code, which other processes must load themselves.
-        prompts: Set if the rows are read as prompts.
-    """
-
-    files: tuple[SourceFile, ...]
-    config: DataConfig
-    source: TokenizerSource
-    tokenizer: "PreTrainedTokenizerBase | None" = None
-    prompts: PromptOptions | None = None
-
-    def compute_keys(self, tokenizer: "PreTrainedTokenizerBase") -> tuple[str, ...]:
-        """Returns a digest per file of everything but its content that affects its tokens. The file's path, its weight
-        and the other files don't matter."""
-        template = load_template(self.config, self.source, tokenizer)
-        text = template.to_jinja() if template else ""
-        date = self.config.date if "strftime_now" in text else None
-        vocabulary = compute_key(
-            tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map, tokenizer.chat_template
-        )
-        options = self.config.model_dump(
-            include={"max_seq_len", "chunk_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "system"}
-        )
-        shared = (TOKENS_VERSION, vocabulary, text, date, options)
-        return tuple(compute_key(*shared, file.format, file.columns, file.aliases) for file in self.files)
+def compute_cache_keys(dataset: FileDataset) -> tuple[str, ...]:
+    """Returns a digest per file of everything but its content that affects its tokens. The file's path, its weight and
+    the other files don't matter."""
+    config = dataset.config
+    tokenizer = dataset.tokenizer
+    template = load_template(config, dataset.tokenizer_source, tokenizer)
+    text = template.to_jinja() if template else ""
+    date = config.date if "strftime_now" in text else None
+    vocabulary = compute_key(
+        tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map, tokenizer.chat_template
+    )
+    options = config.model_dump(
+        include={"max_seq_len", "chunk_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "system"}
+    )
+    shared = (TOKENS_VERSION, vocabulary, text, date, options)
+    return tuple(compute_key(*shared, file.format, file.columns, file.aliases) for file in dataset.files)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,26 +53,12 @@ class PieceTokens:
     may_cache: bool
 
 
-def choose_row_tokenizer(
-    files: Sequence[SourceFile],
-    config: DataConfig,
-    source: TokenizerSource,
-    tokenizer: "PreTrainedTokenizerBase",
-    prompts: PromptOptions | None,
-) -> RowTokenizer | PromptReader:
-    """Returns what tokenizes these files' rows, as prompts or as training examples."""
-    if prompts:
-        return PromptReader(files, config, source, tokenizer, max_tokens=prompts.max_tokens, use=prompts.use)
-    return build_row_tokenizer(files, config, source, tokenizer)
-
-
 class PieceTokenizer:
     """Tokenizes pieces in this process."""
 
-    def __init__(self, settings: TokenizerSettings) -> None:
+    def __init__(self, dataset: FileDataset) -> None:
         """Raises DataError and ModelError if a template is not supported."""
-        arguments = (settings.files, settings.config, settings.source, settings.tokenizer)
-        self._rows = choose_row_tokenizer(*arguments, settings.prompts)
+        self._rows = dataset.row_tokenizer
 
     def tokenize(self, slice_: PieceSlice, content: bytes, *, only_slice: bool = False) -> PieceTokens:
         """Returns the tokens of a piece's rows, and the reasons why rows cannot be used.

@@ -6,6 +6,7 @@ function arguments.
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -13,7 +14,7 @@ import pyarrow as pa
 from raylm.config.data import DataConfig
 from raylm.config.objective import PROMPTS
 from raylm.data.drop_reason import DropReason
-from raylm.data.formats.content import NO_REWARDS, PromptUse, is_messages, parse_container
+from raylm.data.formats.content import PromptUse, is_messages, parse_container
 from raylm.data.formats.hashes import SplitHashes, hash_conversation
 from raylm.data.formats.parse import describe_column
 from raylm.data.formats.renaming import fold_name
@@ -35,6 +36,19 @@ PROMPTS_SCHEMA = TOKENS_SCHEMA.append(pa.field("path", pa.string())).append(pa.f
 conversation."""
 
 
+@dataclass(frozen=True, slots=True)
+class PromptOptions:
+    """How rows are read as prompts.
+
+    Attributes:
+        max_tokens: The maximum prompt length.
+        use: Which columns the user's code receives.
+    """
+
+    max_tokens: int
+    use: PromptUse
+
+
 class PromptReader:
     """Converts rows of dataset files to tokenized prompts."""
 
@@ -43,24 +57,11 @@ class PromptReader:
         files: Sequence[SourceFile],
         config: DataConfig,
         source: TokenizerSource,
-        tokenizer: "PreTrainedTokenizerBase | None" = None,
-        *,
-        max_tokens: int,
-        use: PromptUse = NO_REWARDS,
+        tokenizer: "PreTrainedTokenizerBase",
+        options: PromptOptions,
     ) -> None:
-        """Prepares the chat templates.
-
-        Args:
-            tokenizer: The tokenizer of `source`, if it is already loaded.
-            max_tokens: Maximum length of a prompt.
-            use: The columns that the user's code receives.
-
-        Raises:
-            DataError: A template is not supported.
-            ModelError: A template is not supported.
-        """
-        if tokenizer is None:
-            tokenizer = source.load()
+        """Loads the chat template. Its arguments and errors are the same as RowTokenizer's."""
+        use = options.use
         self._encoder = PromptEncoder(tokenizer, source.name, config.template, config.template_options)
         self._parsers = [
             PromptParser(
@@ -69,7 +70,7 @@ class PromptReader:
             for file in files
         ]
         self._files = files
-        self._max_tokens = max_tokens
+        self._max_tokens = options.max_tokens
         self._use = use
 
     def tokenize(self, rows: pa.Table) -> pa.Table:

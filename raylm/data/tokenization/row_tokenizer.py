@@ -4,7 +4,7 @@ Each row is parsed (data/formats/), rendered (row_renderer.py), encoded (encoder
 """
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -22,13 +22,13 @@ from raylm.data.prefix_tree import count_tree_tokens
 from raylm.data.schema import IGNORE_INDEX, RowProblem, UnusedRow, as_row_problem, as_utf8
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
-from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.data.tokenization.row_renderer import RenderedRow, RowRenderer
+from raylm.data.tokenization.source import TokenizerSource, load_template
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase, ProcessorMixin
+    from transformers import PreTrainedTokenizerBase
 
 METADATA_SCHEMA = pa.schema(
     [
@@ -107,19 +107,19 @@ class RowTokenizer:
 
     def __init__(
         self,
-        tokenizer: "PreTrainedTokenizerBase",
-        config: DataConfig,
         files: Sequence[SourceFile],
-        template: ChatTemplate | None,
-        load_processor: "Callable[[], ProcessorMixin] | None" = None,
+        config: DataConfig,
+        source: TokenizerSource,
+        tokenizer: "PreTrainedTokenizerBase",
     ) -> None:
-        """Prepares to tokenize the rows of these files.
+        """Loads the chat template. A row's `file` is an index into `files`, and `tokenizer` comes from `source`.
 
-        Args:
-            files: The list that a row's `file` indexes.
-            template: None if the model has none, so that only plain text can be used.
-            load_processor: Loads the processor of a vision-language model. Without it, rows with images are rejected.
+        Raises:
+            DataError: The template is unsupported.
+            ModelError: The template is unsupported.
         """
+        template = load_template(config, source, tokenizer)
+        load_processor = None if source.text_only else source.load_processor
         self._config = config
         self._max_seq_len = AUTO_SEQ_LEN if config.max_seq_len == "auto" else config.max_seq_len
         self._files = files

@@ -1,15 +1,13 @@
 """Loads the tokenizer and chat template for a dataset."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig
 from raylm.data.formats.images import IGNORE_IMAGES
-from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.resolve import AUTO, load_chat_template
-from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.errors import ModelError
 from raylm.models.files.folder import has_vision_tower, read_config_json
 from raylm.models.tokenizer import load_processor, load_tokenizer
@@ -23,13 +21,21 @@ _UNSUPPORTED_VISION_TYPES = ("gemma4", "gemma4_unified", "llama4", "mllama")
 
 @dataclass(frozen=True, slots=True)
 class TokenizerSource:
-    """Where workers load the tokenizer from. Messages refer to the model by `name`."""
+    """Where workers load the tokenizer from. Messages refer to the model by `name`.
+
+    Attributes:
+        text_only: Whether to reject rows with images, whatever the model could do with them.
+        allows_fallback: Whether a model without a chat template gets the plain-text one. A trained reward model must
+            not, because its scores mean nothing in a format that it hasn't seen.
+    """
 
     folder: str
     name: str
     revision: str | None = None
     trust_remote_code: bool = False
     image_options: Mapping[str, Any] = field(default_factory=dict)
+    text_only: bool = False
+    allows_fallback: bool = True
 
     def load(self) -> "PreTrainedTokenizerBase":
         """Returns the tokenizer."""
@@ -37,7 +43,7 @@ class TokenizerSource:
 
     def accepts_images(self) -> bool:
         """Returns whether it's a vision-language model."""
-        return has_vision_tower(self.folder, self.revision)
+        return not self.text_only and has_vision_tower(self.folder, self.revision)
 
     def load_processor(self) -> "ProcessorMixin | PreTrainedTokenizerBase":
         """Returns a vision-language model's processor, or any other model's tokenizer.
@@ -57,40 +63,11 @@ class TokenizerSource:
         )
 
 
-def build_row_tokenizer(
-    files: Sequence[SourceFile],
-    config: DataConfig,
-    source: TokenizerSource,
-    tokenizer: "PreTrainedTokenizerBase | None" = None,
-    *,
-    text_only: bool = False,
-    allow_fallback: bool = True,
-) -> RowTokenizer:
-    """Returns a RowTokenizer for these files.
-
-    Args:
-        tokenizer: The tokenizer of `source`, if it is already loaded.
-        text_only: Whether to reject rows with images.
-        allow_fallback: Whether a model without a chat template gets the plain-text one. A trained reward model must
-            not, because its scores mean nothing in a format that it hasn't seen.
-
-    Raises:
-        DataError: The template is unsupported.
-        ModelError: The template is unsupported.
-    """
-    if tokenizer is None:
-        tokenizer = source.load()
-    processor_loader = None if text_only else source.load_processor
-    template = load_template(config, source, tokenizer)
-    if template and template.is_fallback and not allow_fallback:
-        template = None
-    return RowTokenizer(tokenizer, config, files, template, processor_loader)
-
-
 def load_template(
     config: DataConfig, source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase"
 ) -> ChatTemplate | None:
-    """Returns the chat template, or None if the model lacks both a template and the fallback's end token."""
+    """Returns the chat template, or None if the model has none and can't use the fallback."""
     if config.template == AUTO and not tokenizer.chat_template and not tokenizer.eos_token:
         return None
-    return load_chat_template(config.template, tokenizer, source.name, config.template_options)
+    template = load_chat_template(config.template, tokenizer, source.name, config.template_options)
+    return None if template.is_fallback and not source.allows_fallback else template

@@ -22,14 +22,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.cluster.connection import require_ray
-from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.cache import Cache, compute_key, decode_table, encode_table, resolve_cache_root
+from raylm.data.dataset import FileDataset
 from raylm.data.drop_reason import DropReason
 from raylm.data.pipeline import read_and_tokenize
 from raylm.data.sources.index import READ_THREADS, PieceSource
 from raylm.data.sources.pieces import DataPiece, digest_pieces, is_small
 from raylm.data.sources.raw_tables import make_row_keys, set_file
-from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.windows import (
     PieceSlice,
     assign_windows,
@@ -39,16 +38,10 @@ from raylm.data.sources.windows import (
     sample_datasets,
     select_small_datasets,
 )
-from raylm.data.tokenization.piece_tokenizer import (
-    PieceTokenizer,
-    PieceTokens,
-    PromptOptions,
-    TokenizerSettings,
-)
+from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PieceTokens, compute_cache_keys
 from raylm.data.tokenization.progress import ShowProgress, TokenizingProgress
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA
-from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
 
 if TYPE_CHECKING:
@@ -81,64 +74,59 @@ class WindowedDataset:
         cache: For tokens. None if they are not cached.
     """
 
-    sources: tuple[SourceConfig, ...]
+    base: FileDataset
     piece_source: PieceSource
     pieces: list[DataPiece]
     windows: list[list[PieceSlice]]
-    settings: TokenizerSettings
     keys: tuple[str, ...]
     cache: Cache | None
 
     def digest_source(self, source: int) -> str:
         """Returns a digest of the text in the dataset `sources[source]`."""
-        files = self.settings.files
+        files = self.base.files
         return digest_pieces(piece for piece in self.pieces if files[piece.file].source == source)
 
-    def estimate_scale(self, table: TokenTable) -> float:
-        """Returns about how many times more examples an epoch has than `table`, the first window's training rows."""
+    def estimate_scale(self, table: TokenTable, factors: Sequence[float] = ()) -> float:
+        """Returns about how many times more examples an epoch has than `table`, the first window's training rows.
+
+        Args:
+            factors: How many times larger each dataset is than its `pieces`, if some of its files are left out.
+        """
         is_example = table.example_lengths > 0
         if len(self.windows) == 1 or not is_example.any():
             return len(self.windows)
         keys = make_row_keys(table.stored["file"], table.stored["index"])[is_example]
-        counts = estimate_examples(self.pieces, self.settings.files, self.windows[0], keys)
-        num_examples = sum(self.sources[source].weight * count for source, count in counts.items())
+        counts = estimate_examples(self.pieces, self.base.files, self.windows[0], keys)
+        weights = table.weights.by_source * (factors or 1)
+        num_examples = float(sum(weights[source] * count for source, count in counts.items()))
         return num_examples / table.sum_weighted(is_example)
 
 
-def open_dataset(
-    sources: Sequence[SourceConfig],
-    files: Sequence[SourceFile],
-    config: DataConfig,
-    source: TokenizerSource,
-    *,
-    scratch: Path,
-    prompts: PromptOptions | None = None,
-    in_one_window: bool = False,
+def split_into_windows(
+    dataset: FileDataset, scratch: Path, *, in_one_window: bool = False, may_use_ray: bool = True
 ) -> WindowedDataset:
-    """Lists the pieces of datasets, and divides them into windows. Tokenizes nothing.
+    """Lists a dataset's pieces, and divides them into windows. Tokenizes nothing.
 
     Args:
-        files: The files in `sources`.
         scratch: See PieceSource.
-        prompts: Set if the rows are read as prompts. They are not cached, because their tokens name the path of the
-            file.
         in_one_window: Whether to ignore `data.window_bytes`.
 
     Raises:
         DataError: The data can't be read or used.
         ModelError: The tokenizer or its template can't be used.
     """
-    root = resolve_cache_root(config.cache)
-    config = config.model_copy(update={"cache": root or False})  # for processes with another working directory
-    tokenizer = source.load()
-    settings = TokenizerSettings(tuple(files), config, source, None if source.trust_remote_code else tokenizer, prompts)
-    cache = Cache(root, "tokens") if root and not prompts else None
+    dataset.check_template()
+    root = resolve_cache_root(dataset.config.cache)
+    dataset = dataset.with_settings(cache=root or False)  # for processes with another working directory
+    config = dataset.config
+    files = dataset.files
+    cache = Cache(root, "tokens") if root and not dataset.prompts else None  # a prompt's row names its file's path
     keys: tuple[str, ...] = ()
     if cache:
         cache.create()
-        keys = settings.compute_keys(tokenizer)
-    piece_source = PieceSource(tuple(files), config, scratch)
-    pieces = piece_source.list_pieces()
+        keys = compute_cache_keys(dataset)
+    piece_source = PieceSource(files, config, scratch)
+    pieces = piece_source.list_pieces(may_use_ray=may_use_ray)
     window_bytes = None if in_one_window else config.window_bytes
     windows = assign_windows(pieces, files, window_bytes=window_bytes, shuffle=config.shuffle, seed=config.split_seed)
     if window_bytes and (factor := count_decoded_bytes(windows[0], pieces) / window_bytes) > _SLOW_READ_FACTOR:
@@ -147,34 +135,22 @@ def open_dataset(
             "read faster, write them with smaller ones, such as row_group_size=5000.",
             factor,
         )
-    return WindowedDataset(tuple(sources), piece_source, pieces, windows, settings, keys, cache)
+    return WindowedDataset(dataset, piece_source, pieces, windows, keys, cache)
 
 
-def tokenize_files(
-    sources: Sequence[SourceConfig],
-    config: DataConfig,
-    source: TokenizerSource,
-    *,
-    files: Sequence[SourceFile] = (),
-    prompts: PromptOptions | None = None,
-    show_progress: ShowProgress = lambda text: None,
+def tokenize_all(
+    dataset: FileDataset, *, show_progress: ShowProgress = lambda text: None
 ) -> tuple[TokenTable, DataReport]:
-    """Returns whole datasets as a single window, in file order. This is how evaluation reads its rows.
+    """Returns a whole dataset as a single window, in file order. This is how training reads its validation rows.
 
     Bad rows are listed in the report.
-
-    Args:
-        files: The files of the datasets, if they are already listed.
 
     Raises:
         DataError: A file cannot be read.
     """
-    files = files or list_files(sources, accepts_images=source.accepts_images)
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch:
-        dataset = open_dataset(
-            sources, files, config, source, scratch=Path(scratch), prompts=prompts, in_one_window=True
-        )
-        return WindowReader(dataset, "raylm-eval", show_progress=show_progress).read(0)
+        windowed = split_into_windows(dataset, Path(scratch), in_one_window=True)
+        return WindowReader(windowed, "raylm-eval", show_progress=show_progress).read(0)
 
 
 class WindowReader:
@@ -186,6 +162,7 @@ class WindowReader:
         name: str,
         *,
         is_background: bool = False,
+        may_use_ray: bool = True,
         wrong_kinds: Mapping[str, str] | None = None,
         show_progress: ShowProgress = lambda text: None,
     ) -> None:
@@ -200,7 +177,8 @@ class WindowReader:
         self._dataset = dataset
         self._name = name
         self._is_background = is_background
-        self._rows_before = count_rows_before(dataset.windows, dataset.settings.files, len(dataset.sources))
+        self._may_use_ray = may_use_ray
+        self._rows_before = count_rows_before(dataset.windows, dataset.base.files, len(dataset.base.sources))
         self._wrong_kinds = wrong_kinds or {}
         self._show_progress = show_progress
         self._has_warned = False
@@ -235,12 +213,12 @@ class WindowReader:
 
     def read_sample(self) -> TokenTable:
         """Returns the usable sequences of `sample_datasets`."""
-        return self._read_extra(sample_datasets(self._dataset.pieces, self._dataset.settings.files))[0]
+        return self._read_extra(sample_datasets(self._dataset.pieces, self._dataset.base.files))[0]
 
     def count_small_datasets(self) -> DataReport:
         """Returns the counts of all rows of `select_small_datasets`."""
-        settings = self._dataset.settings
-        slices = select_small_datasets(self._dataset.pieces, settings.files, settings.config.window_bytes)
+        base = self._dataset.base
+        slices = select_small_datasets(self._dataset.pieces, base.files, base.config.window_bytes)
         return self._read_extra(slices)[1]
 
     def is_quick(self, number: int) -> bool:
@@ -255,7 +233,7 @@ class WindowReader:
         blocks = [tokens.rows for tokens in slices]
         if number:
             blocks = [_reject_kinds(block, self._wrong_kinds) for block in blocks]
-        table, report = make_table(blocks, dataset.settings.files, dataset.sources)
+        table, report = make_table(blocks, dataset.base.files, dataset.base.sources)
         return replace(table, weights=replace(table.weights, rows_before=self._rows_before[number])), report
 
     def _read_extra(self, slices: list[PieceSlice]) -> tuple[TokenTable, DataReport]:
@@ -294,14 +272,14 @@ class WindowReader:
 
     def _is_small(self, slices: Sequence[PieceSlice]) -> bool:
         """Returns whether tokenizing the slices' pieces takes less time than starting a process."""
-        return is_small([slice_.piece for slice_ in slices], self._dataset.settings.config.piece_bytes)
+        return is_small([slice_.piece for slice_ in slices], self._dataset.base.config.piece_bytes)
 
     def _tokenize(self, slices: Sequence[PieceSlice], number: int) -> Iterator[PieceTokens]:
         """Yields the tokens for some slices of a window, in any order."""
         source = self._dataset.piece_source
         self.num_tokenized += len(slices)
         only_slices = number == 0  # training starts sooner without the rest of their pieces
-        if self._is_small(slices):
+        if self._is_small(slices) or not self._may_use_ray:
             reads = source.read_pieces([slice_.piece for slice_ in slices])
             return (
                 self._tokenizer.tokenize(slice_, read.content, only_slice=only_slices)
@@ -309,7 +287,7 @@ class WindowReader:
             )
         name = f"{self._name}-{number}"
         return read_and_tokenize(
-            slices, source, self._settings, name=name, is_background=self._is_background, only_slices=only_slices
+            slices, source, self._shared_base, name=name, is_background=self._is_background, only_slices=only_slices
         )
 
     def _store(self, tokens: PieceTokens) -> None:
@@ -337,14 +315,14 @@ class WindowReader:
 
     @cached_property
     def _tokenizer(self) -> PieceTokenizer:
-        return PieceTokenizer(self._dataset.settings)
+        return PieceTokenizer(self._dataset.base)
 
     @cached_property
-    def _settings(self) -> "ObjectRef[TokenizerSettings]":
+    def _shared_base(self) -> "ObjectRef[FileDataset]":
         require_ray()
         import ray
 
-        return ray.put(self._dataset.settings)
+        return ray.put(self._dataset.base)
 
 
 def _reject_kinds(block: pa.Table, problems: Mapping[str, str]) -> pa.Table:

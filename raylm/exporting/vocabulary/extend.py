@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.config.vocabulary import VocabularyConfig
-from raylm.data.sources.resolve import list_files
+from raylm.data.dataset import Use, open_dataset
 from raylm.errors import DataError, ModelError
 from raylm.exporting.base_files import report_differences
 from raylm.exporting.save import check_output_folder, copy_base_files
@@ -58,7 +58,7 @@ def check_extension(config: VocabularyConfig) -> int:
             the model is missing or in an unsupported format.
     """
     check_output_folder(Path(config.output).expanduser())
-    list_files(config.corpus, "the corpus setting", for_training=False)
+    open_dataset(config.corpus, Use.CORPUS, "the corpus setting")
     model = resolve_models(config).base_model_config
     check_conversion(model)
     return read_vocab_size(model)

@@ -7,7 +7,7 @@ embeddings.
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,8 +16,7 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
-from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.rows import read_first_rows
+from raylm.data.dataset import FileDataset
 from raylm.data.templates.resolve import applies_to_text2text, find_end_tokens
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.models.files.download import fetch_model
@@ -82,27 +81,22 @@ def find_learned_end_ids(
 
 
 def warn_about_untrained_end_tokens(
-    config: TrainConfig,
-    model_config: "PretrainedConfig",
-    tokenizer: "PreTrainedTokenizerBase",
-    files: Sequence[SourceFile],
+    config: TrainConfig, model_config: "PretrainedConfig", dataset: FileDataset
 ) -> None:
     """Warns if an end token's output embedding has near duplicates and the run doesn't train it.
 
     Reads only embeddings of tokens that are not text. Downloads no weights: if this machine has none, warns about
     the end tokens that the model does not declare.
-
-    Args:
-        files: The files of `data.train`.
     """
     if config.objective.spec.scores or not (config.method.merges or config.training.freeze):
         return
+    tokenizer = dataset.tokenizer
     vocab_size = model_config.get_text_config().vocab_size
     end_ids = [
         token for token in collect_end_token_ids(tokenizer, config.model.path, config.data) if token < vocab_size
     ]
     if end_ids and not config.rollout and not applies_to_text2text(config.data.template, str(tokenizer.chat_template)):
-        end_ids = _select_ends_in_data(end_ids, tokenizer, files, config.data.role_map)
+        end_ids = _select_ends_in_data(end_ids, dataset)
     if not end_ids:
         return
     weight_files = find_original_files(config.model, download=False)
@@ -148,16 +142,16 @@ def _select_untrained_tokens(
     return [token for index, token in enumerate(end_ids) if _has_copy(embeddings, index)]
 
 
-def _select_ends_in_data(
-    end_ids: list[int], tokenizer: "PreTrainedTokenizerBase", files: Sequence[SourceFile], role_map: Mapping[str, str]
-) -> list[int]:
+def _select_ends_in_data(end_ids: list[int], dataset: FileDataset) -> list[int]:
     """Returns the end tokens of templates that the training rows can contain. Plain text ends with the tokenizer's own
     end token, unless it is a rendered conversation. Remote files and many files count as conversations."""
+    files = dataset.files
+    tokenizer = dataset.tokenizer
     if len(files) > _MAX_FILES or any(get_scheme(file.path) for file in files):
         return end_ids
     used_ids = {tokenizer.eos_token_id}
     tokens = dict(zip(end_ids, tokenizer.convert_ids_to_tokens(end_ids), strict=True))
-    for row in (file_row.row for file in files for file_row in read_first_rows(file, role_map) if file_row.row):
+    for row in (first.row for file in range(len(files)) for first in dataset.read_first_rows(file) if first.row):
         if row.kind == "tokens":
             used_ids.update(row.tokens[0])
         elif row.kind in ("text", "text2text") and not row.may_be_chat:

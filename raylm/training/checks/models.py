@@ -1,11 +1,10 @@
 """Checks that the policy, teacher and reward models are compatible with the run and with each other."""
 
 import logging
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.dataset import FileDataset
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
@@ -46,22 +45,16 @@ def check_models(config: TrainConfig) -> "PretrainedConfig":
     return model_config
 
 
-def check_tokenizers(
-    config: TrainConfig,
-    model_config: "PretrainedConfig",
-    tokenizer: "PreTrainedTokenizerBase",
-    files: Sequence[SourceFile],
-) -> None:
+def check_tokenizers(config: TrainConfig, model_config: "PretrainedConfig", dataset: FileDataset) -> None:
     """Raises ModelError if the teacher does not fit the run. Warns about end tokens that will not be learned.
 
     Args:
         model_config: The policy's configuration.
-        tokenizer: The policy's tokenizer, with the model's own chat template.
-        files: The files of `data.train`.
+        dataset: `data.train`, whose tokenizer has the model's own chat template.
     """
     if config.objective.teacher:
-        _check_teacher(config, model_config, tokenizer)
-    warn_about_untrained_end_tokens(config, model_config, tokenizer, files)
+        _check_teacher(config, model_config, dataset.tokenizer)
+    warn_about_untrained_end_tokens(config, model_config, dataset)
 
 
 def check_embedding(

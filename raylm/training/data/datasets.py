@@ -21,15 +21,13 @@ from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
 from raylm.data.convert import format_prompt_rows, format_standalone_rows
-from raylm.data.prompts import check_prompt_content
 from raylm.data.sources.raw_tables import make_row_keys
-from raylm.data.sources.resolve import log_layouts
 from raylm.data.sources.windows import count_rows_before
-from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.progress import ShowProgress
+from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
-from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset, tokenize_files
+from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, split_into_windows, tokenize_all
 from raylm.errors import DataError
 from raylm.models.files.folder import read_json
 from raylm.runs.fingerprint import Model, fingerprint_adapter, fingerprint_content
@@ -138,7 +136,7 @@ class PreparedData:
 
     def _count_epoch(self, epoch: int) -> int:
         dataset = self.dataset
-        rows_before = count_rows_before(dataset.windows, dataset.settings.files, len(dataset.sources))
+        rows_before = count_rows_before(dataset.windows, dataset.base.files, len(dataset.base.sources))
         return sum(
             count_epoch_examples(counts, replace(self.table.weights, rows_before=before), epoch)
             for counts, before in zip(self.counts, rows_before, strict=True)
@@ -159,18 +157,12 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, run: Run
     config = resolved.config
     data_config = config.data
     prompts = make_prompt_options(resolved) if config.objective.is_online else None
+    train = resolved.open_train(prompts)
     if prompts:
-        for files in (resolved.train_files, resolved.eval_files):
-            check_prompt_content(files, data_config.role_map, prompts.use)
+        train.check_first_rows(config.objective)
+        resolved.open_eval(prompts).check_first_rows(config.objective)
     EventsWriter(folder).write(Phase.TOKENIZING)
-    dataset = open_dataset(
-        data_config.train,
-        resolved.train_files,
-        data_config,
-        resolved.tokenizer,
-        scratch=scratch,
-        prompts=prompts,
-    )
+    dataset = split_into_windows(train, scratch)
     reader = open_reader(config, dataset, show_progress=partial(_show_progress, folder))
     window, report = reader.read(0)
     report.write_rejected(folder / REJECTED_FILE)
@@ -206,7 +198,7 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, run: Run
         logger.info(
             "%s", format_labeled([("images", f"{num_tokens:,.0f} tokens per image (see model.image_processor)")])
         )
-    log_layouts(resolved.train_files + resolved.eval_files)
+    train.copy_with(files=train.files + resolved.eval_files).log_layouts()
     if data_config.train_ratio < 1:
         if len(dataset.windows) == 1 and not len(data.table.lengths):
             raise DataError("data.train_ratio", "leaves no rows to train on.", "Raise it, or add data.")
@@ -264,7 +256,7 @@ def fingerprint_data(dataset: WindowedDataset, table: TokenTable) -> dict[str, s
     lengths = hashlib.sha256(table.example_lengths.tobytes()).hexdigest()
     texts = []
     if len(dataset.windows) > 1:
-        texts = [dataset.digest_source(index) for index in range(len(dataset.settings.config.train))]
+        texts = [dataset.digest_source(index) for index in range(len(dataset.base.config.train))]
     return {ROWS_KEY: compute_key(table.compute_digest(), lengths, table.count_loss_tokens(), texts)}
 
 
@@ -343,7 +335,7 @@ def _load_counts(data: PreparedData, run: RunDir, folder: Path) -> PreparedData 
 
 
 def _compute_counts_key(data: PreparedData) -> str:
-    settings = data.dataset.settings.config.model_dump(mode="json", exclude={"train", "eval", "cache", "template"})
+    settings = data.dataset.base.config.model_dump(mode="json", exclude={"train", "eval", "cache", "template"})
     return compute_key(fingerprint_data(data.dataset, data.table), settings)
 
 
@@ -367,14 +359,8 @@ def _check_prompts(config: TrainConfig, table: TokenTable) -> None:
 
 def _tokenize_evaluation(resolved: ResolvedRun, folder: Path, *, as_prompts: bool) -> tuple[TokenTable, DataReport]:
     config = resolved.config
-    table, report = tokenize_files(
-        config.data.eval,
-        config.data,
-        resolved.tokenizer,
-        files=resolved.eval_files,
-        prompts=make_prompt_options(resolved) if as_prompts else None,
-        show_progress=partial(_show_progress, folder),
-    )
+    dataset = resolved.open_eval(make_prompt_options(resolved) if as_prompts else None)
+    table, report = tokenize_all(dataset, show_progress=partial(_show_progress, folder))
     _check_prompts(config, table)
     return table, report
 

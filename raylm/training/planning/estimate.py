@@ -53,22 +53,21 @@ def plan_training(
     """
     _check_options(tokens_per_second, memory_gib)
     config = resolved.config
-    source = resolved.tokenizer
     prompts = make_prompt_options(resolved) if config.objective.is_online else None
     machines = find_planned_machines(config, memory_gib)
     on_gpu = machines.use_gpu
     device = torch.device("cuda", 0) if on_gpu else torch.device("cpu")
     check_device(config, on_gpu=on_gpu)
-    data = estimate_dataset(config.data.train, config.data, source, where="data.train", prompts=prompts)
+    data = estimate_dataset(resolved.open_train(prompts))
     data.report.check_kind("data.train", config.objective)
     requested = config
     if config.data.eval:
-        evaluated = estimate_dataset(config.data.eval, config.data, source, where="data.eval", prompts=prompts)
+        evaluated = estimate_dataset(resolved.open_eval(prompts), is_validation=True)
         if evaluated.exact:
             check_validation_sets(config, evaluated.table)
     chosen_steps = choose_steps(config, data.table, scale=data.scale)
     order = plan_order(chosen_steps, data.table, scale=data.scale)
-    workload = Workload(data.tokenized, order, is_complete=data.exact)
+    workload = Workload(data.table, order, is_complete=data.exact)
     best = search_layouts(requested, workload, machines)
     config = resolve_checkpointing(chosen_steps.apply(best.config), device)
     workers = config.cluster.max_workers
@@ -79,15 +78,14 @@ def plan_training(
         packing = PackingEstimate(computed_ratio=1.0, idle_ratio=0.0)
         tokens_per_step = workload.count_step_tokens(config)
     else:
-        warn_about_split_turns(config, data.tokenized, obstacle)
+        warn_about_split_turns(config, data.table, obstacle)
         options = make_packing_options(config, module.model.config, shares_prefixes=not obstacle)
-        packing = estimate_packing(data.tokenized, order, options)
-        warn_about_small_micro_batches(data.tokenized, order, options)
+        packing = estimate_packing(data.table, order, options)
+        warn_about_small_micro_batches(data.table, order, options)
         tokens_per_step = data.scale * data.table.sum_weighted(data.table.lengths) / max(1, order.steps_per_epoch[0])
     steps = order.num_steps
-    if data.source != "beginning":  # else the number of steps is unknown
-        warn_about_run_length(config, steps)
-        warn_about_idle_workers(config, data.tokenized, order)
+    warn_about_run_length(config, steps)
+    warn_about_idle_workers(config, data.table, order)
     tokens = round(tokens_per_step * steps)
     flops = module.count_flops(tokens=packing.computed_ratio, loss_tokens=1 if prompts else data.loss_token_ratio)
     if tokens_per_second is None:

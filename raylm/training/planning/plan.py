@@ -20,7 +20,8 @@ class Plan(ReadableResult):
     """A training run's estimated size, duration and memory use.
 
     Attributes:
-        data_source: How the number of rows was determined (data/estimate.py).
+        data_source: `tokenized` or `cache` if the counts are exact. `sample` if all rows were counted but only some
+            tokenized, and `files` if a very large dataset was estimated from some of its files.
         rejected: Unusable rows by reason, among the rows that were read.
         sequences: Number of training sequences.
         examples: The same, but a conversation counts once even if the template splits its turns.
@@ -112,9 +113,8 @@ def format_plan(plan: Plan) -> list[str]:
     qualifier, source = {
         "cache": ("", "from the tokenization cache"),
         "tokenized": ("", "counted"),
-        "window": ("about ", "estimated from the first window"),
-        "sample": ("about ", "estimated from the first rows of each file"),
-        "beginning": ("at least ", "only the first rows of each file; the size of the rest is unknown"),
+        "sample": ("about ", "all rows counted, and a sample tokenized"),
+        "files": ("about ", "estimated from some of the files"),
     }[plan.data_source]
     guess = " (unread rows may reach data.max_seq_len)" if qualifier else ""
     epochs = ", ".join(map(str, dict.fromkeys(plan.steps_per_epoch)))

@@ -70,7 +70,7 @@ def list_code_files(config: TrainConfig) -> list[Path]:
 
 def write_piece_list(run: RunDir, dataset: WindowedDataset) -> None:
     """Writes the position and the digest of each piece of the training data."""
-    content = {"piece_bytes": dataset.settings.config.max_piece_bytes, "pieces": _describe_pieces(dataset)}
+    content = {"piece_bytes": dataset.base.config.max_piece_bytes, "pieces": _describe_pieces(dataset)}
     write_atomically(run.path / PIECES_FILE, json.dumps(content))
 
 
@@ -83,7 +83,7 @@ def describe_changed_piece(earlier_run: AnyPath, dataset: WindowedDataset) -> st
     """
     with suppress(OSError, ValueError, KeyError, StorageError):
         content = json.loads((earlier_run / PIECES_FILE).read_bytes())
-        if content["piece_bytes"] == dataset.settings.config.max_piece_bytes:
+        if content["piece_bytes"] == dataset.base.config.max_piece_bytes:
             return _describe_first_difference(content["pieces"], _describe_pieces(dataset))
     return ""
 
@@ -104,5 +104,5 @@ def _describe_first_difference(earlier: list[list[str]], current: list[list[str]
 
 def _describe_pieces(dataset: WindowedDataset) -> list[list[str]]:
     """Returns the position and the digest of each piece."""
-    files = dataset.settings.files
+    files = dataset.base.files
     return [[piece.describe(files[piece.file].path), piece.digest] for piece in dataset.pieces]

@@ -1,14 +1,13 @@
 """Pins a run's Hub commits, which could otherwise drift between its attempts."""
 
 from collections.abc import Mapping
-from functools import partial
 
 from raylm.config.base import BaseConfig
 from raylm.config.data import SourceConfig
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
-from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.models.files.folder import has_vision_tower
+from raylm.data.dataset import FileDataset, Use, open_dataset
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.storage.hub_files import get_commit
 
@@ -20,22 +19,20 @@ class HubPins:
         """Starts from the commits that the resumed attempt recorded in `Attempt.commits`."""
         self.commits = dict(commits)
 
-    def pin_datasets(
-        self, sources: tuple[SourceConfig, ...], setting: str, config: TrainConfig
-    ) -> tuple[tuple[SourceConfig, ...], tuple[SourceFile, ...]]:
-        """Returns the datasets with their revisions pinned to commits, along with their files.
+    def open_dataset(self, sources: tuple[SourceConfig, ...], setting: str, config: TrainConfig) -> FileDataset:
+        """Opens a run's datasets, and pins their revisions to commits.
 
         Raises:
             DataError: A file is missing, unreadable or listed twice, or a dataset's settings don't match its files.
         """
-        model = config.model
-        accepts_images = partial(has_vision_tower, model.path, self._look_up(model.path, model.revision))
-        by_line = config.objective.is_online
-        files = list_files(self.apply(sources), setting, by_line=by_line, accepts_images=accepts_images)
-        for file in files:
+        path = config.model.path
+        model = TokenizerSource(path, path, self._look_up(path, config.model.revision))
+        use = Use.PROMPTS if config.objective.is_online else Use.EXAMPLES
+        dataset = open_dataset(self.apply(sources), use, setting, config=config.data, model=model)
+        for file in dataset.files:
             source = sources[file.source]
             self._record(source.path, source.revision, get_commit(file.path))
-        return self.apply(sources), tuple(files)
+        return dataset.copy_with(sources=self.apply(sources))
 
     def pin_models(self, config: TrainConfig) -> TrainConfig:
         """Returns the configuration with commits as the revisions of the policy, the teacher and reward models."""

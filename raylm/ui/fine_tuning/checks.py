@@ -50,9 +50,9 @@ def _check_cached(config_json: str) -> CheckedRows:
 
         run = config.run.model_copy(update={"output": empty_run_dir})
         resolved = check_planned_run(config.model_copy(update={"run": run}))
-    report = check_dataset(
-        resolved.config, resolved.config.data.train, resolved.tokenizer, resolved.train_files[0].path
-    )
+    objective = resolved.config.objective
+    train = resolved.open_train()
+    report = check_dataset(train.copy_with(setting=train.files[0].path), objective)
     if resolved.eval_files:
-        check_dataset(resolved.config, resolved.config.data.eval, resolved.tokenizer, resolved.eval_files[0].path)
-    return CheckedRows(report, list(preview_rows(resolved.config.data, resolved.tokenizer, count=_NUM_PREVIEW_ROWS)))
+        check_dataset(resolved.open_eval().copy_with(setting=resolved.eval_files[0].path), objective)
+    return CheckedRows(report, list(preview_rows(train, count=_NUM_PREVIEW_ROWS)))

@@ -14,12 +14,11 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.split import select_held_out
 from raylm.data.estimate import estimate_dataset
-from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable
-from raylm.data.tokenization.window_reader import tokenize_files
+from raylm.data.tokenization.window_reader import tokenize_all
 from raylm.training.data.datasets import open_reader, prepare_data, select_training_rows
 from raylm.training.resolve import resolve
-from tests.data.support import bot, chat, user, write_rows
+from tests.data.support import bot, chat, open_train, user, write_rows
 
 pytestmark = pytest.mark.integration
 
@@ -77,7 +76,7 @@ def test_all_completions_of_a_prompt_are_on_the_same_side(tiny_model_dir: Path, 
     rows = [*(first for first, _ in prompts), *(second for _, second in reversed(prompts))]
     (tmp_path / "a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     section = DataConfig.model_validate({"train": str(tmp_path / "a.jsonl"), "eval_ratio": 0.2, "cache": False})
-    found = estimate_dataset(section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), where="data.train")
+    found = estimate_dataset(open_train(section, tiny_model_dir))
     _, counts = np.unique(found.table.lengths, return_counts=True)
     hashes = [hashlib.blake2b(b"a" * number, digest_size=8).digest() for number in range(1, 101)]
     assert counts.tolist() == [2] * sum(int.from_bytes(value, "little") >= 0.2 * 2**64 for value in hashes)
@@ -237,7 +236,7 @@ def test_the_stored_rows_are_text_that_gives_the_evaluated_tokens(
     assert evaluation
     assert "input_ids" not in (tmp_path / "held-out.jsonl").read_text()
     section = _configure(model, tmp_path / "held-out.jsonl").data
-    stored, _ = tokenize_files(section.train, section, resolved.tokenizer)
+    stored, _ = tokenize_all(open_train(section, resolved.tokenizer))
     columns = ["input_ids", "loss_mask", "images"]
     assert stored.stored.select(columns).to_pylist() == evaluation.stored.select(columns).to_pylist()
 

@@ -9,12 +9,11 @@ from raylm.cli import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.stats import compute_data_stats, format_data_stats
-from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.window_reader import WindowReader
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve
 from tests.data.duplicates.support import Writer
-from tests.data.support import chat, write_rows
+from tests.data.support import chat, open_train, write_rows
 
 
 def test_training_rows_are_compared_with_each_other_and_with_evaluation_rows_and_tasks(
@@ -68,7 +67,7 @@ def test_the_held_out_rows_are_those_of_the_training(tiny_model_dir: Path, tmp_p
     held_out = {index for table in held_out_tables for index in table.stored["index"].to_pylist()}
     trained = {index for table in windows for index in table.stored["index"].to_pylist()} - held_out
     expected = sorted(index for index in held_out if index < 40 and index ^ 1 in trained)
-    stats = compute_data_stats(config.data, TokenizerSource(str(tiny_model_dir), "tiny"))
+    stats = compute_data_stats(open_train(config.data, tiny_model_dir))
     summary = stats["near_duplicates"]["data.eval_ratio"]
     assert (summary["count"], summary["rows"]) == (len(expected), len(held_out))
     assert [example["where"] for example in summary["examples"]] == [f"{file}: line {row + 1}" for row in expected[:3]]

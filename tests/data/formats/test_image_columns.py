@@ -21,11 +21,13 @@ from raylm.data.preview import check_dataset
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.row_tokenizer import RowTokenizer
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
 from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.training.resume.pins import HubPins
 from raylm.ui.new_run.first_rows import read_upload_start
+from tests.data.support import open_train
 
 CAPTION = "A red square."
 PATH = "images/0.png"
@@ -82,10 +84,10 @@ def train_on(model: Path, *settings: str) -> list[tuple[int, str]]:
     """Returns each row's number of images and trained text, after the checks that a run makes."""
     config = load_config(TrainConfig, None, [f"model={model}", "data.max_seq_len=2048", *settings])
     source = TokenizerSource(str(model), "model")
-    check_dataset(config, config.data.train, source, "data.train")
-    _, files = HubPins({}).pin_datasets(config.data.train, "data.train", config)
+    check_dataset(open_train(config.data, source), config.objective)
+    files = HubPins({}).open_dataset(config.data.train, "data.train", config).files
     tokenizer = source.load()
-    row_tokenizer = build_row_tokenizer(files, config.data, source, tokenizer)
+    row_tokenizer = RowTokenizer(files, config.data, source, tokenizer)
     results = []
     for raw in read_files(range(len(files)), files, config.data):
         for row in row_tokenizer.tokenize(raw).to_pylist():

@@ -13,14 +13,16 @@ from PIL import Image
 from examples.vision.tiny import draw_question, write_data
 from raylm.config.data import DataConfig
 from raylm.data.convert import convert_dataset
+from raylm.data.dataset import FileDataset
 from raylm.data.formats.images import inspect_image, load_image
 from raylm.data.formats.parse import parse_row
 from raylm.data.preview import preview_rows
 from raylm.data.schema import IMAGE_MARK, RowProblem
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
+from tests.data.support import open_train
 
 ASKED = f"{IMAGE_MARK}what?"
 PARTS = [{"type": "image"}, {"type": "text", "text": "what?"}]
@@ -84,7 +86,7 @@ def test_rows_whose_images_have_no_place(row: dict[str, Any], problem: str) -> N
 def _table(model: Path, data: Path, **options: Any) -> list[dict[str, Any]]:
     section = DataConfig.model_validate({"train": str(data), "max_seq_len": 256, **options})
     files = list_files(section.train)
-    rows = build_row_tokenizer(files, section, TokenizerSource(str(model), "m"))
+    rows = FileDataset(tuple(files), section, model=TokenizerSource(str(model), "m")).row_tokenizer
     return [row for raw in read_files([0], files, section) for row in rows.tokenize(raw).to_pylist()]
 
 
@@ -210,7 +212,7 @@ def test_sequences_are_never_cut_inside_an_image(vision_model_dir: Path, tmp_pat
 
 def test_a_preview_counts_the_tokens_of_images(vision_model_dir: Path, tmp_path: Path) -> None:
     data = write_data(tmp_path, 3)
-    rows = list(preview_rows(DataConfig(train=(str(data),)), TokenizerSource(str(vision_model_dir), "m"), count=3))
+    rows = list(preview_rows(open_train(DataConfig(train=(str(data),)), vision_model_dir), count=3))
     for line, row in zip(data.read_text().splitlines(), rows, strict=True):
         text = "".join(text for _, text, _ in row.tokens)
         assert text.count("[4 x <image>]") == len(json.loads(line)["images"])

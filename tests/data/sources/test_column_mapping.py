@@ -12,17 +12,18 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.convert import format_prompt_rows, format_standalone_rows
+from raylm.data.dataset import FileDataset
 from raylm.data.formats.content import NO_REWARDS, PromptUse
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import load_with_objects
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files, log_layouts
-from raylm.data.tokenization.piece_tokenizer import TokenizerSettings
-from raylm.data.tokenization.prompts import PromptReader
+from raylm.data.tokenization.piece_tokenizer import compute_cache_keys
+from raylm.data.tokenization.prompts import PromptOptions, PromptReader
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, DataError
 from tests.data.advice_support import ANSWER, CONTEXT, QUESTION, Row, name_of, train_on, write
-from tests.data.support import chat
+from tests.data.support import LoadedSource, chat
 from tests.support.tables import save_object
 
 PROMPT = f"user\n{QUESTION}<|im_end|>\n<|im_start|>assistant\n"
@@ -190,7 +191,7 @@ def test_rewards_get_columns_under_their_own_names(header: str, tokenizer: Token
     files = list_files(config.train)
     name = header.split(",")[1]
     use = PromptUse(frozenset([name]), has_rewards=True)
-    reader = PromptReader(files, config, TokenizerSource("m", "m"), tokenizer, max_tokens=999, use=use)
+    reader = PromptReader(files, config, TokenizerSource("m", "m"), tokenizer, PromptOptions(999, use))
     row = reader.tokenize(next(read_files([0], files, config))).to_pylist()[0]
     assert (json.loads(row["row"]), row["omitted"]) == ({"prompt": QUESTION, "columns": {name: ANSWER}}, [])
 
@@ -204,7 +205,9 @@ def test_the_mapping_is_in_the_header_the_cache_key_and_held_out_rows(
     caplog.set_level("INFO", "raylm")
     log_layouts(files)
     assert "prompt: customer_message, response: agent_reply" in caplog.text
-    keys = TokenizerSettings((*files, SourceFile(path)), config, TokenizerSource("m", "m")).compute_keys(tokenizer)
+    keys = compute_cache_keys(
+        FileDataset((*files, SourceFile(path)), config, model=LoadedSource("m", "m", tokenizer=tokenizer))
+    )
     assert keys[0] != keys[1]
     held_out = json.loads(format_standalone_rows(next(read_files([0], files, config)), files, {}))
     assert held_out["answer"].startswith("The wool blanket")

@@ -31,7 +31,7 @@ from raylm.runs.run_dir import HELD_OUT_FILE
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve
 from tests.data.remote_support import read, values_of
-from tests.data.support import write_rows
+from tests.data.support import open_train, write_rows
 from tests.support.in_process import train
 from tests.training.support import make_config
 
@@ -64,7 +64,7 @@ def source(tiny_model_dir: Path) -> TokenizerSource:
 
 
 def read_trained(source: TokenizerSource, path: Path, **settings: str) -> list[str]:
-    rows = list(preview_rows(DataConfig(train={"path": str(path), **settings}), source, count=100))
+    rows = list(preview_rows(open_train(DataConfig(train={"path": str(path), **settings}), source), count=100))
     assert all(has_loss for row in rows for _, _, has_loss in row.tokens[1:])
     assert not any(row.omitted for row in rows)
     return ["".join(text for _, text, _ in row.tokens).replace("<|im_end|>", "$") for row in rows]
@@ -130,7 +130,7 @@ def test_a_large_document_is_streamed_even_if_it_is_one_line(unit: str) -> None:
 def test_a_lone_long_file_is_held_out_by_block(source: TokenizerSource, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text(make_page(0, 20_000))
     config = DataConfig(train=str(tmp_path / "a.txt"), eval_ratio=0.1, cache=False)
-    estimate = estimate_dataset(config.train, config, source, where="data.train")
+    estimate = estimate_dataset(open_train(config, source))
     assert (len(set(estimate.table.rows)), estimate.report.used) == (2, 3)
 
 

@@ -109,9 +109,7 @@ def test_lost_lists_and_copies_are_made_again(tmp_path: Path, folder: str, is_de
     source = make_piece_source(
         tmp_path, write_rows(tmp_path / "a.jsonl.gz", make_texts(random.Random(0).choices(range(10**5), k=200)))
     )
-    assert not source.is_quick()
     pieces = source.list_pieces()
-    assert source.is_quick()
     file = min((tmp_path / "cache" / folder).iterdir())
     content = file.read_bytes()
     if is_deleted:

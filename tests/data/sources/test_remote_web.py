@@ -114,10 +114,10 @@ def test_what_could_not_be_read_is_not_cached(web: Any, tmp_path: Path) -> None:
     handler.cut.add("a.jsonl")
     with pytest.raises(DataError, match=r"a\.jsonl: cannot be read: the server closed the connection"):
         source.list_pieces()
-    assert not source.is_quick()
+    assert not list(tmp_path.glob("cache/pieces/*"))
     handler.cut.clear()
     assert sum(piece.num_rows for piece in source.list_pieces()) == 21
-    assert source.is_quick()
+    assert list(tmp_path.glob("cache/pieces/*"))
     assert not any(SECRET.encode() in file.read_bytes() for file in tmp_path.glob("cache/*/*"))
 
 

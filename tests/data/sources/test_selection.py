@@ -19,10 +19,10 @@ from raylm.config.load import load_config
 from raylm.data.sources.objects import load_with_objects
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files, name_files
-from raylm.data.sources.rows import iterate_rows
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.tasks import load_tasks
 from tests.data.remote_support import put, read, values_of
+from tests.data.support import iterate_rows
 from tests.support.http_server import serve_http
 
 SHARDS = {
@@ -63,7 +63,7 @@ def write(folder: Path, files: dict[str, str]) -> str:
 
 
 def read_letters(path: str, **settings: Any) -> str:
-    return "".join(row.row.text if row.row else "!" for row in iterate_rows([SourceConfig(path=path, **settings)], {}))
+    return "".join(row.row.text if row.row else "!" for row in iterate_rows([SourceConfig(path=path, **settings)]))
 
 
 @pytest.fixture(scope="module")

@@ -7,9 +7,9 @@ import pytest
 
 from raylm.config.data import DataConfig
 from raylm.data.preview import preview_rows
-from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
 from tests.data.remote_support import read, values_of
+from tests.data.support import open_train
 from tests.support.workbooks import build_workbook
 
 SHEETS = {"Cover": [["Our FAQ"]], "Old": [["text"], ["a;b"]], "New": [["text"], ["c,d"]], "Empty": []}
@@ -29,7 +29,7 @@ def test_cells_are_trained_as_typed(tiny_model_dir: Path, tmp_path: Path) -> Non
     table = [[], ["Our FAQ"], ["question", "answer"], *(["What?", value] for value in cells.values())]
     (tmp_path / "a.xlsx").write_bytes(build_workbook({"FAQ": table}))
     (tmp_path / "b.csv").write_text("question,answer\nOpen?,Yes.\n")
-    rows = list(preview_rows(DataConfig(train=str(tmp_path)), TokenizerSource(str(tiny_model_dir), "tiny"), count=20))
+    rows = list(preview_rows(open_train(DataConfig(train=str(tmp_path)), tiny_model_dir), count=20))
     trained = ["".join(text for _, text, has_loss in row.tokens if has_loss) for row in rows]
     assert trained == [f"{text}<|im_end|>" for text in [*cells, "Yes."]]
     assert rows[0].position == "row 4"

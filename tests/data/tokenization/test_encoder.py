@@ -14,12 +14,11 @@ from hypothesis import strategies as st
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.rows import iterate_rows
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
-from tests.data.support import chat
+from tests.data.support import TEXT_SOURCE, chat, iterate_rows
 from tests.support.tiny_model import smollm2_gguf
 
 TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="<"), max_size=20)
@@ -179,7 +178,7 @@ def _demo_rows() -> Iterator[Any]:
     paths = [SHARED / "llamafactory-demo" / f"{name}.json" for name in names]
     paths += [SHARED / "llamafactory-demo" / "c4_demo.jsonl", SHARED / "llamafactory-demo" / "wiki_demo.txt"]
     sources = [SourceConfig(path=str(path), format="lines" if path.suffix == ".txt" else "auto") for path in paths]
-    for found in iterate_rows(sources, {}):
+    for found in iterate_rows(sources):
         assert found.row is not None, (found.where, found.problem)
         yield found.row
 
@@ -204,8 +203,9 @@ def test_masks_of_real_tokenizers_on_all_demo_data(name: str, template: str) -> 
     """Same ids as the tokenizer, one BOS token, a label for the end token, and exact masks for all
     answers."""
     tokenizer = _real(name)
-    chosen = load_chat_template(template, tokenizer, name)
-    rows = RowTokenizer(tokenizer, DataConfig(train=("a",), max_seq_len=10**6), [SourceFile("a")], chosen)
+    rows = RowTokenizer(
+        [SourceFile("a")], DataConfig(train=("a",), max_seq_len=10**6, template=template), TEXT_SOURCE, tokenizer
+    )
     encoder = Encoder(tokenizer)
     segments: list[list[Segment]] = []
     refused = 0

@@ -6,9 +6,10 @@ from typing import Any
 import pytest
 
 from raylm.config.data import DataConfig
+from raylm.data.dataset import FileDataset
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.piece_tokenizer import TokenizerSettings
-from raylm.data.tokenization.source import TokenizerSource
+from raylm.data.tokenization.piece_tokenizer import compute_cache_keys
+from tests.data.support import LoadedSource
 
 FILE = SourceFile("a.jsonl")
 ROW_SETTINGS = {
@@ -25,7 +26,7 @@ ROW_SETTINGS = {
 
 def _compute_key(tokenizer: Any, file: SourceFile = FILE, **options: Any) -> str:
     config = DataConfig.model_validate({"train": file.path, **options})
-    return TokenizerSettings((file,), config, TokenizerSource("m", "m")).compute_keys(tokenizer)[0]
+    return compute_cache_keys(FileDataset((file,), config, model=LoadedSource("m", "m", tokenizer=tokenizer)))[0]
 
 
 @pytest.mark.parametrize("name", ROW_SETTINGS)

@@ -6,9 +6,10 @@ import pytest
 
 from raylm.cli import main
 from raylm.config.data import DataConfig
-from raylm.data.formats.content import PromptUse
+from raylm.data.dataset import FileDataset
+from raylm.data.formats.content import NO_REWARDS, PromptUse
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.prompts import PromptReader
+from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.source import TokenizerSource
 from tests.data.support import table_of
 from tests.support.tiny_model import build_tokenizer
@@ -17,7 +18,7 @@ from tests.support.tiny_model import build_tokenizer
 def test_prompts_without_a_system_text_get_that_of_the_settings(tiny_model_dir: Path) -> None:
     section = DataConfig(train="a.jsonl", system="Be brief.")  # type: ignore[arg-type]
     source = TokenizerSource(str(tiny_model_dir), "tiny")
-    reader = PromptReader([SourceFile("a.jsonl")], section, source, max_tokens=100)
+    reader = FileDataset((SourceFile("a.jsonl"),), section, model=source, prompts=PromptOptions(100, NO_REWARDS))
     (row,) = reader.tokenize(table_of([json.dumps({"prompt": "hi"})])).to_pylist()
     assert source.load().decode(row["input_ids"]).startswith("<|im_start|>system\nBe brief.<|im_end|>")
     assert json.loads(row["row"])["prompt"] == "hi"
@@ -31,7 +32,7 @@ def read_rewarded(model: Path, row: dict[str, object], **settings: str) -> dict[
     source = TokenizerSource(str(model), "tiny")
     section = DataConfig.model_validate({"train": "a.jsonl", **settings})
     use = PromptUse(frozenset({"answer"}), has_kwargs=True, has_rewards=True)
-    reader = PromptReader([SourceFile("a.jsonl")], section, source, max_tokens=100, use=use)
+    reader = FileDataset((SourceFile("a.jsonl"),), section, model=source, prompts=PromptOptions(100, use))
     (prompt,) = reader.tokenize(table_of([json.dumps(row)])).to_pylist()
     assert not prompt["problem"]
     return {**prompt, "text": source.load().decode(prompt["input_ids"])}

@@ -1,5 +1,6 @@
 import copy
 import json
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,11 +11,20 @@ import pytest
 from transformers.utils import chat_template_utils
 
 from raylm.config.data import DataConfig
+from raylm.data.dataset import FileDataset
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, RowTokenizer
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
-from tests.data.support import bare, bot, chat, rows_of, table_of, user
+from raylm.data.tokenization.source import TokenizerSource
+from tests.data.support import (
+    TEXT_SOURCE,
+    bare,
+    bot,
+    chat,
+    rows_of,
+    table_of,
+    user,
+)
 
 
 def _table(rows: RowTokenizer, *instances: Any) -> dict[str, list[Any]]:
@@ -59,7 +69,7 @@ def test_a_run_of_several_days_has_the_same_tokens_every_day(tokenizer: Any, mon
     def digests(day: int) -> list[int]:
         clock = SimpleNamespace(now=lambda: datetime(2026, 12, day, 15, 30))
         monkeypatch.setattr(chat_template_utils, "datetime", clock)
-        rows = build_row_tokenizer(files, section, source, _with_date(tokenizer), text_only=True)
+        rows = RowTokenizer(files, section, replace(source, text_only=True), _with_date(tokenizer))
         return _table(rows, chat("hi", "yes"))["digest"]
 
     assert digests(23) == digests(24)
@@ -237,7 +247,10 @@ def test_texts_without_an_end_are_counted(tokenizer: Any) -> None:
 
 
 def test_plain_text_needs_no_chat_template(tokenizer: Any) -> None:
-    rows = RowTokenizer(tokenizer, DataConfig(train=("a",), max_seq_len=64), [SourceFile("a")], None)
+    tokenizer = copy.deepcopy(tokenizer)
+    tokenizer.chat_template = None
+    source = replace(TEXT_SOURCE, allows_fallback=False)
+    rows = RowTokenizer([SourceFile("a")], DataConfig(train=("a",), max_seq_len=64), source, tokenizer)
     columns = _table(rows, {"text": "hello"}, chat("hi", "yes"))
     assert columns["reason"] == ["", "malformed"]
     assert "the tokenizer has no chat template" in columns["problem"][1]
@@ -423,6 +436,6 @@ def test_tokens_that_cannot_be_right_are_refused(tokenizer: Any, row: Any, probl
 def test_the_token_of_an_image_is_refused_without_its_image(vision_model_dir: Path) -> None:
     """The model would fail in a batch that has other images."""
     source = TokenizerSource(str(vision_model_dir), "tiny")
-    rows = build_row_tokenizer([SourceFile("a.json")], DataConfig(train="a.json"), source)
+    rows = FileDataset((SourceFile("a.json"),), DataConfig(train="a.json"), model=source).row_tokenizer
     ids = source.load().encode("see <image>", add_special_tokens=False)
     assert "has an image token but no images" in _table(rows, {"input_ids": ids})["problem"][0]

@@ -18,11 +18,12 @@ from raylm.data.cache import decode_table
 from raylm.data.formats.content import NO_REWARDS
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.windows import PieceSlice
-from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PromptOptions
+from raylm.data.tokenization.piece_tokenizer import PieceTokenizer
+from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.report import DataReport, make_table
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable, gather_sequences
-from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, tokenize_files
+from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, tokenize_all
 from raylm.errors import DataError
 from tests.data.remote_support import FORMATS, put
 from tests.data.support import (
@@ -31,6 +32,7 @@ from tests.data.support import (
     make_data_config,
     make_piece_source,
     make_texts,
+    open_train,
     open_windows,
     write_rows,
 )
@@ -58,10 +60,10 @@ def _read(dataset: WindowedDataset) -> Any:
 
 def _read_plainly(dataset: WindowedDataset) -> Any:
     """Tokenizes the files from beginning to end, without pieces, windows or a cache."""
-    settings = dataset.settings
-    rows = build_row_tokenizer(settings.files, settings.config, settings.source)
+    settings = dataset.base
+    rows = dataset.base
     blocks = [rows.tokenize(raw) for raw in read_files(range(len(settings.files)), settings.files, settings.config)]
-    return _describe([make_table(blocks, settings.files, dataset.sources)])
+    return _describe([make_table(blocks, settings.files, dataset.base.sources)])
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz"])
@@ -188,7 +190,7 @@ def test_each_image_belongs_to_one_window(vision_model_dir: Path, tmp_path: Path
     dataset = open_windows(vision_model_dir, tmp_path, file, window_bytes=512, max_seq_len=256)
     assert _read(dataset) == _read_plainly(dataset)
     (slice_,) = dataset.windows[1]
-    tokens = PieceTokenizer(dataset.settings).tokenize(slice_, file.read_bytes())
+    tokens = PieceTokenizer(dataset.base).tokenize(slice_, file.read_bytes())
     assert tokens.table.num_rows == slice_.stop - slice_.start < 6
 
 
@@ -197,8 +199,8 @@ def test_prompts_name_their_own_file(tiny_model_dir: Path, tmp_path: Path) -> No
     source = TokenizerSource(str(tiny_model_dir), "tiny")
     for name in ("a.jsonl", "b.jsonl"):
         config = make_data_config(tmp_path, write_rows(tmp_path / name, ["", chat("a", "b")]))
-        conversations, _ = tokenize_files(config.train, config, source)
-        prompts, _ = tokenize_files(config.train, config, source, prompts=PromptOptions(50, NO_REWARDS))
+        conversations, _ = tokenize_all(open_train(config, source))
+        prompts, _ = tokenize_all(open_train(config, source, PromptOptions(50, NO_REWARDS)))
         assert prompts.stored.select(["path", "line"]).to_pylist() == [{"path": str(tmp_path / name), "line": 2}]
         assert prompts.lengths[0] < conversations.lengths[0]
 
@@ -244,7 +246,7 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
     reader = WindowReader(dataset, "raylm-train")
     assert _describe(reader.read_all()) == expected
     assert names == ["raylm-index", "raylm-train-0", "raylm-train-1"], "the first window reads only its own rows"
-    tokenizer = PieceTokenizer(dataset.settings)
+    tokenizer = PieceTokenizer(dataset.base)
     assert dataset.cache is not None
     for piece, content in zip(dataset.pieces, contents, strict=True):
         tokens = tokenizer.tokenize(PieceSlice(piece, 0, 1), content)

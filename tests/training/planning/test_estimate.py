@@ -101,13 +101,16 @@ def test_a_batch_size_given_as_the_micro_batch_size_gets_a_warning(
 
 @pytest.mark.parametrize("is_small", [True, False])
 def test_an_online_plan_reads_prompts_and_covers_the_engine(
-    is_small: bool, make_plan: MakePlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    is_small: bool, make_plan: MakePlan, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("raylm.data.estimate.PieceSource.is_quick", lambda _: is_small)
     file = write_rows(tmp_path / "prompts.jsonl", [{"prompt": f"Say {number}", "answer": "1"} for number in range(8)])
     rewards = Path(__file__).parents[3] / "examples/recipes/gsm8k_rewards.py"
     settings = (f"data.train={file}", "objective=grpo", f"rewards={rewards}:correct_answer", "rollout.max_tokens=64")
-    plan = make_plan(*settings, f"rollout.engine.gpu_memory_utilization={0.5 if is_small else 0.01}")
+    plan = make_plan(
+        *settings,
+        f"data.window_bytes={2**20 if is_small else 256}",
+        f"rollout.engine.gpu_memory_utilization={0.5 if is_small else 0.01}",
+    )
     assert (plan.sequences, plan.engine.is_shared, plan.fits) == (8, True, is_small)
     assert plan.tokens_per_step > plan.global_batch_size * 8 * 32
     assert plan.engine.describe() in str(plan)

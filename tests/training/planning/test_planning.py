@@ -278,7 +278,7 @@ def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_pat
 
 
 @pytest.mark.slow
-def test_large_files_are_sampled(make_plan: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_files_are_sampled(make_plan: Any, tmp_path: Path) -> None:
     rows = [
         {"messages": [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]}
         for question, answer in PAIRS * 400
@@ -289,13 +289,10 @@ def test_large_files_are_sampled(make_plan: Any, tmp_path: Path, monkeypatch: py
     plan = make_plan(*large)
     exact = make_plan(f"data.train={path}", "data.piece_bytes=9000000")
     assert (plan.data_source, exact.data_source) == ("sample", "tokenized")
-    assert plan.sequences == pytest.approx(len(rows), rel=0.05)
+    assert plan.sequences == len(rows)
     assert plan.steps == pytest.approx(exact.steps, rel=0.05)
     assert plan.tokens == pytest.approx(exact.tokens, rel=0.05)
     assert any("about" in line for line in format_plan(plan))
-    monkeypatch.setattr("raylm.data.estimate.MAX_SEQUENCES", 700)  # the estimate takes the same memory for any size
-    small_table = make_plan(*large)
-    assert (small_table.sequences, small_table.steps) == pytest.approx((plan.sequences, plan.steps), rel=0.05)
 
 
 def test_rows_for_evaluation_are_not_trained_on(make_plan: Any) -> None:

@@ -1,0 +1,59 @@
+"""Streams conversations that raylm tokenizes into your own training loop, on a plain Ray Train TorchTrainer.
+
+    ray job submit --working-dir . -- python jobs/train_own_loop.py --output /shared/runs/own-loop
+
+raylm only supplies the Ray Data step, with its dataset formats, chat templates and loss masks. The rest is Ray and
+PyTorch, so checkpoints, resuming and exporting are up to you.
+"""
+
+import argparse
+from pathlib import Path
+from typing import Any
+
+import ray.train.torch
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer, DataCollatorForSeq2Seq
+
+import raylm
+
+parser = argparse.ArgumentParser(description="raylm's tokens in a plain TorchTrainer.")
+parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
+parser.add_argument("--data", default="examples/tickets.csv", help="CSV file, folder or URI")
+parser.add_argument("--output", default="~/raylm-runs/own-loop", help="a folder that all nodes share")
+parser.add_argument("--num-workers", type=int, default=1, help="one per GPU. Ray Data needs a free CPU too")
+parser.add_argument("--num-epochs", type=int, default=2)
+parser.add_argument("--learning-rate", type=float, default=1e-4)
+
+
+def train(config: dict[str, Any]) -> None:
+    model = ray.train.torch.prepare_model(AutoModelForCausalLM.from_pretrained(config["model"], dtype=torch.float32))
+    optimizer = torch.optim.AdamW(model.parameters(), config["learning_rate"])
+    tokenizer = AutoTokenizer.from_pretrained(config["model"])
+    tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+    collate = DataCollatorForSeq2Seq(tokenizer)
+    for epoch in range(config["num_epochs"]):
+        losses = []
+        for rows in ray.train.get_dataset_shard("train").iter_batches(batch_size=8, batch_format="pyarrow"):
+            loss = model(**collate(rows.to_pylist()).to(ray.train.torch.get_device())).loss
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            losses.append(loss.item())
+        print(f"epoch {epoch + 1}: loss {sum(losses) / len(losses):.4f}")
+
+
+def main(args: argparse.Namespace) -> None:
+    ray.init()
+    tokens = raylm.tokenize(ray.data.read_csv(args.data), args.model)
+    trainer = ray.train.torch.TorchTrainer(
+        train,
+        train_loop_config=vars(args),
+        datasets={"train": tokens},
+        scaling_config=ray.train.ScalingConfig(num_workers=args.num_workers, use_gpu="GPU" in ray.cluster_resources()),
+        run_config=ray.train.RunConfig(storage_path=str(Path(args.output).expanduser().absolute())),
+    )
+    trainer.fit()
+
+
+if __name__ == "__main__":
+    main(parser.parse_args())

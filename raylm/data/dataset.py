@@ -1,0 +1,211 @@
+"""The way into this package: `open_dataset` finds the files, and `FileDataset` reads, parses and tokenizes them.
+
+Training, preview, stats, plan, evaluate and generate all start here, so they see the same rows.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, fields, replace
+from enum import Enum
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import pyarrow as pa
+
+from raylm.config.data import DataConfig, SourceConfig
+from raylm.config.objective import ObjectiveConfig
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.prompts import check_prompt_content
+from raylm.data.sources.raw_tables import RAW_SCHEMA, build_raw_table, read_files, read_searched_rows
+from raylm.data.sources.readers import RawRow, read_rows
+from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
+from raylm.data.sources.rows import (
+    FileRow,
+    check_first_rows,
+    iterate_file,
+    parse_text,
+    read_first_rows,
+    read_selected_rows,
+)
+from raylm.data.tokenization.prompts import PromptOptions, PromptReader
+from raylm.data.tokenization.row_tokenizer import RowTokenizer
+from raylm.data.tokenization.source import TokenizerSource
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+
+class _Rules(NamedTuple):
+    """See `list_files`."""
+
+    for_training: bool = False
+    by_line: bool = False
+    finds_images: bool = False
+    skips_links: bool = False
+
+
+class Use(Enum):
+    """What a dataset is read for. That decides whether a text file is a document or has a prompt on each line, whether
+    a folder's test split has to be named, and whether columns of images are detected."""
+
+    EXAMPLES = _Rules(for_training=True, finds_images=True)
+    """Whole rows, to train on or to measure their loss."""
+    PROMPTS = _Rules(for_training=True, by_line=True, finds_images=True)
+    """Prompts for online RL, rewards or a judge."""
+    TASK = _Rules(for_training=True, by_line=True)
+    """An evaluation task's rows, whose columns the task names itself."""
+    GENERATION = _Rules(by_line=True, finds_images=True)
+    SCORING = _Rules(by_line=True)
+    CORPUS = _Rules()
+    CONVERSION = _Rules(finds_images=True, skips_links=True)
+
+
+@dataclass(frozen=True)
+class FileDataset:
+    """The files that one setting names, along with the settings and the tokenizer that their rows are read with.
+
+    Creating one reads and loads nothing, and it can be sent to another process.
+
+    Attributes:
+        files: A row's `file` is an index into them.
+        sources: A file's `source` is an index into them.
+        setting: Such as `data.train`, for messages.
+        model: None if the rows aren't tokenized here.
+        prompts: Set if the rows are tokenized as prompts, without their completions.
+    """
+
+    files: tuple[SourceFile, ...]
+    config: DataConfig
+    sources: tuple[SourceConfig, ...] = ()
+    setting: str = "data.train"
+    model: TokenizerSource | None = None
+    prompts: PromptOptions | None = None
+
+    def with_settings(self, **settings: Any) -> "FileDataset":
+        """Returns a copy with other `data` settings, which aren't validated."""
+        return self.copy_with(config=self.config.model_copy(update=settings))
+
+    def copy_with(self, **changes: Any) -> "FileDataset":
+        """Like `dataclasses.replace`, but the copy doesn't load the same tokenizer again."""
+        copy = replace(self, **changes)
+        if "tokenizer" in vars(self) and copy.model == self.model:
+            vars(copy)["tokenizer"] = self.tokenizer
+        return copy
+
+    def log_layouts(self) -> None:
+        """Logs which columns were chosen, and how text files are read."""
+        log_layouts(self.files)
+
+    def check_first_rows(self, objective: ObjectiveConfig) -> None:
+        """Raises DataError if the first rows have an unknown format, leave content unused, or don't suit the
+        objective."""
+        if self.prompts:
+            check_prompt_content(self.files, self.config.role_map, self.prompts.use)
+        else:
+            check_first_rows(self.files, self.config.role_map, objective, on_bad_row=self.config.on_bad_row)
+
+    def check_template(self) -> None:
+        """Loads the tokenizer and its chat template, and raises DataError or ModelError if they can't be used."""
+        _ = self.row_tokenizer
+
+    def read_first_rows(self, file: int = 0) -> list[FileRow]:
+        """Returns a file's first rows, parsed. Raises DataError if their detected format leaves content unused."""
+        return read_first_rows(self.files[file], self.config.role_map)
+
+    def read_rows(self) -> Iterator[FileRow]:
+        """Yields every row, parsed or with the reason it can't be. `max_rows` and `sample` don't apply."""
+        for file in self.files:
+            yield from iterate_file(file, self.config.role_map)
+
+    def read_raw_rows(self, file: int, indices: set[int] | None = None) -> Iterable[RawRow]:
+        """Yields a file's rows as JSON text, or only the ones with these indices. `max_rows` and `sample` don't
+        apply."""
+        source = self.files[file]
+        return read_rows(source.path, source.options) if indices is None else read_selected_rows(source, indices)
+
+    def read_searched_rows(self) -> Iterator[tuple[int, RawRow]]:
+        """Yields (file, row) for all of a small dataset, or for the start of evenly spaced files in a large one."""
+        return read_searched_rows(self.files, self.config)
+
+    def read_batches(self) -> Iterator[pa.Table]:
+        """Yields the rows that `max_rows` and `sample` select, in order, as RAW_SCHEMA."""
+        return read_files(range(len(self.files)), self.files, self.config)
+
+    def parse(self, file: int, row: RawRow) -> ParsedRow:
+        """Returns a row's content. See `as_row_problem` for its errors."""
+        return parse_text(row.text or "", row.format, self.files[file], self.config.role_map)
+
+    def tokenize(self, rows: pa.Table | Iterable[tuple[int, RawRow]]) -> pa.Table:
+        """Returns the rows' sequences as TOKENS_SCHEMA or PROMPTS_SCHEMA. An unusable row has a reason and no tokens.
+
+        Args:
+            rows: A RAW_SCHEMA table, or (file, row) pairs.
+
+        Raises:
+            DataError: The template is unsupported.
+            ModelError: The tokenizer or its template can't be used.
+        """
+        if not isinstance(rows, pa.Table):
+            tables = [build_raw_table(file, [row]) for file, row in rows]
+            rows = pa.concat_tables([RAW_SCHEMA.empty_table(), *tables])
+        return self.row_tokenizer.tokenize(rows)
+
+    @cached_property
+    def tokenizer(self) -> "PreTrainedTokenizerBase":
+        """The model's tokenizer. Raises ModelError if it can't be loaded."""
+        return self.tokenizer_source.load()
+
+    @cached_property
+    def row_tokenizer(self) -> RowTokenizer | PromptReader:
+        """What `tokenize` calls. It raises the same errors."""
+        if self.prompts:
+            return PromptReader(self.files, self.config, self.tokenizer_source, self.tokenizer, self.prompts)
+        return RowTokenizer(self.files, self.config, self.tokenizer_source, self.tokenizer)
+
+    @property
+    def tokenizer_source(self) -> TokenizerSource:
+        """`model`, for code that needs one."""
+        assert self.model is not None, "the dataset was opened without a model"
+        return self.model
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A loaded tokenizer travels along, since loading it imports PyTorch, which takes three times as long as
+        unpickling it. Other processes must load remote code themselves."""
+        names = [field.name for field in fields(self)]
+        if "tokenizer" in vars(self) and not self.tokenizer_source.trust_remote_code:
+            names.append("tokenizer")
+        return {name: getattr(self, name) for name in names}
+
+
+def open_dataset(
+    sources: Sequence[SourceConfig],
+    use: Use,
+    setting: str,
+    *,
+    config: DataConfig | None = None,
+    model: TokenizerSource | None = None,
+) -> FileDataset:
+    """Lists the files of a setting's datasets, and decides their columns from their first rows.
+
+    Args:
+        setting: Such as `data.train`, for messages.
+        config: How rows are parsed and tokenized. Default: the default settings.
+        model: None for an unknown model, such as a server's, which might accept images.
+
+    Raises:
+        DataError: A file is missing, unreadable or listed twice, or a dataset's settings don't match its files.
+    """
+
+    def accepts_images() -> bool:
+        return model is None or model.accepts_images()
+
+    rules = use.value
+    files = list_files(
+        sources,
+        setting,
+        for_training=rules.for_training,
+        by_line=rules.by_line,
+        accepts_images=accepts_images if rules.finds_images else None,
+        skips_links=rules.skips_links,
+    )
+    config = config or DataConfig.model_construct(train=tuple(sources))
+    return FileDataset(tuple(files), config, tuple(sources), setting, model)
