@@ -48,7 +48,7 @@ def read_and_tokenize(
 
     Args:
         name: The execution's name in Ray's dashboard.
-        is_background: Whether workers are training at the same time.
+        is_background: See `place_work`.
         only_slices: Whether to tokenize the slices without the rest of their piece.
 
     Raises:

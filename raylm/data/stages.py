@@ -122,7 +122,7 @@ def place_work(*, is_background: bool) -> dict[str, Any]:
     """Returns Ray's options for a stage that keeps a core busy.
 
     Args:
-        is_background: Whether workers are training. They may hold every CPU, so a few tasks run without reserving one.
+        is_background: Whether to run just a few tasks that reserve no CPU, since workers or trials may hold them all.
     """
     import ray.data
 

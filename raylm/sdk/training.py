@@ -300,7 +300,7 @@ def start_or_resume_sweep(
         return resume_same_sweep(loaded.config, retry_failed=retry_failed)
     source = os.fspath(config) if is_yaml_file(config) else ""
     with snapshot_into_sweep(loaded, source) as saved:
-        return run_sweep(saved, source)
+        return run_sweep(saved, source, always_on_ray=loaded.trains_on_ray_dataset)
 
 
 @api_function

@@ -57,7 +57,9 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
 
             resources = find_resources(run.config)
             check_cluster(run.config, run.dir, resources)
-            data = prepare_data(run.resolved, run.dir.start, run.scratch, run=run.dir)  # Ray Data; chooses the steps
+            data = prepare_data(  # Ray Data; chooses the steps
+                run.resolved, run.dir.start, run.scratch, run=run.dir, always_on_ray=loaded.trains_on_ray_dataset
+            )
             if is_finished(run, data, loaded.objects):
                 return report_finished_run(run.dir)
 

@@ -31,14 +31,25 @@ PlanTrial = Callable[[Settings, TrainConfig, PreparedData], None]
 class SweepData:
     """The prepared datasets of a sweep."""
 
-    def __init__(self, samples: Samples, scratch: Path, plan_trial: PlanTrial = lambda *sample: None) -> None:
+    def __init__(
+        self,
+        samples: Samples,
+        scratch: Path,
+        plan_trial: PlanTrial = lambda *sample: None,
+        *,
+        always_on_ray: bool = False,
+    ) -> None:
         """Prepares the data of sample trials, and passes each to `plan_trial`.
+
+        Args:
+            always_on_ray: See `WindowedDataset`.
 
         Raises:
             DataError: The data can't be read or used.
             ConfigError: The trials' scores aren't comparable.
         """
         self._scratch = scratch
+        self._always_on_ray = always_on_ray
         self._datasets: dict[str, PreparedData] = {}
         self._first_settings, _ = samples[0]
         self._batch_size: int | None = None
@@ -58,7 +69,7 @@ class SweepData:
             data = self._reuse(config)
             if data is None:
                 with watch_run(scratch / key):
-                    data = prepare_data(resolved, scratch / key, scratch)
+                    data = prepare_data(resolved, scratch / key, scratch, always_on_ray=always_on_ray)
             if config.training.global_batch_size == "auto":
                 self._batch_size = min(data.steps.batch_size, self._batch_size or data.steps.batch_size)
             if varies_batch_size and config.training.num_epochs == "auto":
@@ -87,7 +98,7 @@ class SweepData:
         if data := self._reuse(config):
             shutil.copytree(self._scratch / key, folder, ignore=shutil.ignore_patterns(EVENTS_FILE), dirs_exist_ok=True)
         else:
-            data = prepare_data(replace(resolved, config=config), folder, scratch)
+            data = prepare_data(replace(resolved, config=config), folder, scratch, always_on_ray=self._always_on_ray)
         self._check_rows(settings, config, data)
         return data
 

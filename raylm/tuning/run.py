@@ -77,11 +77,12 @@ def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
     return SweepOutline(str(sweep_dir), configs.metric, config.mode, count_trials(configs), preview_trials(configs))
 
 
-def run_sweep(config: SweepConfig, source: str = "") -> SweepResult:
+def run_sweep(config: SweepConfig, source: str = "", *, always_on_ray: bool = False) -> SweepResult:
     """Runs a new sweep.
 
     Args:
         source: The config file, for errors.
+        always_on_ray: Whether Ray Data tokenizes the training rows even if there are few.
 
     Raises:
         RaylmError: The sweep can't run. Configuration errors are caught before Ray starts.
@@ -91,7 +92,7 @@ def run_sweep(config: SweepConfig, source: str = "") -> SweepResult:
     with lock_file(sweep_dir / MARKER):
         _check_unused(sweep_dir)  # another sweep may have started there meanwhile
         exclude_from_uploads(sweep_dir)
-        return _run(configs, samples, source, retry_failed=False)
+        return _run(configs, samples, source, retry_failed=False, always_on_ray=always_on_ray)
 
 
 @contextmanager
@@ -242,7 +243,9 @@ def _name_file_in_errors(source: str) -> Iterator[None]:
         raise type(error)(f"{source}: {error.where}", error.problem, error.remedy, faults=error.faults) from None
 
 
-def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: bool) -> SweepResult:
+def _run(
+    configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: bool, always_on_ray: bool = False
+) -> SweepResult:
     from raylm.tuning.datasets import SweepData
     from raylm.tuning.layout import TrialPlanner, find_trial_machines
     from raylm.tuning.ray_tune import run_on_tune
@@ -259,7 +262,7 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
             check_trial_nodes(runs, resources, scratch)
             machines = find_trial_machines(runs[0], resources)
             planner = TrialPlanner(configs, machines)
-            data = SweepData(samples, scratch, planner.plan)
+            data = SweepData(samples, scratch, planner.plan, always_on_ray=always_on_ray)
             fitted = [configs.build(0, settings) for settings, _ in samples]
             if max(run.cluster.max_workers for run in fitted) != resources.num_workers:
                 resources, concurrency = plan_resources(

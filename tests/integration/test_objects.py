@@ -1,5 +1,6 @@
 """Datasets that are Python objects, on a Ray cluster."""
 
+import logging
 import os
 import shutil
 from pathlib import Path
@@ -14,7 +15,7 @@ import raylm
 from raylm.data.sources import snapshot_writer
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.snapshots import SnapshotFolder
-from raylm.errors import CheckpointError, DataError
+from raylm.errors import CheckpointError, ConfigError, DataError
 from raylm.runs.metrics import read_metrics
 from raylm.storage.remote_path import parse_path
 from tests.support import in_process
@@ -36,6 +37,33 @@ TRAINING = {
 
 def read_losses(run_dir: Path) -> dict[int, float]:
     return {line["step"]: line["train/loss"] for line in read_metrics(run_dir) if "train/loss" in line}
+
+
+def test_only_a_ray_dataset_is_tokenized_by_ray_data_and_the_losses_are_equal(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import ray.data
+
+    executions = []
+    monkeypatch.setattr("ray.data.Dataset.set_name", lambda self, name: executions.append(name))
+    caplog.set_level(logging.INFO, "raylm")
+    dataset = ray.data.from_items(ROWS, override_num_blocks=1)
+    settings = {**PLAIN_FULL, **TRAINING, "model.path": str(tiny_model_dir), "data.cache": str(tmp_path / "cache")}
+    cases = {
+        "tokenized in-process": {"data.train": ROWS, "data.eval": dataset, "data.cache": False},
+        "tokenized by Ray Data": {"data.train": dataset},
+        "read from the cache": {"data.train": tmp_path / "1/datasets/train-0-*/*.parquet"},
+    }
+    for number, (origin, data) in enumerate(cases.items()):
+        caplog.clear()
+        executions.clear()
+        in_process.train(settings, data | {"run.output": str(tmp_path / str(number))})
+        assert f"1 window, {origin}" in caplog.text
+        assert ("raylm-train-0" in executions) == ("Ray Data" in origin)
+        assert read_losses(tmp_path / str(number)) == read_losses(tmp_path / "0")
+    with pytest.raises(ConfigError) as caught:
+        raylm.train(settings, datasets={"train": dataset})
+    assert "data.train" in next(fault.remedy for fault in caught.value.faults if fault.where == "datasets")
 
 
 def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_snapshot(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """`raylm.sweep` on Ray Tune, with real trials."""
 
 import json
+import logging
 import os
 import signal
 from pathlib import Path
@@ -18,12 +19,15 @@ from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.metrics import read_events, read_latest_metrics
 from raylm.tuning.trials import locate_trial, read_trials
+from tests.support.conversations import PAIRS
 from tests.support.in_process import train
 from tests.support.tiny_model import build_tiny_model
 from tests.support.waiting import wait_until
 from tests.tuning.support import RATE, read_losses
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.timeout(900)]
+
+ROWS = [{"prompt": question, "response": answer} for question, answer in PAIRS[6:]]
 
 
 def list_first_steps(folder: Path) -> list[list[int]]:
@@ -194,7 +198,28 @@ def test_trials_that_do_not_fit_into_the_cluster_are_rejected_at_once(sweep: dic
     assert not read_trials(Path(sweep["output"]))
 
 
-def test_a_sweep_gives_up_if_the_cluster_stays_busy(sweep: dict[str, Any], ray_cluster: ModuleType) -> None:
+@pytest.mark.slow
+def test_a_trial_that_holds_the_last_cpu_tokenizes_a_ray_dataset(
+    sweep: dict[str, Any], ray_cluster: ModuleType
+) -> None:
+    """The driver only prepares the ends of the range, so the trial has to tokenize for itself."""
+    sweep["base"] |= {"data.train": ray_cluster.data.from_items(ROWS, override_num_blocks=1), "data.cache": False}
+    sweep |= {"space": {"data.train_ratio": {"uniform": [0.5, 1]}}, "search": "random"}
+    others = ray_cluster.util.placement_group([{"CPU": 5}])
+    try:
+        assert others.wait(60)
+        assert raylm.sweep(sweep, {"budget.trials": 1, "export_best": False}).states == {"finished": 1}
+    finally:
+        ray_cluster.util.remove_placement_group(others)
+    wait_until_free(ray_cluster)
+
+
+def test_a_sweep_gives_up_if_the_cluster_stays_busy(
+    sweep: dict[str, Any], ray_cluster: ModuleType, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Saving and tokenizing a small Ray Dataset doesn't wait for a CPU."""
+    caplog.set_level(logging.INFO, "raylm")
+    sweep["base"] |= {"data.train": ray_cluster.data.from_items(ROWS, override_num_blocks=1), "data.cache": False}
     others = ray_cluster.util.placement_group([{"CPU": 6}])
     try:
         assert others.wait(60)
@@ -202,6 +227,7 @@ def test_a_sweep_gives_up_if_the_cluster_stays_busy(sweep: dict[str, Any], ray_c
             raylm.sweep(sweep, {"cluster.start_timeout_s": 1})
     finally:
         ray_cluster.util.remove_placement_group(others)
+    assert "1 window, tokenized by Ray Data" in caplog.text
     wait_until_free(ray_cluster)
     with pytest.raises(ConfigError, match=r"space\.optimizer\.learning_rate.* is now \[1\.0\]"):
         raylm.sweep(resume=sweep["output"], overrides={f"space.{RATE}": {"choice": [1.0]}})

@@ -71,6 +71,11 @@ class LoadedConfig(Generic[ConfigT]):
     config: ConfigT
     objects: tuple[DataObject, ...]
 
+    @property
+    def trains_on_ray_dataset(self) -> bool:
+        """Whether a run's or sweep's `data.train` has a `ray.data.Dataset`."""
+        return any(item.is_on_ray and item.setting.endswith("data.train") for item in self.objects)
+
     def with_paths(self, paths: Mapping[DataObject, str]) -> ConfigT:
         """Returns the configuration with these paths in place of the placeholders."""
         by_placeholder = {data_object.placeholder: path for data_object, path in paths.items()}

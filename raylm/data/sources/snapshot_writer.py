@@ -28,7 +28,7 @@ from raylm.data.schema import RowProblem
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.table_rows import JSON_COLUMN
-from raylm.data.stages import as_stage, from_values, pack_value, stream_values
+from raylm.data.stages import as_stage, from_values, pack_value, place_work, stream_values
 from raylm.errors import DataError, StorageError, first_line
 from raylm.storage.filesystem import format_path
 from raylm.storage.remote_path import AnyPath, make_folder, move_file, parse_path
@@ -140,6 +140,8 @@ class SnapshotWriter:
             raise DataError(data_object.where, f"cannot be read: {_describe_cause(error).rstrip('.')}.") from error
 
     def _read_on_ray(self, data_object: DataObject, max_rows: int | None) -> Iterator[Chunk | RowProblem]:
+        from ray.data.dataset import MaterializedDataset
+
         columns = data_object.columns
         working_dir = os.getcwd()
 
@@ -151,12 +153,15 @@ class SnapshotWriter:
                         result = self._stage(chunk)
                 yield pa.Table.from_pylist([pack_value(result)])
 
+        # A few rows that are already in memory don't wait for a CPU. A lazy Dataset's size is unknown until it has run.
+        is_small = isinstance(data_object.value, MaterializedDataset) and data_object.value.size_bytes() <= _CHUNK_BYTES
+        placement = place_work(is_background=True) if is_small else {}
         dataset = copy_with_own_context(data_object.value)
         dataset.context.execution_options.preserve_order = True
         if max_rows is not None:
             dataset = dataset.limit(max_rows)
         # Blocks stay in their format: converting them to NumPy or pandas would change integers with nulls to floats.
-        staged = dataset.map_batches(stage_block, batch_size=None, batch_format=None)
+        staged = dataset.map_batches(stage_block, batch_size=None, batch_format=None, **placement)
         return stream_values(staged, name=f"raylm-snapshot-{data_object.name}")
 
     def _write_on_ray(self, plans: Sequence[_FilePlan], name: str) -> set[str]:
@@ -167,7 +172,8 @@ class SnapshotWriter:
                 self._write_file(plan)
                 yield plan.path
 
-        return set(stream_values(from_values(plans).flat_map(as_stage(write_parquet)), name=name))
+        dataset = from_values(plans).flat_map(as_stage(write_parquet), **place_work(is_background=len(plans) == 1))
+        return set(stream_values(dataset, name=name))
 
     def _stage(self, chunk: Chunk) -> Chunk:
         (parse_path(self.root) / self.staging / chunk.name).write_bytes(chunk.content)

@@ -79,6 +79,7 @@ class WindowedDataset:
         pieces: In the order of the files.
         keys: For each file, the part of the names in the cache that does not depend on the piece.
         cache: For tokens. None if they are not cached.
+        always_on_ray: Whether Ray Data also tokenizes small windows, because the rows came from a Ray Dataset.
     """
 
     sources: tuple[SourceConfig, ...]
@@ -88,6 +89,7 @@ class WindowedDataset:
     settings: TokenizerSettings
     keys: tuple[str, ...]
     cache: Cache | None
+    always_on_ray: bool = False
 
     def digest_source(self, source: int) -> str:
         """Returns a digest of the text in the dataset `sources[source]`."""
@@ -178,7 +180,7 @@ def tokenize_files(
 
 
 class WindowReader:
-    """Returns the tokens of windows. Needs Ray if more than one piece is not cached."""
+    """Returns the tokens of windows. Ray Data tokenizes what isn't cached, unless that's quicker in this process."""
 
     def __init__(
         self,
@@ -206,6 +208,8 @@ class WindowReader:
         self._has_warned = False
         self.num_tokenized = 0
         """Number of cache misses so far, in pieces."""
+        self.origin = ""
+        """Where the latest window's tokens came from, such as `tokenized by Ray Data`."""
 
     def read(self, number: int) -> tuple[TokenTable, DataReport]:
         """Returns a window's usable sequences in file order, along with its row counts.
@@ -247,7 +251,7 @@ class WindowReader:
         """Returns whether `read` takes at most seconds and needs no Ray, because the window is small or cached."""
         slices = self._dataset.windows[number]
         cached = self._read_cached(slices)
-        return self._is_small([slice_ for slice_ in slices if slice_ not in cached])
+        return not self._needs_ray([slice_ for slice_ in slices if slice_ not in cached])
 
     def _read(self, number: int, progress: TokenizingProgress) -> tuple[TokenTable, DataReport]:
         dataset = self._dataset
@@ -271,6 +275,7 @@ class WindowReader:
         missing = [slice_ for slice_ in slices if slice_ not in found]
         if slices and not missing and number == 0 and dataset.cache:
             logger.debug("%s: reading tokenized rows from the cache %s", self._name, dataset.cache.where)
+        self.origin = self._describe_origin(missing, has_cached=bool(found))
         if not self._is_small(missing):
             progress.show()
         for tokens in self._tokenize(missing, number):
@@ -296,20 +301,30 @@ class WindowReader:
         """Returns whether tokenizing the slices' pieces takes less time than starting a process."""
         return is_small([slice_.piece for slice_ in slices], self._dataset.settings.config.piece_bytes)
 
+    def _needs_ray(self, missing: Sequence[PieceSlice]) -> bool:
+        return bool(missing) and (self._dataset.always_on_ray or not self._is_small(missing))
+
+    def _describe_origin(self, missing: Sequence[PieceSlice], *, has_cached: bool) -> str:
+        tokenized = "tokenized by Ray Data" if self._needs_ray(missing) else "tokenized in-process"
+        if not has_cached:
+            return tokenized
+        return f"partly cached, partly {tokenized}" if missing else "read from the cache"
+
     def _tokenize(self, slices: Sequence[PieceSlice], number: int) -> Iterator[PieceTokens]:
         """Yields the tokens for some slices of a window, in any order."""
         source = self._dataset.piece_source
         self.num_tokenized += len(slices)
         only_slices = number == 0  # training starts sooner without the rest of their pieces
-        if self._is_small(slices):
+        if not self._needs_ray(slices):
             reads = source.read_pieces([slice_.piece for slice_ in slices])
             return (
                 self._tokenizer.tokenize(slice_, read.content, only_slice=only_slices)
                 for slice_, read in zip(slices, reads, strict=True)
             )
         name = f"{self._name}-{number}"
+        is_background = self._is_background or self._is_small(slices)  # a moment's work shouldn't wait for a CPU
         return read_and_tokenize(
-            slices, source, self._settings, name=name, is_background=self._is_background, only_slices=only_slices
+            slices, source, self._settings, name=name, is_background=is_background, only_slices=only_slices
         )
 
     def _store(self, tokens: PieceTokens) -> None:

@@ -145,13 +145,16 @@ class PreparedData:
         )
 
 
-def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, run: RunDir | None = None) -> PreparedData:
+def prepare_data(
+    resolved: ResolvedRun, folder: Path, scratch: Path, *, run: RunDir | None = None, always_on_ray: bool = False
+) -> PreparedData:
     """Tokenizes the data that a run needs to start, with Ray Data (data/pipeline.py).
 
     Args:
         folder: For the rejected rows and other reports.
         scratch: For copies of rows that are not cached. It must exist until the run ends.
         run: Where an earlier attempt may have stored its counts of the windows.
+        always_on_ray: See `WindowedDataset`.
 
     Raises:
         DataError: The data can't be read or used.
@@ -171,8 +174,11 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, run: Run
         scratch=scratch,
         prompts=prompts,
     )
+    dataset = replace(dataset, always_on_ray=always_on_ray)
     reader = open_reader(config, dataset, show_progress=partial(_show_progress, folder))
     window, report = reader.read(0)
+    windows = "1 window," if len(dataset.windows) == 1 else f"{len(dataset.windows):,} windows, the first"
+    logger.info("%s", format_labeled([("tokens", f"{windows} {reader.origin}")]))
     report.write_rejected(folder / REJECTED_FILE)
     report.check_malformed(data_config.on_bad_row)
     report.check_kind("data.train", config.objective)

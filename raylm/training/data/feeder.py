@@ -26,13 +26,14 @@ from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.errors import DataError
+from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import COUNTS_FILE, REJECTED_FILE, RunDir
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.storage.files import write_atomically
 from raylm.training.data.datasets import PreparedData, open_reader, select_training_rows
 from raylm.training.job import WorkerJob
 from raylm.training.worker.data import WorkerData
-from raylm.utils.formatting import format_count
+from raylm.utils.formatting import format_count, format_labeled
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -99,6 +100,8 @@ class WindowChecker:
         """Returns a window. Raises DataError if a file or an image has changed, and for rows that stop the run."""
         job = self._job
         table, report = select_training_rows(job.config, *self._reader.read(number), job.held_out)
+        origin = f"window {number + 1:,} of {len(job.dataset.windows):,} {self._reader.origin}"
+        EventsWriter(job.run.path).write_message(info=format_labeled([("tokens", origin)]))  # the driver prints it
         if job.first_report:
             self._warn(number, report)
             self._save_report(number, report)

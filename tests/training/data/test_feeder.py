@@ -11,6 +11,7 @@ from PIL import Image
 from examples.vision.tiny import write_data
 from raylm.data.batching.reader import StepReader
 from raylm.errors import DataError
+from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import REJECTED_FILE, RunDir
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.feeder import Feeder, FeederJob, WindowChecker, collect_reports
@@ -57,6 +58,15 @@ def test_a_row_that_stops_a_run_stops_it_at_its_window(start: Start, row: object
         checker.prepare(3)
     _, checker = start({130: row}, "data.on_bad_row=quarantine")
     assert len(checker.prepare(3).lengths) == 39
+
+
+def test_the_runs_log_says_where_each_windows_tokens_came_from(start: Start, tmp_path: Path) -> None:
+    _, checker = start({}, f"data.cache={tmp_path}/cache")
+    checker.prepare(1)
+    checker.prepare(1)
+    first, second = (event["info"] for event in read_events(tmp_path) if "info" in event)
+    assert first.endswith("window 2 of 5 tokenized in-process")
+    assert second.endswith("window 2 of 5 read from the cache")
 
 
 def test_by_default_a_malformed_row_stops_a_run_only_before_training(
