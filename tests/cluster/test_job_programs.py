@@ -11,6 +11,7 @@ import pytest
 
 from raylm.cluster.placement import Node
 from raylm.cluster.ray_jobs import DEFAULT_STOP_WAIT_S, STOP_WAIT_VARIABLE
+from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
@@ -46,6 +47,18 @@ def test_every_program_can_choose_its_device(text: str, expected: str | bool) ->
     assert load_config(EvaluateConfig, None, settings).use_gpu == expected
     sweep = load_config(SweepConfig, None, {**settings, "space": {"learning_rate": "suggested"}, "trials": 1})
     assert load_config(TrainConfig, None, sweep.set).cluster.use_gpu == expected
+
+
+@pytest.mark.parametrize(("options", "is_scaled_down"), [([], True), (["--data=tickets.csv"], False)])
+def test_train_zero3_only_scales_down_the_bundled_datas_windows(
+    options: list[str], is_scaled_down: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = []
+    monkeypatch.setattr("raylm.train", lambda resume, **settings: calls.append(settings))
+    program = runpy.run_path(str(ROOT / "jobs/train_zero3.py"))
+    program["main"](program["parser"].parse_args(options))
+    data = load_config(TrainConfig, None, *calls).data
+    assert (data != DataConfig(train=data.train, eval_ratio=0.1)) == is_scaled_down
 
 
 def test_train_and_deploy_tests_on_rows_held_out_from_the_users_data(

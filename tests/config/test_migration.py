@@ -77,7 +77,7 @@ def test_the_base_of_a_sweep_is_recognized_too(tmp_path: Path) -> None:
         inline_base(load_config(SweepConfig, sweep))
 
 
-@pytest.mark.parametrize("tool", TOOLS)
+@pytest.mark.parametrize("tool", [*TOOLS, "Ray Train"])
 def test_each_key_has_one_row_with_valid_settings(tool: str) -> None:
     rows = read_tool_table(tool)
     assert sum(len(keys.split(", ")) for keys in rows) == len(read_advice_by_key(tool))
@@ -127,3 +127,24 @@ def test_every_command_takes_lmflows_prompt_structure(name: str) -> None:
     if "stop" in config_class.model_fields:
         with pytest.raises(ConfigError, match=r"\bstop\?"):
             load_config(config_class, "m", [*settings, "end_string=#"])
+
+
+@pytest.mark.parametrize("keyword", [key for key in read_tool_table("Ray Train") if key not in read_tool_table("TRL")])
+def test_a_keyword_of_ray_train_gets_the_cluster_guides_advice(keyword: str) -> None:
+    from ray import train
+
+    values = {
+        "scaling_config": train.ScalingConfig(num_workers=2),
+        "run_config": train.RunConfig(name="a"),
+        "failure_config": train.FailureConfig(max_failures=1),
+        "checkpoint_config": train.CheckpointConfig(num_to_keep=1),
+        "datasets": {"train": [{"text": "a"}]},
+        "train_loop_config": {"lr": 1e-4},
+    }
+    advice = read_tool_table("Ray Train")[keyword]
+    assert f"| {advice} |" in (ROOT / "docs/cluster.md").read_text(encoding="utf-8")
+    with pytest.raises(ConfigError) as caught:
+        raylm.train(model="org/m", data="d.jsonl", **{keyword: values[keyword]})
+    (fault,) = caught.value.faults
+    assert fault.where == keyword
+    assert advice.replace("`", "") in fault.remedy

@@ -79,6 +79,7 @@ def working_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copy(ROOT / "examples/tiny.yaml", folder)
     shutil.copytree(ROOT / "examples/data", folder / "examples/data")
     shutil.copy(ROOT / "examples/signum.py", folder / "examples")
+    shutil.copy(ROOT / "examples/tickets.csv", folder / "examples")
     write_conversations(folder / "train.json", PAIRS)
     write_conversations(folder / "eval.json", PAIRS[:6])
     chats = [{"messages": [{"role": "user", "content": question}]} for question in QUESTIONS]
@@ -175,18 +176,31 @@ def result_of(job: subprocess.CompletedProcess[str]) -> dict[str, Any]:
 
 
 def test_train_zero3_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
-    """tests/cluster/test_job_programs.py trains on all the tickets, across two hosts."""
+    """tests/cluster/test_job_programs.py runs it across two hosts."""
     run_dir = tmp_path / "run"
-    tickets = tmp_path / "tickets.csv"
-    tickets.write_text("\n".join((ROOT / "examples/tickets.csv").read_text().splitlines()[:13]))
-    options = [f"--model={tiny_model_dir}", f"--data={tickets}", f"--output={run_dir}", "--batch-size=2"]
-    job = submit("python", "jobs/train_zero3.py", *options)
+    job = submit("python", "jobs/train_zero3.py", f"--model={tiny_model_dir}", f"--output={run_dir}", "--batch-size=64")
     assert job.returncode == 0, job.stdout[-4000:]
+    windows = re.findall(r"tokens +(.+) tokenized by Ray Data", job.stdout)
+    assert windows == ["3 windows, the first", "window 2 of 3", "window 3 of 3"], job.stdout
+    assert json.loads((run_dir / "data.json").read_text())["used"] == 340
     assert re.search(r"workers +2 on CPU, \w+, strategy deepspeed", job.stdout), job.stdout
     config = load_config(TrainConfig, run_dir / "config.yaml")
     assert (config.training.method, config.deepspeed.stage) == ("full", 3)
     assert (run_dir / "export/model.safetensors").is_file()
     for noise in ("core_worker.cc", "Reporting training result", "untested optimizer", "Running Dataset", "pid="):
+        assert noise not in job.stdout
+
+
+def test_train_on_dataset_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
+    run_dir = tmp_path / "run"
+    tickets = tmp_path / "tickets.csv"
+    tickets.write_text("\n".join((ROOT / "examples/tickets.csv").read_text().splitlines()[:13]))
+    options = [f"--model={tiny_model_dir}", f"--data={tickets}", f"--output={run_dir}"]
+    job = submit("python", "jobs/train_on_dataset.py", *options)
+    assert job.returncode == 0, job.stdout[-4000:]
+    assert re.search(r"tokens +1 window, tokenized by Ray Data", job.stdout), job.stdout
+    assert (run_dir / "export/model.safetensors").is_file()
+    for noise in ("Running Dataset", "pid="):
         assert noise not in job.stdout
 
 

@@ -45,9 +45,9 @@ def refuse_other_tool(tree: Mapping[str, object], where: str) -> None:
 
 
 def find_advice(name: str) -> str:
-    """Returns what to write in `raylm train` for another tool's key or LMFlow's flag, in Markdown. Empty if no setting
+    """Returns what to write in `raylm train` for another tool's key, flag or keyword, in Markdown. Empty if no setting
     corresponds to it."""
-    for tool in ("LMFlow", *TOOLS):
+    for tool in ("Ray Train", "LMFlow", *TOOLS):
         advice = read_advice_by_key(tool).get(name, "")
         if SETTING.search(advice):
             return advice

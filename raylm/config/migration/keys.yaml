@@ -232,6 +232,15 @@ LMFlow:
   max_new_tokens: "`rollout.max_tokens`"
   num_gpus: "`cluster.num_workers`"
 
+# TorchTrainer's keywords, which docs/cluster.md lists too.
+Ray Train:
+  scaling_config: "`cluster.num_workers`, `cluster.use_gpu`, `cluster.cpus_per_worker` and `cluster.accelerator_type`"
+  run_config: "`run.output` for the name, and `run.storage_path`"
+  failure_config: "`cluster.max_failures`"
+  checkpoint_config: "`checkpoint.keep_last` and `checkpoint.metric`"
+  datasets: "`data.train` and `data.eval`, which take Ray Datasets, paths or `hf://ORG/NAME`"
+  train_loop_config: "ordinary settings, such as `optimizer.learning_rate` and `training.num_epochs`"
+
 # The arguments of transformers' Trainer, and other keys that the tools share.
 all:
   trust_remote_code: "`model.trust_remote_code`"
