@@ -85,13 +85,13 @@ def estimate_dataset(dataset: FileDataset, *, is_validation: bool = False) -> Da
     files, factors = _select_counted_files(dataset)
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as folder:
         counted = dataset.copy_with(files=tuple(files))
-        windowed = split_into_windows(counted, Path(folder), in_one_window=is_validation, may_use_ray=False)
+        windowed = split_into_windows(counted, Path(folder), in_one_window=is_validation, uses_ray="never")
         has_all_files = len(files) == len(dataset.files)
         is_whole = has_all_files and len(windowed.windows) == 1 and WindowReader(windowed, "raylm-plan").is_quick(0)
         if windowed.pieces and not is_whole:
             sample = sample_rows(windowed.pieces, files, factors, max_rows=SAMPLE_ROWS, max_bytes=config.piece_bytes)
             windowed = replace(windowed, windows=[sample, []], cache=None)
-        reader = WindowReader(windowed, "raylm-plan", may_use_ray=False)
+        reader = WindowReader(windowed, "raylm-plan")
         table, report = reader.read(0)
     max_bad_ratio = config.max_bad_ratio if is_whole else 1
     report.check(dataset.setting, on_bad_row=config.on_bad_row, max_bad_ratio=max_bad_ratio, is_partial=not is_whole)

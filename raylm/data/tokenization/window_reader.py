@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -49,6 +49,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+UsesRay = Literal["never", "if_large", "always"]
+"""When Ray Data tokenizes. A plan mustn't start Ray, and a Ray Dataset's rows go through Ray Data at any size."""
+
 _SLOW_READ_FACTOR = 32
 """If a window decodes this many times its size, reading it takes a noticeable part of the time."""
 
@@ -80,6 +83,7 @@ class WindowedDataset:
     windows: list[list[PieceSlice]]
     keys: tuple[str, ...]
     cache: Cache | None
+    uses_ray: UsesRay
 
     def digest_source(self, source: int) -> str:
         """Returns a digest of the text in the dataset `sources[source]`."""
@@ -103,7 +107,7 @@ class WindowedDataset:
 
 
 def split_into_windows(
-    dataset: FileDataset, scratch: Path, *, in_one_window: bool = False, may_use_ray: bool = True
+    dataset: FileDataset, scratch: Path, *, in_one_window: bool = False, uses_ray: UsesRay = "if_large"
 ) -> WindowedDataset:
     """Lists a dataset's pieces, and divides them into windows. Tokenizes nothing.
 
@@ -126,7 +130,7 @@ def split_into_windows(
         cache.create()
         keys = compute_cache_keys(dataset)
     piece_source = PieceSource(files, config, scratch)
-    pieces = piece_source.list_pieces(may_use_ray=may_use_ray)
+    pieces = piece_source.list_pieces(may_use_ray=uses_ray != "never")
     window_bytes = None if in_one_window else config.window_bytes
     windows = assign_windows(pieces, files, window_bytes=window_bytes, shuffle=config.shuffle, seed=config.split_seed)
     if window_bytes and (factor := count_decoded_bytes(windows[0], pieces) / window_bytes) > _SLOW_READ_FACTOR:
@@ -135,7 +139,7 @@ def split_into_windows(
             "read faster, write them with smaller ones, such as row_group_size=5000.",
             factor,
         )
-    return WindowedDataset(dataset, piece_source, pieces, windows, keys, cache)
+    return WindowedDataset(dataset, piece_source, pieces, windows, keys, cache, uses_ray)
 
 
 def tokenize_all(
@@ -154,7 +158,7 @@ def tokenize_all(
 
 
 class WindowReader:
-    """Returns the tokens of windows. Needs Ray if more than one piece is not cached."""
+    """Returns the tokens of windows. Ray Data tokenizes what isn't cached, unless that's quicker in this process."""
 
     def __init__(
         self,
@@ -162,7 +166,6 @@ class WindowReader:
         name: str,
         *,
         is_background: bool = False,
-        may_use_ray: bool = True,
         wrong_kinds: Mapping[str, str] | None = None,
         show_progress: ShowProgress = lambda text: None,
     ) -> None:
@@ -177,13 +180,14 @@ class WindowReader:
         self._dataset = dataset
         self._name = name
         self._is_background = is_background
-        self._may_use_ray = may_use_ray
         self._rows_before = count_rows_before(dataset.windows, dataset.base.files, len(dataset.base.sources))
         self._wrong_kinds = wrong_kinds or {}
         self._show_progress = show_progress
         self._has_warned = False
         self.num_tokenized = 0
         """Number of cache misses so far, in pieces."""
+        self.origin = ""
+        """Where the latest window's tokens came from, such as `tokenized by Ray Data`."""
 
     def read(self, number: int) -> tuple[TokenTable, DataReport]:
         """Returns a window's usable sequences in file order, along with its row counts.
@@ -222,7 +226,7 @@ class WindowReader:
         return self._read_extra(slices)[1]
 
     def is_quick(self, number: int) -> bool:
-        """Returns whether `read` takes at most seconds and needs no Ray, because the window is small or cached."""
+        """Returns whether `read` takes at most seconds, because the window is small or cached."""
         slices = self._dataset.windows[number]
         cached = self._read_cached(slices)
         return self._is_small([slice_ for slice_ in slices if slice_ not in cached])
@@ -249,6 +253,7 @@ class WindowReader:
         missing = [slice_ for slice_ in slices if slice_ not in found]
         if slices and not missing and number == 0 and dataset.cache:
             logger.debug("%s: reading tokenized rows from the cache %s", self._name, dataset.cache.where)
+        self.origin = self._describe_origin(missing, has_cached=bool(found))
         if not self._is_small(missing):
             progress.show()
         for tokens in self._tokenize(missing, number):
@@ -274,20 +279,32 @@ class WindowReader:
         """Returns whether tokenizing the slices' pieces takes less time than starting a process."""
         return is_small([slice_.piece for slice_ in slices], self._dataset.base.config.piece_bytes)
 
+    def _needs_ray(self, missing: Sequence[PieceSlice]) -> bool:
+        if self._dataset.uses_ray == "if_large":
+            return not self._is_small(missing)
+        return self._dataset.uses_ray == "always" and bool(missing)
+
+    def _describe_origin(self, missing: Sequence[PieceSlice], *, has_cached: bool) -> str:
+        tokenized = "tokenized by Ray Data" if self._needs_ray(missing) else "tokenized in-process"
+        if not has_cached:
+            return tokenized
+        return f"partly cached, partly {tokenized}" if missing else "read from the cache"
+
     def _tokenize(self, slices: Sequence[PieceSlice], number: int) -> Iterator[PieceTokens]:
         """Yields the tokens for some slices of a window, in any order."""
         source = self._dataset.piece_source
         self.num_tokenized += len(slices)
         only_slices = number == 0  # training starts sooner without the rest of their pieces
-        if self._is_small(slices) or not self._may_use_ray:
+        if not self._needs_ray(slices):
             reads = source.read_pieces([slice_.piece for slice_ in slices])
             return (
                 self._tokenizer.tokenize(slice_, read.content, only_slice=only_slices)
                 for slice_, read in zip(slices, reads, strict=True)
             )
         name = f"{self._name}-{number}"
+        is_background = self._is_background or self._is_small(slices)  # a moment's work shouldn't wait for a CPU
         return read_and_tokenize(
-            slices, source, self._shared_base, name=name, is_background=self._is_background, only_slices=only_slices
+            slices, source, self._shared_base, name=name, is_background=is_background, only_slices=only_slices
         )
 
     def _store(self, tokens: PieceTokens) -> None:
