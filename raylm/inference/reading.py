@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Collection
 from contextlib import suppress
-from itertools import islice
 from typing import TypeVar
 
 from raylm.config.data import SourceConfig
@@ -22,8 +21,7 @@ from raylm.data.formats.renaming import (
 )
 from raylm.data.prompts import PromptParser, is_trained_bare
 from raylm.data.schema import parse_if_json
-from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import NEUTRAL_KEYS, NUM_FIRST_ROWS, SourceFile, list_files, read_sample
+from raylm.data.sources.resolve import NEUTRAL_KEYS, SourceFile, list_files, read_first_raw_rows, read_sample
 from raylm.data.sources.selection import select_files
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import ConfigError
@@ -168,7 +166,7 @@ def _read_first_prompt(source: SourceConfig, record: ExportRecord) -> tuple[Pars
     """Returns a dataset's first usable row, and the format that its file declares."""
     file = _find_first_file(source)
     parser = PromptParser(file.format, file.columns, AUTO, record.role_map, None, "last", file=file)
-    for raw in islice(read_rows(file.path, file.options), NUM_FIRST_ROWS):
+    for raw in read_first_raw_rows(file):
         with suppress(Exception):  # the problem is reported when the row is used
             return parser.parse(parser.load(raw.text or ""), raw.format), raw.format
     return None, ""

@@ -5,6 +5,7 @@ JSON Lines files are only split here, and the workers that render the rows parse
 rows too, so the driver can report the first one in file order, no matter which task finishes first.
 """
 
+import codecs
 import csv
 import io
 import itertools
@@ -39,18 +40,21 @@ PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
 """With a buffer, Arrow reads one page at a time instead of a complete row group."""
 _PARQUET_ROWS = 16
 """Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
-_MEMBER = r'\s*"[^"]*"\s*:\s*(?:"(?:[^"\\]++|\\.)*+"|[\w.+-]+)\s*'
+_CHECKED_BYTES = 2**20
+_SPACE = r"(?:[\t-\r\x1c- ]|\xc2[\x85\xa0]|\xe1\x9a\x80|\xe2\x80[\x80-\x8a\xa8\xa9\xaf]|\xe2\x81\x9f|\xe3\x80\x80)*+"
+"""Any amount of Unicode white space, as UTF-8 bytes (see `_read_byte_text`)."""
+_MEMBER = rf'{_SPACE}"[^"]*"{_SPACE}:{_SPACE}(?:"(?:[^"\\]++|\\.)*+"|[\w.+\x80-\xff-]+){_SPACE}'
 """A JSON key with a string, a number or a word as its value. Backtracking would need memory for each character."""
-_LMFLOW = re.compile(rf'\s*\{{(?:{_MEMBER},)*\s*"instances"\s*:\s*\[')
-_LMFLOW_TYPE = re.compile(r'"type"\s*:\s*"([^"]*)"')
-_LMFLOW_END = re.compile(rf"\]\s*(?:,{_MEMBER})*\}}")
-_LIST = re.compile(r"\s*\[")
+_LMFLOW = re.compile(rf'{_SPACE}\{{(?:{_MEMBER},)*{_SPACE}"instances"{_SPACE}:{_SPACE}\[')
+_LMFLOW_TYPE = re.compile(rf'"type"{_SPACE}:{_SPACE}"([^"]*)"')
+_LMFLOW_END = re.compile(rf"\]{_SPACE}(?:,{_MEMBER})*\}}")
+_LIST = re.compile(rf"{_SPACE}\[")
 _LIST_END = re.compile(r"\]")
 _END = re.compile(r"\Z")
 _DOCUMENT_BLOCKS = 128
 """The most blocks that are held out together (about 1 MB), since a larger file is a corpus."""
 _INVALID_BYTE = re.compile(r"[\udc80-\udcff]")
-_VISIBLE = re.compile(r"\S")
+_GAP = re.compile(_SPACE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,9 +101,9 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
             yield from itertools.islice(reader(path, options), options.start, options.stop)
     except RowProblem as problem:
         yield RawRow(-1, 0, None, str(problem))
-    except UnicodeDecodeError as error:
+    except UnicodeDecodeError:  # its position counts from the start of a buffer, not of the file
         hint = " In Excel, choose the file type CSV UTF-8." if get_suffix(path) == ".csv" else ""
-        yield RawRow(-1, 0, None, f"is not UTF-8 text (byte {error.start}). Save it as UTF-8.{hint}")
+        yield RawRow(-1, 0, None, f"is not UTF-8 text. Save it as UTF-8.{hint}")
     except OSError as error:  # errors of damaged content have no errno
         unread = error.errno is not None or isinstance(error, TimeoutError | ConnectionError)
         yield RawRow(-1, 0, None, f"cannot be read: {describe_io_error(error)}.", unread=unread)
@@ -166,7 +170,7 @@ def split_lines(stream: BinaryIO, *, first_index: int = 0, first_line: int = 1) 
             problem = _describe_long_row()
         else:
             try:
-                text = raw.decode("utf-8-sig" if line == 1 else "utf-8").strip(" \t\r\n")
+                text = raw.decode().removeprefix("\ufeff" if line == 1 else "").strip(" \t\r\n")
             except UnicodeDecodeError as error:
                 problem = f"is not UTF-8 text (byte {error.start} of the line)."
         if text != "":
@@ -185,23 +189,51 @@ def read_line(stream: BinaryIO) -> bytes:
 
 def _read_json(path: str, options: ReadOptions) -> Iterator[RawRow]:
     """Yields the rows of an LMFlow document, of a list, or of objects one after the other. The text is read at once."""
-    with open_bytes(path) as stream:
-        text = stream.read().decode("utf-8-sig")
+    text = _read_byte_text(path)
     try:
         if lmflow := _LMFLOW.match(text):
             lmflow_type = _LMFLOW_TYPE.search(lmflow[0])
             if lmflow_type is None:
                 raise RowProblem("has instances before type.", "Put type first, as LMFlow does.")
-            if lmflow_type[1] not in LMFLOW_TYPES:
-                raise RowProblem(f"unknown type {lmflow_type[1]!r}.", suggest_name(lmflow_type[1], LMFLOW_TYPES))
-            yield from _read_json_values(text, lmflow.end(), _LMFLOW_END, LMFLOW_TYPES[lmflow_type[1]])
+            name = _decode(lmflow_type[1])
+            if name not in LMFLOW_TYPES:
+                raise RowProblem(f"unknown type {name!r}.", suggest_name(name, LMFLOW_TYPES))
+            yield from _read_json_values(text, lmflow.end(), _LMFLOW_END, LMFLOW_TYPES[name])
         elif start := _LIST.match(text):
             yield from _read_json_values(text, start.end(), _LIST_END, "")
         else:
             yield from _read_json_values(text, 0, _END, "")
     except json.JSONDecodeError as error:
-        problem = f"line {error.lineno}, column {error.colno}: not valid JSON: {error.msg}."
-        raise RowProblem(problem) from None
+        column = 1 + len(_decode(text[error.pos - error.colno + 1 : error.pos]))
+        raise RowProblem(f"line {error.lineno}, column {column}: not valid JSON: {error.msg}.") from None
+
+
+def _read_byte_text(path: str) -> str:
+    """Returns a UTF-8 file with one character per byte, and without its byte order mark.
+
+    JSON's syntax is ASCII, so rows can be cut out first and decoded afterward. If the whole file were decoded, a single
+    emoji would make Python store four bytes for every character.
+
+    Raises:
+        RowProblem: The file isn't UTF-8.
+    """
+    with open_bytes(path) as stream:
+        content = stream.read()
+    offset = 0
+    while offset < len(content):
+        stop = offset + _CHECKED_BYTES
+        try:
+            _, num_bytes = codecs.utf_8_decode(content[offset:stop], "strict", stop >= len(content))
+        except UnicodeDecodeError as error:
+            raise RowProblem(f"is not UTF-8 text (byte {offset + error.start}).", "Save it as UTF-8.") from None
+        offset += num_bytes
+    content = content.removeprefix(codecs.BOM_UTF8)
+    return content.decode("latin-1")
+
+
+def _decode(byte_text: str) -> str:
+    """Returns the real text of a part of `_read_byte_text`."""
+    return byte_text.encode("latin-1").decode()
 
 
 def _read_json_values(text: str, start: int, end: re.Pattern[str], declared_format: str) -> Iterator[RawRow]:
@@ -235,16 +267,17 @@ def _read_json_values(text: str, start: int, end: re.Pattern[str], declared_form
         if end is _END and index == 0 and (not isinstance(value, dict) or "instances" in value):
             problem = "is neither a list of rows nor an LMFlow dataset."
             raise RowProblem(problem, 'Expected {"type": "conversation", "instances": […]}.')
-        if stop - offset > MAX_ROW_BYTES:
+        row = _decode(text[offset:stop])
+        if len(row) > MAX_ROW_BYTES:
             yield RawRow(index, line, None, _describe_long_row(), declared_format)
         else:
-            yield RawRow(index, line, text[offset:stop], "", declared_format)
+            yield RawRow(index, line, row, "", declared_format)
         offset = _skip_space(text, stop)
 
 
 def _skip_space(text: str, offset: int) -> int:
-    match = _VISIBLE.search(text, offset)
-    return match.start() if match else len(text)
+    gap = _GAP.match(text, offset)
+    return gap.end() if gap else offset
 
 
 def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:

@@ -237,16 +237,29 @@ def read_sample(file: SourceFile) -> list[RawRow]:
     """Returns a file's first rows, whichever slice of it is used. Raises DataError if the disk or network fails."""
     if get_suffix(file.path) in TEXT_SUFFIXES:  # it has no columns to decide
         return []
+    return read_first_raw_rows(replace(file, options=ReadOptions(sheet=file.options.sheet)))
+
+
+def read_first_raw_rows(file: SourceFile) -> list[RawRow]:
+    """Returns the first NUM_FIRST_ROWS rows of a file's slice, or fewer if they're very long.
+
+    Checks share this cached result, since opening a `.json` file or a workbook means reading all of it.
+
+    Raises:
+        DataError: The disk or network fails.
+    """
+    options = file.options
     version = fingerprint_file(file.path)
-    read = _read_sample if version else _read_sample.__wrapped__
-    return read(file.path, file.options.sheet, version)
+    read = _read_start if version else _read_start.__wrapped__
+    rows = read(file.path, replace(options, stop=None), version)
+    return rows[: None if options.stop is None else options.stop - options.start]
 
 
 @lru_cache(maxsize=2 * _MAX_REMOTE_SAMPLES)
-def _read_sample(path: str, sheet: str | None, version: str) -> list[RawRow]:
+def _read_start(path: str, options: ReadOptions, version: str) -> list[RawRow]:
     sample = []
     num_chars = 0
-    for raw in islice(read_rows(path, ReadOptions(sheet=sheet)), NUM_FIRST_ROWS):
+    for raw in islice(read_rows(path, options), NUM_FIRST_ROWS):
         if raw.unread:
             raise DataError(format_path(path), raw.problem)
         sample.append(raw)
@@ -329,7 +342,10 @@ def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> 
     ]
     if not listed:
         return
-    present: set[str] = set()
+    first_rows = (parse_if_json(raw.text) for raw in read_first_raw_rows(files[0]))
+    present = {name for row in first_rows if isinstance(row, dict) for name in row}
+    if present.issuperset(listed):
+        return
     raw_rows = (raw for file in files for raw in read_rows(file.path, file.options))
     for raw in islice(raw_rows, _MAX_SEARCHED_ROWS):
         row = parse_if_json(raw.text)

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Any
 
 from raylm.config.data import SourceConfig
@@ -14,9 +13,9 @@ from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_probl
 from raylm.data.sources.advice import COLUMN_SYNTAX, add_advice, check_content
 from raylm.data.sources.readers import RawRow, format_position, read_rows
 from raylm.data.sources.resolve import (
-    NUM_FIRST_ROWS,
     SourceFile,
     list_files,
+    read_first_raw_rows,
     select_first_local_files,
     select_sampled_files,
 )
@@ -65,7 +64,7 @@ def check_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str
 def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
     """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
     check_unused_content([file], role_map)
-    return list(islice(iterate_file(file, role_map), NUM_FIRST_ROWS))
+    return [parse_raw_row(raw, file, role_map) for raw in read_first_raw_rows(file)]
 
 
 def read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:
@@ -112,9 +111,10 @@ def check_first_rows(
     files = [replace(file, column_syntax=COLUMN_SYNTAX[objective.spec.row_kind]) for file in files]
     check_unused_content(files, role_map)
     for file in select_first_local_files(files):
-        first = next(iterate_file(file, role_map), None)
-        if first is None:
+        raw_rows = read_first_raw_rows(file)
+        if not raw_rows:
             continue
+        first = parse_raw_row(raw_rows[0], file, role_map)
         if first.row:
             problem = objective.describe_kind_mismatch(classify_row(first.row))
             if problem:

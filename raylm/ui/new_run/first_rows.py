@@ -3,7 +3,6 @@
 import json
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, get_args
 
@@ -63,10 +62,9 @@ def read_upload_start(path: Path) -> FirstRows:
     from raylm.data.formats.content import has_value
     from raylm.data.formats.preference_pairs import classify_row
     from raylm.data.schema import parse_if_json
-    from raylm.data.sources.readers import read_rows
-    from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, decide_columns
+    from raylm.data.sources.resolve import SourceFile, decide_columns, read_first_raw_rows
 
-    values = (parse_if_json(raw.text) for raw in islice(read_rows(str(path)), NUM_FIRST_ROWS))
+    values = (parse_if_json(raw.text) for raw in read_first_raw_rows(SourceFile(str(path))))
     rows = [value for value in values if isinstance(value, dict)]
     names_in_file = list_columns(rows)
     if len(names_in_file) > _MAX_COLUMNS:

@@ -194,3 +194,36 @@ def test_a_long_string_needs_no_more_memory_than_a_few_copies(tmp_path: Path) ->
         tracemalloc.stop()
     assert len(row.text) > 2**20
     assert peak_bytes < 40 * 2**20
+
+
+@pytest.mark.parametrize("space", [" ", "\x85", "\xa0", "\u2003", "\u3000"])
+def test_json_rows_and_error_positions_are_in_characters(tmp_path: Path, space: str) -> None:
+    texts = ['{"é": "à\\u00e9\x85 中👋\\ud83d\\udc4b"}', '"half an emoji: \\ud83d é"']
+    content = f'\ufeff[{space}{texts[0]},\n{texts[1]}{space},\n"中é", oops]'
+    *rows, error = _read(tmp_path, content, "a.json")
+    assert [(row.line, row.text) for row in rows] == [(1, texts[0]), (2, texts[1]), (3, '"中é"')]
+    assert error.problem.startswith("line 3, column 7:")
+
+
+def test_an_invalid_byte_is_never_given_a_wrong_position(tmp_path: Path) -> None:
+    start = ('\ufeff[{"text": "' + "中" * 2**20).encode()  # some of these straddle two buffers
+    assert _values(_read(tmp_path, start + b'"}]', "a.json")) == [{"text": "中" * 2**20}]
+    for name, ending in [("a.json", b'\xa3"}]'), ("a.json", b"\xe4\xb8"), ("a.jsonl", b'\xa3"}]')]:
+        (row,) = _read(tmp_path, start + ending, name)
+        assert f"(byte {len(start)}" in row.problem
+    *_, row = _read(tmp_path, b"a,b\n" * 10_000 + b"\xa3,c\n", "a.csv")
+    assert row.index == -1
+    assert "byte" not in row.problem
+
+
+def test_an_emoji_does_not_multiply_the_memory_of_a_json_file(tmp_path: Path) -> None:
+    file = tmp_path / "a.json"
+    file.write_text(json.dumps([{"text": "a" * 1000}] * 8000 + [{"text": "👋"}], ensure_ascii=False))
+    list(read_rows(str(file)))  # imports
+    tracemalloc.start()
+    try:
+        next(read_rows(str(file)))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 3 * file.stat().st_size

@@ -1,12 +1,14 @@
 import json
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from raylm.config.data import SourceConfig
 from raylm.config.objective import ObjectiveConfig
+from raylm.data.sources.readers import READERS, RawRow, ReadOptions
 from raylm.data.sources.resolve import list_files
-from raylm.data.sources.rows import check_first_rows
+from raylm.data.sources.rows import check_first_rows, read_first_rows
 from raylm.errors import DataError
 
 ROW = {"messages": [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]}
@@ -65,3 +67,30 @@ def test_the_first_row_of_each_dataset_is_looked_at(tmp_path: Path) -> None:
     check("good.json", "other.json", on_bad_row="quarantine")
     with pytest.raises(DataError, match=r"good.json: instance 0 .*: conversations or texts cannot be used with"):
         check("good.json", objective="dpo")
+
+
+def test_checks_share_one_read_until_the_file_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    reads = []
+    read_json = READERS[".json"]
+
+    def count_read(path: str, options: ReadOptions) -> Iterator[RawRow]:
+        reads.append(path)
+        return read_json(path, options)
+
+    monkeypatch.setitem(READERS, ".json", count_read)
+    path = tmp_path / "a.json"
+    for num_rows in (1, 2):
+        path.write_text(json.dumps([{"a": "one", "b": "two"}] * num_rows))
+        files = list_files([SourceConfig(path=str(path), columns={"text": ("a", "b")})])
+        check_first_rows(files, {}, ObjectiveConfig(), on_bad_row="error")
+        assert len(read_first_rows(files[0], {})) == num_rows
+        assert len(reads) == num_rows
+
+
+@pytest.mark.parametrize(
+    ("bounds", "indices"), [(":2", range(2)), ("250:253", range(250, 253)), ("50:", range(50, 250))]
+)
+def test_first_rows_are_those_of_the_slice(tmp_path: Path, bounds: str, indices: range) -> None:
+    (tmp_path / "train.json").write_text(json.dumps([ROW] * 300))
+    (file,) = list_files([SourceConfig(path=str(tmp_path), split=f"train[{bounds}]")])
+    assert [row.index for row in read_first_rows(file, {})] == list(indices)
