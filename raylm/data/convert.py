@@ -41,7 +41,9 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
         raise DataError(str(target), "already exists.", "Remove it, or choose another name.")
     if any(source.weight != 1 for source in config.train):
         raise DataError("weight", "has no effect on a conversion.", "Remove it.")
-    listed = list_files(config.train, for_training=False, accepts_images=lambda: True, skips_links=True)
+    listed = list_files(
+        config.train, for_training=False, accepts_images=lambda: True, knows_model=False, skips_links=True
+    )
     files = [replace(file, column_syntax=_COLUMN_SYNTAX) for file in listed]
     check_unused_content(files, config.role_map)
     log_layouts(files)

@@ -138,7 +138,13 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
     has_only_prompts = bool(config.rewards) or not (config.scores_rows or config.scores_answers)
     accepts_images = partial(has_vision_tower, model, config.revision)
     for source in config.data:
-        files = list_files([source], "the data setting", by_line=has_only_prompts, accepts_images=accepts_images)
+        files = list_files(
+            [source],
+            "the data setting",
+            by_line=has_only_prompts,
+            accepts_images=accepts_images,
+            knows_model=model is not None,
+        )
         log_layouts(files)
         source_rows = read_source_rows(files, config.max_rows)
         first = None if config.rewards else _read_first_row(config, files, is_needed=not has_only_prompts)

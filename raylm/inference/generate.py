@@ -156,7 +156,14 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     located = locate_engine(config)
     accepts_images = partial(has_vision_tower, located.config.model if located.model else None, located.config.revision)
     config = read_like_run(config, located.record, as_prompts=True)
-    files = list_files(config.data, "the data setting", for_training=False, by_line=True, accepts_images=accepts_images)
+    files = list_files(
+        config.data,
+        "the data setting",
+        for_training=False,
+        by_line=True,
+        accepts_images=accepts_images,
+        knows_model=bool(located.model),
+    )
     _check_output_is_no_input(config, files)
     log_layouts(files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)

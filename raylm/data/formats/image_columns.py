@@ -3,8 +3,10 @@
 A path counts even if its file is missing, so a wrong folder is reported instead of training on the text alone.
 """
 
+import json
 import os
-from collections.abc import Sequence
+import re
+from collections.abc import Collection, Sequence
 
 from pydantic import JsonValue
 
@@ -16,6 +18,13 @@ from raylm.storage.filesystem import WEB_SCHEMES, get_scheme
 
 _LINK_WORDS = frozenset(("image", "images", "img", "photo", "picture"))
 """A link without an extension could lead to anything, so only its column's name can tell."""
+_REFERENCE_NAME = re.compile(
+    r"(.*_)?(image|img|photo|picture)s?(_?(id|name|file|path|url|uri|link|key|base_?64|b64|bytes|data|str|\d+)s?)*"
+)
+"""Matches `image_id` and `source_img_file_name`, but not `image_width`."""
+_FACT_NAME = re.compile(r"(has|is|with|needs|requires|n|num|number|total)_")
+_MESSAGE_IMAGE = re.compile(r'"type\\*": ?\\*"image|"images\\*":')
+"""Matches an image in a message, even if the messages are stored as JSON text."""
 _MIN_IMAGE_RATIO = 0.8
 """A few bad cells don't hide an image column, and a few images in a list of files don't make one."""
 
@@ -23,6 +32,14 @@ _MIN_IMAGE_RATIO = 0.8
 def find_image_columns(rows: Rows, dataset: str) -> list[str]:
     """Returns the columns whose values are images. Relative paths start from the `dataset` file's folder."""
     return [name for name in list_columns(rows) if _holds_images(name, rows, dataset)]
+
+
+def find_suspected_columns(rows: Rows, used: Collection[str]) -> list[str]:
+    """Returns the unused columns that are named like images, unless the rows have images under a standard key."""
+    names = [name for name in list_columns(rows) if name not in used and _names_reference(name)]
+    if not names or any(row.keys() & IMAGE_KEYS or _MESSAGE_IMAGE.search(json.dumps(row)) for row in rows):
+        return []
+    return names
 
 
 def select_nearest_images(names: Sequence[str], rows: Rows) -> list[str]:
@@ -40,6 +57,11 @@ def holds_links(name: str, rows: Rows) -> bool:
 def is_named_like_images(name: str) -> bool:
     """Returns whether a column's name says that it holds images."""
     return not _LINK_WORDS.isdisjoint(read_name(name).stem)
+
+
+def _names_reference(name: str) -> bool:
+    snake_case = re.sub(r"(?<=[a-z])(?=[A-Z])|\W+", "_", name.strip()).lower()
+    return bool(_REFERENCE_NAME.fullmatch(snake_case)) and not _FACT_NAME.match(snake_case)
 
 
 def _holds_images(name: str, rows: Rows, dataset: str) -> bool:

@@ -42,6 +42,9 @@ MAX_PIXELS = 100_000_000
 PLACEHOLDER = "<image>"
 """The image placeholder used by LLaVA and LLaMA-Factory."""
 IGNORE_IMAGES = "To use only the text, set 'columns.images=[]'."
+IMAGE_VALUES = "a path with its extension, a URL, or base64 that follows `data:image/png;base64,`"
+"""What an image column may hold, for messages."""
+USE_IMAGE_FOLDER = "If a dataset's images are elsewhere, use 'data={path: FILE, image_folder: FOLDER}'."
 IMAGE_SUFFIX = re.compile(r"\.(jpe?g|jfif|jp2|png|gif|webp|bmp|tiff?|p[gp]m|heic|avif)\b", re.IGNORECASE)
 _IMAGE_FILE = re.compile(rf".+{IMAGE_SUFFIX.pattern}(\?\S+)?\Z", re.IGNORECASE)
 _EMBEDDED_IMAGE = re.compile(r"data:(image/|;base64,(iVBORw|/9j/|R0lGOD|Qk|SUkq|TU0AK|UklGR.{6}XRUJQ))")
@@ -344,12 +347,11 @@ def _read(location: str) -> bytes:
     except RaylmError as error:
         raise RowProblem(error.problem) from None
     except FileNotFoundError as error:
-        remedy = (
-            f"If a dataset's images are elsewhere, use 'data={{path: FILE, image_folder: FOLDER}}'. {IGNORE_IMAGES}"
-        )
+        remedy = USE_IMAGE_FOLDER if is_image(location) else f"An image must be {IMAGE_VALUES}."
+        raise RowProblem(f"cannot be read: {describe_io_error(error)}.", f"{remedy} {IGNORE_IMAGES}") from None
+    except OSError as error:  # bare base64 is too long for a file name
+        remedy = "" if is_image(location) or get_scheme(location) else f"An image must be {IMAGE_VALUES}."
         raise RowProblem(f"cannot be read: {describe_io_error(error)}.", remedy) from None
-    except OSError as error:
-        raise RowProblem(f"cannot be read: {describe_io_error(error)}.") from None
     if is_lfs_pointer(data):
         raise RowProblem(*LFS_POINTER)
     if len(data) > MAX_BYTES:

@@ -1,6 +1,7 @@
 """Resolves the configured datasets into files and their read settings."""
 
 import logging
+import shlex
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -22,11 +23,20 @@ from raylm.data.formats.columns import (
 )
 from raylm.data.formats.image_columns import (
     find_image_columns,
+    find_suspected_columns,
     holds_links,
     is_named_like_images,
     select_nearest_images,
 )
-from raylm.data.formats.images import IGNORE_IMAGES, IMAGE_SUFFIX, PLACEHOLDER, locate_folder, locate_message_images
+from raylm.data.formats.images import (
+    IGNORE_IMAGES,
+    IMAGE_SUFFIX,
+    IMAGE_VALUES,
+    PLACEHOLDER,
+    USE_IMAGE_FOLDER,
+    locate_folder,
+    locate_message_images,
+)
 from raylm.data.formats.parse import LINES, ParsedRow, check_format
 from raylm.data.formats.renaming import (
     IMAGE_KEYS,
@@ -118,6 +128,7 @@ def list_files(
     for_training: bool = True,
     by_line: bool = False,
     accepts_images: Callable[[], bool] | None = None,
+    knows_model: bool = True,
     skips_links: bool = False,
 ) -> list[SourceFile]:
     """Returns the files of all datasets, in order, with their columns decided.
@@ -128,6 +139,8 @@ def list_files(
         by_line: Whether text files have one row per line, as prompts do, instead of being documents.
         accepts_images: Whether the model does. It's only called for data with images, since it may need a download.
             Without it, nothing looks for images.
+        knows_model: False if `accepts_images` is only an assumption, as for a server. A column that's merely named like
+            images is then no error.
         skips_links: Whether to leave out linked images that the rows may not need, instead of asking the user.
 
     Raises:
@@ -149,7 +162,7 @@ def list_files(
             image = selection.captions.get(path, "") if has_captions else ""
             file = replace(template, path=path, options=replace(options, image=image))
             if _is_sampled(file, position):
-                files.append(decide_columns(file, accepts_images, skips_links=skips_links))
+                files.append(decide_columns(file, accepts_images, knows_model=knows_model, skips_links=skips_links))
             else:
                 files.append(replace(files[-1], path=path, options=file.options))
         if accepts_images and selection.images and template.may_find_images and not has_captions:
@@ -161,7 +174,11 @@ def list_files(
 
 
 def decide_columns(
-    file: SourceFile, accepts_images: Callable[[], bool] | None = None, *, skips_links: bool = False
+    file: SourceFile,
+    accepts_images: Callable[[], bool] | None = None,
+    *,
+    knows_model: bool = True,
+    skips_links: bool = False,
 ) -> SourceFile:
     """Returns a file with its column mapping, which depends only on its settings, its first rows and the kind of model.
 
@@ -200,7 +217,24 @@ def decide_columns(
             roles = guess_caption(texts)
     if file.format == "auto" and columns.keys() - NEUTRAL_KEYS == {"prompt"}:
         roles = {**spelling, **guess_response(texts, columns)}
-    return replace(file, columns=columns, aliases=roles or spelling)
+    aliases = roles or spelling
+    if accepts_images and knows_model and file.may_find_images and not images:
+        suspected = find_suspected_columns(rows, {*get_mapped_columns(columns), *aliases})
+        if suspected and accepts_images():
+            raise _explain_suspected_column(suspected[0], rows, file.path)
+    return replace(file, columns=columns, aliases=aliases)
+
+
+def _explain_suspected_column(name: str, rows: Rows, path: str) -> DataError:
+    """Returns the error for a vision model that would get no images, although a column is named like them."""
+    setting = shlex.quote(f"columns.images=[{name}]")  # with a list, rows may lack the column
+    if collect_values(name, rows):
+        problem = f"the values in the column {name} aren't recognized as images, so the model would see none."
+        remedy = f"To use them, make each value {IMAGE_VALUES} and set {setting}. {USE_IMAGE_FOLDER}"
+    else:
+        problem = f"the column {name} is empty in the first {format_count(len(rows), 'row')}, so it wouldn't be used."
+        remedy = f"If later rows have images there, set {setting}."
+    return DataError(format_path(path), problem, f"{remedy} {IGNORE_IMAGES}")
 
 
 def _find_text_keys(rows: Rows, columns: Columns) -> set[str]:

@@ -1,7 +1,9 @@
 """People's image datasets work as they are, and text that only mentions images stays text."""
 
+import base64
 import csv
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -12,15 +14,19 @@ import pytest
 from PIL import Image
 
 from raylm.cli import main
-from raylm.config.data import SourceConfig
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.data.convert import convert_dataset
 from raylm.data.formats.image_columns import find_image_columns
+from raylm.data.formats.images import load_message_images
 from raylm.data.preview import check_dataset
+from raylm.data.schema import RowProblem
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
+from raylm.data.sources.rows import iterate_file
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
 from raylm.evaluation.jobs import read_dataset_jobs
@@ -227,3 +233,53 @@ def test_convert_drops_local_images_only_on_request() -> None:
     assert main(["data", "convert", "images", "out.jsonl"]) == 2
     assert main(["data", "convert", "{path: images, columns: {images: []}}", "out.jsonl"]) == 0
     assert json.loads(Path("out.jsonl").read_text()) == {"text": CAPTION}
+
+
+def _count_loaded_images(path: Path, rows: list[dict[str, Any]], *settings: str, is_vision: bool = True) -> int:
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    config = load_config(TrainConfig, None, ["model=m", f"data={path}", *settings])
+    (file,) = list_files(config.data.train, accepts_images=lambda: is_vision)
+    count = 0
+    for file_row in iterate_file(file, {}):
+        assert file_row.row, file_row.problem
+        count += len(load_message_images(file_row.row.fields["messages"], file.path))
+    return count
+
+
+@pytest.mark.parametrize("name", ["image_id", "cocoImageID", "Photo file name", "image_base64", "image_path"])
+def test_a_column_named_like_images_stops_a_vision_model_with_advice_that_works(tmp_path: Path, name: str) -> None:
+    Image.new("RGB", (8, 8)).save(tmp_path / "a.png")
+    encoded = base64.b64encode((tmp_path / "a.png").read_bytes()).decode()
+    value, corrected = (encoded, f"data:image/png;base64,{encoded}") if name == "image_base64" else ("a", "a.png")
+    start = [{**QA, name: None}] * 200 if name == "image_path" else []
+    rows = [*start, {**QA, name: value}]
+    path = tmp_path / "a.jsonl"
+    with pytest.raises(DataError, match=f"a.jsonl: .*{name}") as error:
+        _count_loaded_images(path, rows)
+    use, ignore = re.findall(r"'(columns\.images=.*?)'", str(error.value))
+    assert _count_loaded_images(path, [*start, {**QA, name: corrected}], use) == 1
+    with pytest.raises(RowProblem, match="extension"):
+        _count_loaded_images(path, rows, use)
+    assert _count_loaded_images(path, rows, ignore) == 0
+    assert _count_loaded_images(path, rows, is_vision=False) == 0
+    assert convert_dataset(DataConfig(train=[SourceConfig(path=str(path))]), tmp_path / "b.jsonl") == len(rows)
+
+
+def test_an_image_id_does_not_stop_a_server_whose_model_is_unknown(tmp_path: Path) -> None:
+    (tmp_path / "a.jsonl").write_text(json.dumps({**QA, "image_id": 7}))
+    sources = [SourceConfig(path=str(tmp_path / "a.jsonl"))]
+    assert list_files(sources, accepts_images=lambda: True, knows_model=False)[0].columns == {}
+
+
+def test_near_misses_and_real_images_do_not_stop_a_vision_model(tmp_path: Path) -> None:
+    Image.new("RGB", (8, 8)).save(tmp_path / "a.png")
+    path = tmp_path / "a.jsonl"
+    names = ["image_width", "imagination", "preimage", "has_image", "num_images", "image_text"]
+    assert _count_loaded_images(path, [{**QA, **dict.fromkeys(names, 1)}]) == 0
+    assert _count_loaded_images(path, [{**QA, "image_id": 7}], "columns.answer=image_id") == 0
+    parts = [{"type": "image_url", "image_url": {"url": "a.png"}}]
+    messages = [{"role": "user", "content": parts}, {"role": "assistant", "content": CAPTION}]
+    for row in ({**QA, "file": "a.png"}, {"messages": messages}, {"messages": json.dumps(messages)}):
+        assert _count_loaded_images(path, [{**row, "image_id": 7}]) == 1
+    late = [{**QA, "image_id": 7, "image": image} for image in [None] * 200 + ["a.png"]]
+    assert _count_loaded_images(path, late) == 1
