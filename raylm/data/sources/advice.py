@@ -13,7 +13,8 @@ from raylm.data.formats.parse import FORMATS, ParsedRow, detect_format, find_con
 from raylm.data.formats.parse_prompts import detect_prompt_format
 from raylm.data.formats.renaming import rename_columns
 from raylm.data.schema import LayoutProblem, load_json
-from raylm.data.sources.readers import RawRow, format_position
+from raylm.data.sources.files import get_suffix
+from raylm.data.sources.readers import RENAME_FILE, TEXT_SUFFIXES, RawRow, format_position
 from raylm.data.sources.resolve import SourceFile, read_sample
 from raylm.errors import DataError, join_names
 from raylm.utils.formatting import format_count
@@ -86,8 +87,10 @@ def _explain_mapping(row: Mapping[str, Any], file: SourceFile | None, prompt_use
     syntax = COLUMN_SYNTAX[PROMPTS] if prompt_use else _ANY_SYNTAX
     if file and file.column_syntax:
         syntax = file.column_syntax
+    is_text = file and get_suffix(file.path) in TEXT_SUFFIXES
+    rename = f"This file is read as plain text. {RENAME_FILE} " if is_text else ""
     return (
-        f"The row is {_format_row(row)}. Choose its `columns` with {syntax}. "
+        f"{rename}The row is {_format_row(row)}. Choose its `columns` with {syntax}. "
         "NAME,NAME joins several (docs/data.md#formats). Check the result with `raylm data preview`."
     )
 

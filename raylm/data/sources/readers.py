@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 TEXT_SUFFIXES = (".txt", ".md")
 WORKBOOK_SUFFIXES = (".xlsx", ".xlsm", ".xls")
 SHEET_SUFFIXES = (".csv", ".tsv", *WORKBOOK_SUFFIXES)
+RENAME_FILE = "If it holds a table or JSON, rename it to end with .csv, .tsv, .json or .jsonl."
 PICKLES_PROBLEM = "has a column of pickled Python objects, and loading them can run code."
 MAX_ROW_BYTES = 64 * 2**20
 PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
@@ -97,7 +98,9 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
         with as_os_error():
             reader = READERS.get(get_suffix(path))
             if reader is None:
-                raise RowProblem(f"has no known file extension ({', '.join(READERS)}).", "Convert it to one of these.")
+                raise RowProblem(
+                    f"has no known file extension ({', '.join(READERS)}).", f"{RENAME_FILE} Otherwise, convert it."
+                )
             yield from itertools.islice(reader(path, options), options.start, options.stop)
     except RowProblem as problem:
         yield RawRow(-1, 0, None, str(problem))

@@ -50,7 +50,7 @@ from raylm.data.formats.renaming import (
 )
 from raylm.data.schema import MESSAGE_LISTS, parse_if_json
 from raylm.data.sources.files import check_readable, fingerprint_file, get_suffix
-from raylm.data.sources.readers import TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
+from raylm.data.sources.readers import READERS, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.sources.selection import select_files
 from raylm.data.sources.snapshots import reject_incomplete_snapshot
 from raylm.errors import DataError, join_names, suggest_name
@@ -151,6 +151,10 @@ def list_files(
     accepts_images = cache(accepts_images) if accepts_images else None
     for number, source in enumerate(sources):
         reject_incomplete_snapshot(source.path)
+        if f".{source.format}" in READERS:
+            problem = f"{source.format} is a file type, but `format` describes the rows."
+            remedy = f"Remove `format`, and make sure that the file's name ends with .{source.format}."
+            raise DataError(format_path(source.path), problem, remedy)
         check_format(source.format, format_path(source.path))
         selection = select_files(source, setting, for_training=for_training, by_line=by_line)
         image_folder = locate_folder(source.image_folder) if source.image_folder else ""

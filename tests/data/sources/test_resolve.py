@@ -94,3 +94,18 @@ def test_first_rows_are_those_of_the_slice(tmp_path: Path, bounds: str, indices:
     (tmp_path / "train.json").write_text(json.dumps([ROW] * 300))
     (file,) = list_files([SourceConfig(path=str(tmp_path), split=f"train[{bounds}]")])
     assert [row.index for row in read_first_rows(file, {})] == list(indices)
+
+
+@pytest.mark.parametrize(
+    "settings", [{"columns": {"prompt": "Sentence", "response": "Label"}}, {"format": "alpaca"}, {"format": "tsv"}]
+)
+def test_errors_say_to_rename_a_table_in_a_text_file(tmp_path: Path, settings: dict[str, object]) -> None:
+    def check(path: Path, settings: dict[str, object]) -> None:
+        files = list_files([SourceConfig.model_validate({"path": str(path), **settings})])
+        check_first_rows(files, {}, ObjectiveConfig(), on_bad_row="error")
+
+    path = tmp_path / "a.txt"
+    path.write_text("Sentence\tLabel\nThe lamp works well.\t1\n")
+    with pytest.raises(DataError, match=r"a\.txt: .*\.tsv"):
+        check(path, settings)
+    check(path.rename(tmp_path / "a.tsv"), {"columns": {"prompt": "Sentence", "response": "Label"}})
