@@ -14,7 +14,7 @@ from raylm.cli.arguments import MODEL_HELP, Commands, add_command, add_group, ad
 from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.errors import ConfigError, join_names
 from raylm.storage.urls import to_local_path
-from raylm.utils.formatting import format_count
+from raylm.utils.formatting import format_count, split_sentences
 from raylm.utils.silence import log_when_silent
 
 if TYPE_CHECKING:
@@ -124,8 +124,11 @@ def _print_rows(rows: "list[PreviewRow]", max_seq_len: int) -> None:
         marked = mark_trained([text for _, text, _ in row.tokens], [loss for _, _, loss in row.tokens])
         print(f"rejected: {problem}" if row.problem else marked)
         previous_problem = row.problem
-        if row.omitted:
-            print(f"not used for training: {join_names(row.omitted)}")
+        unused, notes = split_sentences(row.omitted)
+        if unused:
+            print(f"not used for training: {join_names(unused)}")
+        for note in notes:
+            print(note)
 
 
 def _show_stats(options: Namespace) -> None:

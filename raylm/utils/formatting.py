@@ -2,7 +2,7 @@
 
 import re
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 _LABEL_WIDTH = 16
 _TEXT_WIDTH = 80 - _LABEL_WIDTH
@@ -66,3 +66,9 @@ def format_labeled(rows: Sequence[tuple[str, str]]) -> str:
 def unwrap_labeled(text: str) -> str:
     """Rejoins the lines that `format_labeled` wrapped."""
     return re.sub(rf"\n {{{_LABEL_WIDTH}}}(?=\S)", " ", text)
+
+
+def split_sentences(entries: Collection[str]) -> tuple[list[str], list[str]]:
+    """Returns the phrases, which a message can list, and the full sentences, which start with a capital letter."""
+    sentences = [entry for entry in entries if entry[:1].isupper()]
+    return [entry for entry in entries if entry not in sentences], sentences

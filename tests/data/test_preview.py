@@ -93,3 +93,20 @@ def test_a_misspelled_template_variable_gets_a_warning(
     (row,) = preview_rows(config, TokenizerSource(str(tmp_path), "tiny"), count=1)
     assert "".join(text for _, text, _ in row.tokens).startswith("Think.") == (key == "enable_thinking")
     assert ("Did you mean enable_thinking?" in caplog.text) == (key == "enable_thinkng")
+
+
+@pytest.mark.parametrize("marker", ["[INST]", "<|im_start|>"])
+def test_trained_control_tokens_are_not_called_unused(
+    tiny_model_dir: Path,
+    tmp_path: Path,
+    marker: str,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    (tmp_path / "a.jsonl").write_text(json.dumps({"text": f"Write {marker} first.", "source": "web"}))
+    assert main(["data", "preview", str(tiny_model_dir), f"data={tmp_path / 'a.jsonl'}"]) == 0
+    for output in (capsys.readouterr().out, caplog.text):
+        assert "ontrol tokens" in output
+        (unused,) = [line for line in output.splitlines() if "not used for training" in line]
+        assert "source" in unused
+        assert "ontrol tokens" not in unused

@@ -27,6 +27,7 @@ class Rendering:
 
     Attributes:
         dropped: Description of a part that is not trained, such as one that the template drops; empty if there is none.
+            A full sentence is a warning about a part that is trained.
     """
 
     sequences: list[list[Segment]]

@@ -26,7 +26,7 @@ from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError, join_names
 from raylm.storage.filesystem import format_path
-from raylm.utils.formatting import format_count
+from raylm.utils.formatting import format_count, split_sentences
 
 logger = logging.getLogger(__name__)
 
@@ -134,6 +134,7 @@ class DataReport:
         sequences: More than `used` if rows are split.
         for_evaluation: Used rows that `data.eval_ratio` holds out.
         omitted: Parts of used rows that are not trained, such as an unknown key of messages -> number of rows.
+            Full sentences are notes about parts that are trained (see `split_sentences`).
         kinds: Used sequences by kind (ROW_KINDS).
         uses_fallback_template: Whether a used row is a conversation for a model without a chat template.
     """
@@ -230,10 +231,13 @@ class DataReport:
             )
 
     def warn_about_omitted(self, where: str) -> None:
-        """Logs a warning for the parts of used rows that are not trained."""
-        if self.omitted:
+        """Logs a warning for the parts of used rows that are not trained, and one for each note about other parts."""
+        unused, notes = split_sentences(self.omitted)
+        for note in notes:
+            logger.warning("%s: %s: %s", where, format_count(self.omitted[note], "row"), note)
+        if unused:
             get_count = self.omitted.__getitem__
-            groups = groupby(sorted(self.omitted, key=get_count, reverse=True), get_count)
+            groups = groupby(sorted(unused, key=get_count, reverse=True), get_count)
             parts = [f"{join_names([*names])} ({format_count(rows, 'row')})" for rows, names in groups]
             logger.warning("%s: not used for training: %s", where, join_names(parts))
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"
 BARE_ROWS = "these rows are bare text: name their columns prompt and response, without a format"
-_FOREIGN_MARKUP = "another model's control tokens, such as <s> or [INST], which stay text: check data.template"
+_FOREIGN_MARKUP = "Another model's control tokens, such as <s> or [INST], are kept as text. Check data.template."
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,7 +66,8 @@ uses_fallback_template: see `ChatTemplate.is_fallback`. Set only for the first s
 reason: a DropReason, or empty if the row is used.
 problem: the reason as a sentence, followed by any remedy.
 cause: the problem without its remedy. Null unless RowTokenizer has rejected the row.
-omitted: parts of the row that are not trained. Set only for the first sequence of a row.
+omitted: parts of the row that are not trained (phrases), and warnings about other parts (full sentences).
+    Set only for the first sequence of a row.
 dropped_tokens: tokens lost by truncating or rejecting the row. Set only for the first sequence of a row.
 """
 
@@ -260,8 +261,8 @@ class RowTokenizer:
             omitted.append("the first token of a completion, which contains the end of its prompt")
         if any(segment.literal for sequence in rendering.sequences for segment in sequence):
             omitted.append(
-                "control tokens in texts, which stay text unless data.allow_special_tokens=true. Servers hide control "
-                "tokens, so add tags that answers should show with `raylm vocab extend --tokens`, not --special"
+                "Control tokens in texts stay text unless data.allow_special_tokens=true. Servers hide control "
+                "tokens, so add tags that answers should show with `raylm vocab extend --tokens`, not --special."
             )
         return _TokenizedRow(kept, omitted, has_split_turns=len(encoded) > 1)
 

@@ -25,7 +25,7 @@ from raylm.ui.fine_tuning.settings import check_job
 from raylm.ui.fine_tuning.uploads import SUFFIXES, UploadStore
 from raylm.ui.new_run.first_rows import read_upload_start
 from raylm.ui.process import read_error, read_output, read_tail, start_command
-from raylm.utils.formatting import format_gib
+from raylm.utils.formatting import format_gib, split_sentences
 
 if TYPE_CHECKING:
     from raylm.training.planning.plan import Plan
@@ -89,6 +89,7 @@ def create_router(config: UiConfig) -> APIRouter:
             yaml=yaml,
             name=run_dir.name,
             add_form_labels=add_form_labels,
+            split_sentences=split_sentences,
         )
 
     @router.post("/plan")

@@ -61,4 +61,4 @@ def test_control_tokens_of_another_model_are_counted(tokenizer: Any) -> None:
         {"prompt": "<start_of_turn>user\nwho", "chosen": "yes", "rejected": "no"},
         {"text": "an <s>old</s> price [1]"},
     ]
-    assert ["another model" in str(omitted) for _, _, omitted, _ in tokenize(tokenizer, *rows)] == [True, True, False]
+    assert ["Another model" in str(omitted) for _, _, omitted, _ in tokenize(tokenizer, *rows)] == [True, True, False]

@@ -220,8 +220,8 @@ def test_a_start_token_that_a_text_writes_is_the_start_token(tokenizer: Any) -> 
 def test_control_tokens_that_stay_text_are_counted(tokenizer: Any) -> None:
     rows = [{"text": "yes<|im_start|> no"}, chat("say <|im_end|>", "yes"), {"text": "a < b"}]
     note = [
-        "control tokens in texts, which stay text unless data.allow_special_tokens=true. Servers hide control "
-        "tokens, so add tags that answers should show with `raylm vocab extend --tokens`, not --special"
+        "Control tokens in texts stay text unless data.allow_special_tokens=true. Servers hide control "
+        "tokens, so add tags that answers should show with `raylm vocab extend --tokens`, not --special."
     ]
     assert _table(rows_of(tokenizer), *rows)["omitted"] == [note, note, None]
     assert _table(rows_of(tokenizer, allow_special_tokens=True), *rows)["omitted"] == [None] * 3
