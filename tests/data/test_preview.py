@@ -1,9 +1,11 @@
+import json
 import os
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raylm.cli import main
 from raylm.config.data import DataConfig
 from raylm.data.preview import decode_tokens, mark_trained, preview_rows
 from raylm.data.tokenization.source import TokenizerSource
