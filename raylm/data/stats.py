@@ -29,6 +29,7 @@ from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowReader, split_into_windows
 from raylm.errors import DataError, RaylmError
+from raylm.utils.formatting import split_sentences
 
 _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
@@ -181,8 +182,9 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
         lines += [f"  {count:,} x  {where}: {problem}" for count, where, problem in problems[:_NUM_PROBLEMS]]
         if other_problems := problems[_NUM_PROBLEMS:]:
             lines.append(f"  {sum(count for count, _, _ in other_problems):,} x  {len(other_problems)} other problems")
-    if stats["omitted"]:
-        lines += ["", "not trained", *(f"  {part}: {count} rows" for part, count in stats["omitted"].items())]
+    for title, entries in zip(("not trained", "notes"), split_sentences(stats["omitted"]), strict=True):
+        if entries:
+            lines += ["", title, *(f"  {entry.rstrip('.')}: {stats['omitted'][entry]} rows" for entry in entries)]
     return lines
 
 

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig
 from raylm.data.sources.readers import RawRow, read_rows
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.sources.resolve import SourceFile, read_first_raw_rows
 
 RAW_SCHEMA = pa.schema(
     [
@@ -33,7 +33,7 @@ _MAX_SEARCHED_FILES = 64
 
 def read_files(file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig) -> Iterator[pa.Table]:
     """Yields the selected rows of files as RAW_SCHEMA, in batches. The last batch of a file can be empty."""
-    for file_index, rows in select_rows(file_indices, files, config):
+    for file_index, rows in select_rows(file_indices, files, config, uses_first_rows=True):
         batch: list[RawRow] = []
         size = 0
         for row in rows:
@@ -47,23 +47,33 @@ def read_files(file_indices: Iterable[int], files: Sequence[SourceFile], config:
 
 
 def select_rows(
-    file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig
+    file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig, *, uses_first_rows: bool = False
 ) -> Iterator[tuple[int, Iterator[RawRow]]]:
     """Yields the index of each file with its selected rows, which must be read before the next file.
 
     `data.max_rows` limits the rows of each dataset.
+
+    Args:
+        uses_first_rows: Whether to start with the cached first rows, and only open a file if more are needed.
     """
     num_rows: Counter[int] = Counter()
 
     def select(file_index: int) -> Iterator[RawRow]:
         file = files[file_index]
         draw = make_sample_generator(config, file_index, file.options.start).random
-        sampled = (row for row in read_rows(file.path, file.options) if row.index < 0 or draw() < config.sample)
+        rows = _read_after_first_rows(file) if uses_first_rows else read_rows(file.path, file.options)
+        sampled = (row for row in rows if row.index < 0 or draw() < config.sample)
         for row in islice(sampled, config.max_rows and config.max_rows - num_rows[file.source]):
             num_rows[file.source] += 1
             yield row
 
     return ((file_index, select(file_index)) for file_index in file_indices)
+
+
+def _read_after_first_rows(file: SourceFile) -> Iterator[RawRow]:
+    first_rows = read_first_raw_rows(file)
+    yield from first_rows
+    yield from islice(read_rows(file.path, file.options), len(first_rows), None)
 
 
 def read_searched_rows(files: Sequence[SourceFile], config: DataConfig) -> Iterator[tuple[int, RawRow]]:

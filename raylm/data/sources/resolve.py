@@ -1,6 +1,7 @@
 """Resolves the configured datasets into files and their read settings."""
 
 import logging
+import shlex
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -22,11 +23,20 @@ from raylm.data.formats.columns import (
 )
 from raylm.data.formats.image_columns import (
     find_image_columns,
+    find_suspected_columns,
     holds_links,
     is_named_like_images,
     select_nearest_images,
 )
-from raylm.data.formats.images import IGNORE_IMAGES, IMAGE_SUFFIX, PLACEHOLDER, locate_folder, locate_message_images
+from raylm.data.formats.images import (
+    IGNORE_IMAGES,
+    IMAGE_SUFFIX,
+    IMAGE_VALUES,
+    PLACEHOLDER,
+    USE_IMAGE_FOLDER,
+    locate_folder,
+    locate_message_images,
+)
 from raylm.data.formats.parse import LINES, ParsedRow, check_format
 from raylm.data.formats.renaming import (
     IMAGE_KEYS,
@@ -40,7 +50,7 @@ from raylm.data.formats.renaming import (
 )
 from raylm.data.schema import MESSAGE_LISTS, parse_if_json
 from raylm.data.sources.files import check_readable, fingerprint_file, get_suffix
-from raylm.data.sources.readers import TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
+from raylm.data.sources.readers import READERS, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.sources.selection import select_files
 from raylm.data.sources.snapshots import reject_incomplete_snapshot
 from raylm.errors import DataError, join_names, suggest_name
@@ -118,6 +128,7 @@ def list_files(
     for_training: bool = True,
     by_line: bool = False,
     accepts_images: Callable[[], bool] | None = None,
+    knows_model: bool = True,
     skips_links: bool = False,
 ) -> list[SourceFile]:
     """Returns the files of all datasets, in order, with their columns decided.
@@ -128,6 +139,8 @@ def list_files(
         by_line: Whether text files have one row per line, as prompts do, instead of being documents.
         accepts_images: Whether the model does. It's only called for data with images, since it may need a download.
             Without it, nothing looks for images.
+        knows_model: False if `accepts_images` is only an assumption, as for a server. A column that's merely named like
+            images is then no error.
         skips_links: Whether to leave out linked images that the rows may not need, instead of asking the user.
 
     Raises:
@@ -138,6 +151,10 @@ def list_files(
     accepts_images = cache(accepts_images) if accepts_images else None
     for number, source in enumerate(sources):
         reject_incomplete_snapshot(source.path)
+        if f".{source.format}" in READERS:
+            problem = f"{source.format} is a file type, but `format` describes the rows."
+            remedy = f"Remove `format`, and make sure that the file's name ends with .{source.format}."
+            raise DataError(format_path(source.path), problem, remedy)
         check_format(source.format, format_path(source.path))
         selection = select_files(source, setting, for_training=for_training, by_line=by_line)
         image_folder = locate_folder(source.image_folder) if source.image_folder else ""
@@ -149,7 +166,7 @@ def list_files(
             image = selection.captions.get(path, "") if has_captions else ""
             file = replace(template, path=path, options=replace(options, image=image))
             if _is_sampled(file, position):
-                files.append(decide_columns(file, accepts_images, skips_links=skips_links))
+                files.append(decide_columns(file, accepts_images, knows_model=knows_model, skips_links=skips_links))
             else:
                 files.append(replace(files[-1], path=path, options=file.options))
         if accepts_images and selection.images and template.may_find_images and not has_captions:
@@ -161,7 +178,11 @@ def list_files(
 
 
 def decide_columns(
-    file: SourceFile, accepts_images: Callable[[], bool] | None = None, *, skips_links: bool = False
+    file: SourceFile,
+    accepts_images: Callable[[], bool] | None = None,
+    *,
+    knows_model: bool = True,
+    skips_links: bool = False,
 ) -> SourceFile:
     """Returns a file with its column mapping, which depends only on its settings, its first rows and the kind of model.
 
@@ -200,7 +221,24 @@ def decide_columns(
             roles = guess_caption(texts)
     if file.format == "auto" and columns.keys() - NEUTRAL_KEYS == {"prompt"}:
         roles = {**spelling, **guess_response(texts, columns)}
-    return replace(file, columns=columns, aliases=roles or spelling)
+    aliases = roles or spelling
+    if accepts_images and knows_model and file.may_find_images and not images:
+        suspected = find_suspected_columns(rows, {*get_mapped_columns(columns), *aliases})
+        if suspected and accepts_images():
+            raise _explain_suspected_column(suspected[0], rows, file.path)
+    return replace(file, columns=columns, aliases=aliases)
+
+
+def _explain_suspected_column(name: str, rows: Rows, path: str) -> DataError:
+    """Returns the error for a vision model that would get no images, although a column is named like them."""
+    setting = shlex.quote(f"columns.images=[{name}]")  # with a list, rows may lack the column
+    if collect_values(name, rows):
+        problem = f"the values in the column {name} aren't recognized as images, so the model would see none."
+        remedy = f"To use them, make each value {IMAGE_VALUES} and set {setting}. {USE_IMAGE_FOLDER}"
+    else:
+        problem = f"the column {name} is empty in the first {format_count(len(rows), 'row')}, so it wouldn't be used."
+        remedy = f"If later rows have images there, set {setting}."
+    return DataError(format_path(path), problem, f"{remedy} {IGNORE_IMAGES}")
 
 
 def _find_text_keys(rows: Rows, columns: Columns) -> set[str]:
@@ -237,16 +275,29 @@ def read_sample(file: SourceFile) -> list[RawRow]:
     """Returns a file's first rows, whichever slice of it is used. Raises DataError if the disk or network fails."""
     if get_suffix(file.path) in TEXT_SUFFIXES:  # it has no columns to decide
         return []
+    return read_first_raw_rows(replace(file, options=ReadOptions(sheet=file.options.sheet)))
+
+
+def read_first_raw_rows(file: SourceFile) -> list[RawRow]:
+    """Returns the first NUM_FIRST_ROWS rows of a file's slice, or fewer if they're very long.
+
+    Checks share this cached result, since opening a `.json` file or a workbook means reading all of it.
+
+    Raises:
+        DataError: The disk or network fails.
+    """
+    options = file.options
     version = fingerprint_file(file.path)
-    read = _read_sample if version else _read_sample.__wrapped__
-    return read(file.path, file.options.sheet, version)
+    read = _read_start if version else _read_start.__wrapped__
+    rows = read(file.path, replace(options, stop=None), version)
+    return rows[: None if options.stop is None else options.stop - options.start]
 
 
 @lru_cache(maxsize=2 * _MAX_REMOTE_SAMPLES)
-def _read_sample(path: str, sheet: str | None, version: str) -> list[RawRow]:
+def _read_start(path: str, options: ReadOptions, version: str) -> list[RawRow]:
     sample = []
     num_chars = 0
-    for raw in islice(read_rows(path, ReadOptions(sheet=sheet)), NUM_FIRST_ROWS):
+    for raw in islice(read_rows(path, options), NUM_FIRST_ROWS):
         if raw.unread:
             raise DataError(format_path(path), raw.problem)
         sample.append(raw)
@@ -329,7 +380,10 @@ def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> 
     ]
     if not listed:
         return
-    present: set[str] = set()
+    first_rows = (parse_if_json(raw.text) for raw in read_first_raw_rows(files[0]))
+    present = {name for row in first_rows if isinstance(row, dict) for name in row}
+    if present.issuperset(listed):
+        return
     raw_rows = (raw for file in files for raw in read_rows(file.path, file.options))
     for raw in islice(raw_rows, _MAX_SEARCHED_ROWS):
         row = parse_if_json(raw.text)
