@@ -52,8 +52,8 @@ class ScoreConfig(ActorPlacementConfig):
     """Rows to send to a replica at a time."""
     num_replicas: int = Field(default=1, ge=1)
     """Number of model copies to run in parallel, each on its own GPU if the nodes have GPUs."""
-    num_cpus: int = Field(default=1, ge=1)
-    """CPUs per replica. Without a GPU, also sets the thread count."""
+    num_cpus: Annotated[int, Field(ge=1)] | None = None
+    """CPUs to reserve per copy. Without a GPU, also its thread count. Default: the copies share a node's cores."""
     use_gpu: bool | Literal["auto"] = "auto"
     """Run the model on GPUs. `auto` does so if the matching nodes have any GPU, or if `accelerator_type` is set."""
     cluster_address: str | None = None

@@ -1,4 +1,4 @@
-"""Reads batches of rows as the engines need them, skipping rows that already have results.
+"""The Ray Data pipeline of `generate` and `score`: reads unfinished rows in batches, as fast as the actors need them.
 
 A batch is one JSON text in an Arrow column, so Ray Data neither splits nor merges batches.
 """
@@ -7,7 +7,8 @@ import itertools
 import json
 import logging
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Any, TypedDict
 
@@ -20,7 +21,7 @@ from raylm.inference.result_log import ResultLog
 from raylm.storage.filesystem import format_path
 
 if TYPE_CHECKING:
-    from ray.data import Dataset
+    from ray.data import ActorPoolStrategy, Dataset
 
 logger = logging.getLogger(__name__)
 
@@ -29,6 +30,9 @@ READ_CPUS = 0.25
 _BATCH_BYTES = 8 * 2**20
 _READERS = 4
 _MAX_READ_TASKS = 256
+_MAX_RESTARTS = 3
+_WAITING_BYTES = 512 * 2**20
+"""Maximum size of the batches between reading and generating. Reading waits if there are more."""
 
 
 class RowBatch(TypedDict):
@@ -64,8 +68,45 @@ def raise_if_stopped(batch: Mapping[str, Any]) -> None:
         raise getattr(errors, name)(*parts)
 
 
-def iterate_results(dataset: "Dataset") -> Iterator[Any]:
-    """Yields a dataset's batches as soon as each is ready, and raises the errors that they carry."""
+def run_stage(
+    batches: "Dataset",
+    stage: type,
+    arguments: Sequence[object],
+    *,
+    pool: "ActorPoolStrategy",
+    actor_options: Mapping[str, Any],
+    model: str,
+    remedy: str,
+) -> Generator[Any, None, None]:
+    """Runs batches through a model's Ray Data actors, and yields each result as soon as it's ready.
+
+    Args:
+        stage: The actors' class, which is created with `arguments`.
+        actor_options: From `make_actor_options`.
+        model: The model's name, for errors.
+        remedy: What to do if its actors keep dying, usually for lack of memory.
+
+    Raises:
+        RaylmError: The stage has sent this error, or its actors keep dying.
+    """
+    import ray
+
+    options = {**actor_options, "num_cpus": actor_options["num_cpus"] - READ_CPUS}
+    with warnings.catch_warnings():
+        # Ray 2.61 warns that `max_restarts` will move. Remove this filter once there's a new place for it. Without
+        # a limit, a row that kills its engine would do so forever.
+        warnings.simplefilter("ignore", ray.util.annotations.RayDeprecationWarning)
+        dataset = batches.map_batches(
+            stage,
+            fn_constructor_args=arguments,
+            batch_size=1,
+            batch_format="pyarrow",
+            compute=pool,
+            max_restarts=_MAX_RESTARTS,
+            **options,
+        )
+    execution = dataset.context.execution_options
+    execution.resource_limits = execution.resource_limits.copy(object_store_memory=_WAITING_BYTES)
     dataset.context.enable_progress_bars = False
     dataset.context.target_max_block_size = 1  # makes each batch a block and a task
     stream = iter(dataset.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=1))
@@ -74,6 +115,10 @@ def iterate_results(dataset: "Dataset") -> Iterator[Any]:
             for batch in decode_batches(table):
                 raise_if_stopped(batch)
                 yield batch
+    except ray.exceptions.ActorDiedError as error:
+        if error.actor_init_failed:
+            raise
+        raise errors.ModelError(model, f"its engine died {1 + _MAX_RESTARTS} times.", remedy) from None
     finally:
         if hasattr(stream, "close"):
             stream.close()

@@ -10,14 +10,11 @@ import json
 import logging
 import math
 import tempfile
-import threading
-import warnings
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from multiprocessing.pool import ThreadPool
-from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
@@ -25,22 +22,20 @@ from raylm.cluster.connection import connect_to_ray
 from raylm.config.generate import GenerateConfig
 from raylm.data.formats.content import NO_REWARDS
 from raylm.data.prompts import warn_about_unused_content
-from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
 from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
-from raylm.errors import ConfigError, DataError, ModelError
+from raylm.errors import ConfigError, DataError
 from raylm.inference.answers import AnswerReader
 from raylm.inference.backends.client import get_concurrency, identify_served_model, strip_url_secrets
 from raylm.inference.batches import (
-    READ_CPUS,
     RowBatch,
     encode_batches,
-    iterate_results,
     read_batches,
     read_unfinished_batches,
+    run_stage,
     split_into_batches,
 )
 from raylm.inference.fingerprint import fingerprint_inference
@@ -72,10 +67,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_MAX_ENGINE_RESTARTS = 3
 _MAX_CALLS = 256
-_WAITING_BYTES = 512 * 2**20
-"""Maximum size of the batches between reading and generating. Reading waits if there are more."""
 _DEFAULT_MAX_NUM_SEQS = {"cpu": 256, "gpu": 1024}
 """vLLM's default `max_num_seqs` on a large device. More requests would only wait in the engine."""
 _CUT_OFF_ADVICE = {
@@ -276,7 +268,7 @@ def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:
     config = job.config
     totals = result_log.totals
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.tokens)
-    threading.Thread(target=_count_rows, args=(config, job.files, progress), daemon=True).start()
+    progress.start_counting(job.files, config.max_rows, num_prompts=len(config.prompts))
     generate_batches = _generate_on_ray_data if job.uses_ray_data else _generate_from_driver
     with closing(generate_batches(job, result_log)) as batches:
         for batch in batches:
@@ -326,33 +318,19 @@ def _overlap_batches(generator: BatchGenerator, batches: Iterator[RowBatch], lim
 
 def _generate_on_ray_data(job: CheckedGeneration, result_log: ResultLog) -> Generator[GeneratedBatch, None, None]:
     config = job.config
-    with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)) as ray:
+    with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)):
         log_loading(job.plan)
         options = make_actor_options(config)
-        options["num_cpus"] -= READ_CPUS
         num_gaps = sum(len(result_log.list_finished_ranges(file)) for file in range(PROMPTS, len(job.files)))
-        with warnings.catch_warnings():
-            # Ray 2.61 warns that `max_restarts` will move. Remove this filter once there's a new place for it. Without
-            # a limit, a row that kills its engine would do so forever.
-            warnings.simplefilter("ignore", ray.util.annotations.RayDeprecationWarning)
-            dataset = _build_input_dataset(config, job.files, result_log).map_batches(
-                GenerateStage,
-                fn_constructor_args=(config, job.files),
-                batch_size=1,
-                batch_format="pyarrow",
-                compute=_make_actor_pool(config, num_gaps),
-                max_restarts=_MAX_ENGINE_RESTARTS,
-                **options,
-            )
-        execution = dataset.context.execution_options
-        execution.resource_limits = execution.resource_limits.copy(object_store_memory=_WAITING_BYTES)
-        try:
-            yield from iterate_results(dataset)
-        except ray.exceptions.ActorDiedError as error:
-            if error.actor_init_failed:
-                raise
-            remedy = "Use more memory or a smaller engine.max_num_seqs, and run the same command again to resume."
-            raise ModelError(config.model, f"its engine died {1 + _MAX_ENGINE_RESTARTS} times.", remedy) from None
+        yield from run_stage(
+            _build_input_dataset(config, job.files, result_log),
+            GenerateStage,
+            (config, job.files),
+            pool=_make_actor_pool(config, num_gaps),
+            actor_options=options,
+            model=config.model,
+            remedy="Use more memory or a smaller engine.max_num_seqs, and run the same command again to resume.",
+        )
 
 
 def _make_actor_pool(config: GenerateConfig, num_gaps: int) -> "ActorPoolStrategy":
@@ -399,31 +377,3 @@ def _batch_prompts(config: GenerateConfig, result_log: ResultLog) -> Iterator[Ro
 def _limit_file_rows(config: GenerateConfig) -> int | None:
     """Returns what `max_rows` leaves for the files, after the prompts."""
     return None if config.max_rows is None else max(0, config.max_rows - len(config.prompts))
-
-
-def _count_rows(config: GenerateConfig, files: Sequence[SourceFile], progress: ProgressLogger) -> None:
-    """Sets the progress's number of rows, if it can be determined quickly."""
-    counts = [len(config.prompts)]
-    for file in files:
-        count = _count_rows_quickly(file)
-        if count is None:
-            return
-        counts.append(count)
-    progress.num_rows = min(sum(counts), config.max_rows or sum(counts))
-
-
-def _count_rows_quickly(file: SourceFile) -> int | None:
-    """Returns the number of rows of a local Parquet file, or of lines of a local text file that is not compressed."""
-    if get_scheme(file.path):
-        return None
-    try:
-        if get_suffix(file.path) == ".parquet":
-            import pyarrow.parquet as pq
-
-            return int(pq.read_metadata(file.path).num_rows)
-        if Path(file.path).suffix.lower() in (".jsonl", ".ndjson", ".txt"):
-            with open(file.path, "rb") as stream:
-                return sum(chunk.count(b"\n") for chunk in iter(lambda: stream.read(2**20), b""))
-    except Exception:  # the reader reports the error
-        return None
-    return None

@@ -10,6 +10,7 @@ from raylm.cluster.connection import connect_to_ray, get_results
 from raylm.cluster.placement import list_nodes, plan_replica_gpus
 from raylm.config.engine import count_engine_gpus
 from raylm.config.inference import InferenceConfig
+from raylm.config.score import ScoreConfig
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
 from raylm.inference.backends.protocol import Completion, Engine, Refusal, Reply, Request
@@ -64,13 +65,13 @@ def log_loading(plan: EnginePlan) -> None:
         logger.info("loading %s with backend=%s%s", plan.model, plan.config.backend, reason)
 
 
-def count_local_cpus(config: InferenceConfig) -> int:
+def count_local_cpus(config: InferenceConfig | ScoreConfig) -> int:
     """Returns how many logical CPUs a local Ray needs for the replicas and one reader."""
     return max(count_cores(), config.num_replicas * (config.num_cpus or 1) + 1)
 
 
-def make_actor_options(config: InferenceConfig) -> dict[str, Any]:
-    """Returns Ray's options for one replica of a planned model.
+def make_actor_options(config: InferenceConfig | ScoreConfig) -> dict[str, Any]:
+    """Returns Ray's options for one replica of a planned model or a reward model.
 
     Raises:
         ClusterError: The connected cluster has no room for the replicas.
@@ -78,12 +79,12 @@ def make_actor_options(config: InferenceConfig) -> dict[str, Any]:
     placement = config.placement
     nodes = list_nodes()
     num_cpus = config.num_cpus or 1  # reserving a CPU for each thread would wait forever beside a server
-    num_gpus = count_engine_gpus(config.engine)
+    num_gpus = count_engine_gpus(config.engine) if isinstance(config, InferenceConfig) else 1
     use_gpu = plan_replica_gpus(
         placement, nodes, noun="engine", count=config.num_replicas, cpus=num_cpus, gpus=num_gpus, use_gpu=config.use_gpu
     )
     environment = {}
-    if config.backend == "vllm":
+    if isinstance(config, InferenceConfig) and config.backend == "vllm":
         environment = make_engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)
     if not use_gpu:
         cpus = [int(node.resources.get("CPU", 0)) for node in placement.select(nodes)]

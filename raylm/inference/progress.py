@@ -1,8 +1,14 @@
-"""Logs generation progress periodically."""
+"""Logs the progress of `generate` and `score` periodically."""
 
 import logging
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from raylm.data.sources.files import get_suffix
+from raylm.data.sources.resolve import SourceFile
+from raylm.storage.filesystem import get_scheme
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +42,20 @@ class ProgressLogger:
         self._initial_tokens = tokens
         self._last: tuple[float, int, int] = (clock(), rows, tokens)
         self._start_time: float | None = None
+
+    def start_counting(self, files: Sequence[SourceFile], max_rows: int | None, *, num_prompts: int = 0) -> None:
+        """Sets `num_rows` in the background, if every file can be counted quickly."""
+
+        def count() -> None:
+            total = num_prompts
+            for file in files:
+                num_rows = _count_rows_quickly(file)
+                if num_rows is None:
+                    return
+                total += num_rows
+            self.num_rows = min(total, max_rows or total)
+
+        threading.Thread(target=count, daemon=True).start()
 
     def update(self, rows: int, tokens: int, failed: int, seconds: float) -> str | None:
         """Returns the line it logged, or None.
@@ -87,3 +107,20 @@ def _format_time_left(seconds: float) -> str:
     if seconds < 5400:
         return f"{seconds / 60:.0f} min"
     return f"{seconds / 3600:.1f} h"
+
+
+def _count_rows_quickly(file: SourceFile) -> int | None:
+    """Returns the number of rows of a local Parquet file, or of lines of a local text file that is not compressed."""
+    if get_scheme(file.path):
+        return None
+    try:
+        if get_suffix(file.path) == ".parquet":
+            import pyarrow.parquet as pq
+
+            return int(pq.read_metadata(file.path).num_rows)
+        if Path(file.path).suffix.lower() in (".jsonl", ".ndjson", ".txt"):
+            with open(file.path, "rb") as stream:
+                return sum(chunk.count(b"\n") for chunk in iter(lambda: stream.read(2**20), b""))
+    except Exception:  # the reader reports the error
+        return None
+    return None

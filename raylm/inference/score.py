@@ -8,6 +8,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -16,7 +17,6 @@ import pyarrow as pa
 from pydantic import JsonValue
 
 from raylm.cluster.connection import connect_to_ray
-from raylm.cluster.placement import list_nodes, plan_replica_gpus
 from raylm.config.data import DataConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
@@ -30,15 +30,15 @@ from raylm.data.templates.reasoning import get_final_answer
 from raylm.errors import ModelError
 from raylm.inference.answers import ResultBatch
 from raylm.inference.batches import (
-    READ_CPUS,
     RowBatch,
     decode_batches,
     encode_batches,
-    iterate_results,
     make_stopped_batch,
     read_unfinished_batches,
+    run_stage,
 )
 from raylm.inference.fingerprint import fingerprint_inference
+from raylm.inference.launch import count_local_cpus, make_actor_options
 from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.reading import check_files_exist, read_like_run
@@ -48,7 +48,6 @@ from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.runs.resolve import resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
-from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
@@ -128,35 +127,26 @@ def _check_model(config: ScoreConfig) -> "ModelUse":
 def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], result_log: ResultLog) -> None:
     totals = result_log.totals
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.prompt_tokens)
+    progress.start_counting(files, config.max_rows)
     config = config.model_copy(update={"template": make_yaml_absolute(config.template)})
-    cpus = max(count_cores(), config.num_replicas * config.num_cpus + 1)
-    with connect_to_ray(config.cluster_address, num_cpus=cpus) as ray:
-        placement = config.placement
-        use_gpu = plan_replica_gpus(
-            placement,
-            list_nodes(),
-            noun="replica",
-            count=config.num_replicas,
-            cpus=config.num_cpus,
-            gpus=1,
-            use_gpu=config.use_gpu,
-        )
-        dataset = read_unfinished_batches(
-            files, result_log, batch_size=config.batch_size, max_rows=config.max_rows
-        ).map_batches(
+    with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)):
+        from ray.data import ActorPoolStrategy
+
+        options = make_actor_options(config)
+        results = run_stage(
+            read_unfinished_batches(files, result_log, batch_size=config.batch_size, max_rows=config.max_rows),
             ScoreStage,
-            fn_constructor_args=(config, use, list(files), use_gpu),
-            batch_size=1,
-            batch_format="pyarrow",
-            compute=ray.data.ActorPoolStrategy(size=config.num_replicas),
-            num_cpus=config.num_cpus - READ_CPUS,
-            num_gpus=int(use_gpu),
-            **placement.to_options(),
+            (config, use, files, options["num_gpus"] > 0),
+            pool=ActorPoolStrategy(size=config.num_replicas),
+            actor_options=options,
+            model=config.model,
+            remedy="Use more memory, and run the same command again to resume.",
         )
-        for batch in iterate_results(dataset):
-            result_log.add(batch)
-            if batch["rows"]:
-                progress.update(totals.rows, totals.prompt_tokens, sum(totals.failed.values()), batch["seconds"])
+        with closing(results):
+            for batch in results:
+                result_log.add(batch)
+                if batch["rows"]:
+                    progress.update(totals.rows, totals.prompt_tokens, sum(totals.failed.values()), batch["seconds"])
 
 
 class ScoreStage:
@@ -167,8 +157,6 @@ class ScoreStage:
 
         from raylm.objectives.reward_scoring import RewardModel
 
-        if not use_gpu:
-            torch.set_num_threads(config.num_cpus)
         data_config = DataConfig(
             train=config.data,
             template=config.template,

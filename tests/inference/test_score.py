@@ -1,11 +1,13 @@
 """`raylm score`: scores for answers in rows of any format."""
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from ray.exceptions import ActorDiedError
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 import raylm
@@ -84,6 +86,26 @@ def test_completions_of_each_format_get_their_scores_and_a_killed_call_resumes(
     assert (lines[5]["scores"], "score" in lines[5]) == (pytest.approx([yes, no], abs=1e-4), False)
     assert (lines[6]["score"], "error" in lines[6]) == (pytest.approx(yes_me, abs=1e-4), False)
     assert all(isinstance(line["score"], float) for line in lines[7:])
+
+
+@pytest.mark.slow
+def test_a_batch_that_kills_its_actor_is_not_retried_forever(
+    reward_model: Path, tmp_path: Path, ray_cluster: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class DyingStage:
+        def __init__(self, *arguments: object) -> None:
+            pass
+
+        def __call__(self, table: object) -> None:
+            os._exit(1)
+
+    monkeypatch.setattr("raylm.inference.score.ScoreStage", DyingStage)
+    data = tmp_path / "data.jsonl"
+    data.write_text(json.dumps(ROWS[0]))
+    with pytest.raises(ModelError) as caught:
+        raylm.score({"model": str(reward_model), "data": str(data), "output": str(tmp_path / "scores.jsonl")})
+    assert caught.value.where.startswith(str(reward_model))
+    assert isinstance(caught.value.__context__, ActorDiedError)
 
 
 def test_generated_completions_are_scored_without_their_thinking() -> None:
