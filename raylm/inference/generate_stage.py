@@ -14,7 +14,7 @@ import pyarrow as pa
 from raylm.config.generate import GenerateConfig
 from raylm.data.drop_reason import DropReason
 from raylm.data.formats.content import NO_REWARDS
-from raylm.data.formats.images import as_content_parts
+from raylm.data.formats.images import as_content_parts, locate_message_images
 from raylm.data.formats.parse_prompts import PROMPT_COLUMN_KEYS
 from raylm.data.formats.renaming import COMPLETION_KEYS, PROMPT_SOURCE_KEYS, fold_name, get_mapped_columns
 from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
@@ -28,6 +28,7 @@ from raylm.inference.backends.protocol import Completion, Engine, Refusal, Reque
 from raylm.inference.batches import RowBatch, decode_batches, encode_batches, make_stopped_batch
 from raylm.inference.launch import load_backend
 from raylm.storage.filesystem import format_path, get_basename
+from raylm.storage.urls import hide_secrets
 
 PROMPTS = -1
 """A stand-in file number for `config.prompts`, which don't come from a file."""
@@ -134,7 +135,7 @@ class BatchGenerator:
         rows = [self._parse_row(file, start + offset, RawRow(*raw)) for offset, raw in enumerate(batch["rows"])]
         while waiting := [row for row in rows if row.needs_turn]:
             self._generate_turn(waiting, file)
-        lines = [self._format_row(row) for row in rows]
+        lines = [self._format_row(row, file) for row in rows]
         results = AnswerReader(self._config).build_batch(file, start, lines, batch["num_rows"])
         results["seconds"] = time.monotonic() - start_time
         fault = next(((row.location, row.error.problem) for row in rows if row.error), None)
@@ -194,12 +195,13 @@ class BatchGenerator:
             structured_outputs=self._config.structured_outputs,
         )
 
-    def _format_row(self, row: _PendingRow) -> Line:
-        """Returns a finished row as it is written to the output."""
+    def _format_row(self, row: _PendingRow, file: int) -> Line:
+        """Returns a finished row as it is written to the output, with image paths that work from any folder."""
         prompt = row.prompt
         line: Line = {"id": row.id, **row.source_fields}
         if prompt is not None:
-            messages = [as_content_parts(message) for message in row.history]
+            dataset = "" if file == PROMPTS else hide_secrets(self._files[file].path)
+            messages = [as_content_parts(locate_message_images(message, dataset)) for message in row.history]
             if prompt.text is not None:
                 line["prompt"] = prompt.text
             else:

@@ -11,9 +11,11 @@ from PIL import Image
 import raylm
 from raylm.cli import main
 from raylm.config.generate import GenerateConfig
+from raylm.data.formats.images import load_message_images
 from raylm.data.schema import IMAGE_MARK
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
+from raylm.data.sources.rows import iterate_rows
 from raylm.errors import DataError
 from raylm.inference.backends.protocol import Request
 from raylm.inference.backends.vllm_backend import VllmBackend
@@ -190,7 +192,7 @@ def test_files_of_the_same_name_draw_apart_and_rows_with_ids_by_these(tmp_path: 
 def test_rows_with_images(tmp_path: Path, vision_model_dir: Path) -> None:
     """The engine gets the images, and the output has them in OpenAI's format."""
     Image.new("RGB", (30, 20)).save(tmp_path / "a.png")
-    parts = [{"type": "text", "text": "what?"}, {"type": "image_url", "image_url": {"url": "a.png"}}]
+    parts = [{"type": "text", "text": "what?"}, {"type": "image_url", "image_url": {"url": str(tmp_path / "a.png")}}]
     rows = [
         {"messages": [{"role": "user", "content": "what?<image>"}], "images": [name]} for name in ("a.png", "b.png")
     ]
@@ -200,6 +202,22 @@ def test_rows_with_images(tmp_path: Path, vision_model_dir: Path) -> None:
     assert loop.images == [(30, 20)]
     assert (good["completion_tokens"], good["messages"]) == (1, [{"role": "user", "content": parts}])
     assert "b.png cannot be read: there is no such file" in bad["error"]
+
+
+def test_training_finds_the_images_of_an_output_in_another_folder(
+    tmp_path: Path, vision_model_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("in").mkdir()
+    Image.new("RGB", (30, 20)).save("in/a.png")
+    tokenizer = load_tokenizer(str(vision_model_dir))
+    (line,) = answered(Path(), {"in/a.jsonl": row(image="a.png")}, Loop(), tokenizer)
+    Path("out").mkdir()
+    monkeypatch.chdir("out")
+    Path("b.jsonl").write_text(json.dumps(line))
+    (read,) = iterate_rows([raylm.SourceConfig(path="b.jsonl")], {})
+    assert read.row is not None
+    assert [image.size for image in load_message_images(read.row.fields["messages"], read.file.path)] == [(30, 20)]
 
 
 def test_a_template_for_text_does_not_drop_images(tmp_path: Path, tokenizer: Any) -> None:
