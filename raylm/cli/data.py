@@ -87,7 +87,7 @@ def _load_config(options: Namespace) -> "TrainConfig":
 
 def _make_prompt_options(config: "TrainConfig") -> "PromptOptions | None":
     """Returns how an online run reads its prompts. Its rewards aren't imported, so they may use any other column."""
-    from raylm.data.formats.content import PromptUse
+    from raylm.data.prompts import PromptUse
     from raylm.data.tokenization.piece_tokenizer import PromptOptions
 
     if not (config.rollout and config.objective.is_online):

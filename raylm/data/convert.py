@@ -1,8 +1,9 @@
-"""Writes rows as JSON Lines in raylm's standard formats: for `raylm data convert`, and a run's held-out rows."""
+"""Writes rows as JSON Lines in raylm's standard formats: for `raylm data convert`, `generate` and held-out rows."""
 
 import json
+import re
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from raylm.config.objective import PAIRS
 from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
-from raylm.data.formats.renaming import find_own_names, rename_columns
+from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
 from raylm.data.schema import load_json
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
 from raylm.data.sources.rows import check_unused_content, iterate_file, parse_text
@@ -24,6 +25,11 @@ from raylm.storage.urls import hide_secrets
 
 _COLUMN_SYNTAX = "`--columns prompt=NAME response=NAME`, or another format's keys"
 _TEXT_ONLY = "To convert only the text, pass '{path: FILE, columns: {images: []}}' as the source."
+_OUTPUT_NAMES = re.compile(
+    "id|file|row|prompt|messages|tools|turns|reference|completions?|full_completion|final_answer|finish_reason"
+    "|(prompt|completion)_tokens|token_ids|logprobs|error|error_kind|label|scores?|chosen(_messages)?|rejected_response"
+)
+"""Names that mean something in `generate`'s output. With a `label`, a line would train as a rated completion."""
 
 
 def convert_dataset(config: DataConfig, target: Path) -> int:
@@ -88,6 +94,14 @@ def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile]) -> str:
             row["prompt"] = row["text"]
         lines.append(json.dumps(row) + "\n")
     return "".join(lines)
+
+
+def choose_output_name(name: str, columns: Collection[str]) -> str:
+    """Returns the name of one of a row's `columns` in `generate`'s output, with a prefix if it's reserved there."""
+    if _OUTPUT_NAMES.fullmatch(fold_name(name)):
+        while name in columns:
+            name = f"input_{name}"
+    return name
 
 
 def to_openai_format(messages: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:

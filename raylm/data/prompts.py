@@ -1,6 +1,7 @@
 """Converts dataset rows to prompts: a conversation up to the assistant turn to generate, or a text to continue.
 
-Every format in data/formats/parse.py works. Unlike in SFT, the completion is optional.
+Every format in data/formats/parse.py works. Unlike in SFT, the completion is optional. For scoring,
+`parse_completions` joins a row's prompt with each of its completions.
 """
 
 import logging
@@ -11,32 +12,94 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.formats.content import PromptUse
+from raylm.data.formats.content import (
+    COMPLETION_PARTS,
+    CONTEXT,
+    MEDIA_WORDS,
+    PROMPT_PARTS,
+    SYSTEM,
+    format_completion,
+    read_name,
+)
 from raylm.data.formats.images import IGNORE_IMAGES
 from raylm.data.formats.parse import LINES, ParsedRow
 from raylm.data.formats.parse_prompts import (
+    PROMPT_COLUMN_KEYS,
     choose_prompt_format,
     has_turns,
     parse_prompt_column,
     parse_prompt_row,
 )
+from raylm.data.formats.preference_pairs import split_completions
 from raylm.data.formats.preferences import build_exchange
 from raylm.data.formats.renaming import (
+    COMPLETION_KEYS,
     PROMPT_SOURCE_KEYS,
     Columns,
     find_own_names,
+    get_mapped_columns,
     name_columns_in,
     rename_columns,
 )
-from raylm.data.schema import LayoutProblem, Message, RowProblem, Tool, load_json
+from raylm.data.schema import (
+    LayoutProblem,
+    Message,
+    RowProblem,
+    Tool,
+    format_as_text,
+    load_json,
+)
 from raylm.data.sources.advice import add_advice, check_content
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, select_sampled_files
+from raylm.data.sources.rows import parse_text
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.errors import DataError
 
 logger = logging.getLogger(__name__)
+
+_PROMPT_KEYS = {*PROMPT_SOURCE_KEYS, *PROMPT_COLUMN_KEYS, "history", "functions", "chat"}
+_ANSWER_KEYS = {*COMPLETION_KEYS, "chosen_messages", "preferred_output"} - {"rejected"}
+
+
+@dataclass(frozen=True, slots=True)
+class PromptUse:
+    """How a row's columns are used when it's read as a prompt.
+
+    Attributes:
+        reward_columns: Columns that reward functions name as arguments; None if an environment or an agent gets all.
+        has_kwargs: Whether a reward function gets the other columns too. Most do not read them, so this is no reason to
+            omit a part of the prompt.
+        has_rewards: Whether completions are scored. Then `prompt` is the prompt, and a plain `text` is continued.
+    """
+
+    reward_columns: frozenset[str] | None = None
+    has_kwargs: bool = False
+    has_rewards: bool = False
+
+    def uses(self, column: str, *, has_content: bool = False) -> bool:
+        """Returns whether the user's code probably reads a column."""
+        if self.reward_columns is None or column in self.reward_columns:
+            return True
+        meaning = read_name(column)
+        has_content = has_content or (meaning.part in (SYSTEM, CONTEXT) and not meaning.is_metadata)
+        is_for_prompt = meaning.part in PROMPT_PARTS and (meaning.is_clear or has_content)
+        return self.has_kwargs and not is_for_prompt and not (has_content and MEDIA_WORDS & set(meaning.stem))
+
+    def may_omit(self, column: str) -> bool:
+        """Returns whether a content column can be left out of the prompt, given that the model writes the
+        completion."""
+        meaning = read_name(column)
+        if self.uses(column, has_content=True) or meaning.part in COMPLETION_PARTS:
+            return True
+        is_test = meaning.stem[0] == "test"  # `test_inputs` check generated code
+        is_for_prompt = (meaning.is_clear or meaning.part == CONTEXT) and not is_test
+        return self.has_kwargs and not is_for_prompt and MEDIA_WORDS.isdisjoint(meaning.stem)
+
+
+NO_REWARDS = PromptUse(frozenset())
+"""For prompts without reward functions, where nothing reads the other columns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +143,7 @@ class PromptParser:
         turns: `last` or `all`, the assistant turns to generate.
         accepts_images: Whether messages may have images.
         file: The file, for its aliases and the advice about `columns` in errors.
-        use: How the columns are used, for the same advice.
+        use: How the columns are used.
     """
 
     format: str
@@ -99,7 +162,7 @@ class PromptParser:
         try:
             return rename_columns(row, self.columns)
         except LayoutProblem as problem:
-            raise add_advice(problem, row, self.file, self.use) from None
+            raise add_advice(problem, row, self.file, is_prompt=True) from None
 
     def parse(self, row: Mapping[str, Any], declared_format: str = "") -> ParsedRow:
         """Parses a row returned by `load`.
@@ -121,7 +184,7 @@ class PromptParser:
                 parsed = parse_prompt_row(renamed, format_name, self.role_map)
                 self._check_prompt_is_read(parsed)
         except LayoutProblem as problem:
-            raise add_advice(problem, row, self.file, self.use) from None
+            raise add_advice(problem, row, self.file, is_prompt=True) from None
         except RowProblem as problem:
             raise name_columns_in(problem, {**own_names, **self.columns}) from None
         if self.file:
@@ -168,6 +231,21 @@ class PromptParser:
             expected=expected,
         )
 
+    def select_other_columns(
+        self, original: Mapping[str, Any], loaded: Mapping[str, Any], prompt: DatasetPrompt
+    ) -> dict[str, Any]:
+        """Returns the columns that became neither the prompt nor its answer, and those whose name `columns` took over.
+
+        Args:
+            original: The row as it is in the file.
+            loaded: The same row from `load`.
+        """
+        aliases = self.file.aliases if self.file else {}
+        written = _PROMPT_KEYS | _ANSWER_KEYS if prompt.expected and prompt.reference is None else _PROMPT_KEYS
+        kept = [name for name in loaded if name in prompt.ignored_columns or aliases.get(name, name) not in written]
+        replaced = (original.keys() & self.columns.keys()) - get_mapped_columns(self.columns)
+        return {name: loaded[name] for name in kept} | {name: original[name] for name in sorted(replaced)}
+
     def _resolve_format(self, declared_format: str) -> str:
         return choose_prompt_format(self.format, declared_format, self.columns)
 
@@ -192,8 +270,9 @@ def check_prompt_content(files: Sequence[SourceFile], role_map: Mapping[str, str
                 return parser.parse(row)
         return None
 
+    hint = "If only a reward function needs a column, name it as an argument." if use.has_kwargs else ""
     for file in select_sampled_files(files):
-        check_content(file, parse, use)
+        check_content(file, parse, use.may_omit, hint)
 
 
 def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:
@@ -202,6 +281,24 @@ def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str
         check_prompt_content(files, role_map, use)
     except DataError as error:
         logger.warning("%s", error)
+
+
+def parse_chat_messages(messages: Sequence[Mapping[str, Any]]) -> list[Message]:
+    """Parses messages in OpenAI's format, without opening their images. Raises DataError if they're malformed."""
+    try:
+        return list(parse_prompt_row({"messages": list(messages)}, "conversation", {}).fields["messages"])
+    except RowProblem as error:
+        raise DataError("the conversation", error.problem, error.remedy) from None
+
+
+def parse_completions(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> list[ParsedRow]:
+    """Returns a conversation or text for each completion in a training row. See `as_row_problem` for errors."""
+    return split_completions(parse_text(raw.text or "", raw.format, file, role_map))
+
+
+def format_answer(value: JsonValue) -> str:
+    """Returns a number, list or object as training would write it. Raises RowProblem if it only wraps a text."""
+    return format_as_text(format_completion(value, "the answer"))
 
 
 def is_trained_bare(row: ParsedRow, *, has_template: bool, wraps_text2text: bool) -> bool:

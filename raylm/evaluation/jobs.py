@@ -14,13 +14,10 @@ from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.cache import compute_key
 from raylm.data.drop_reason import ERROR_REASONS
 from raylm.data.duplicates.texts import read_row_text
-from raylm.data.formats.content import PromptUse
-from raylm.data.formats.parse import ParsedRow
-from raylm.data.formats.preference_pairs import classify_row
-from raylm.data.prompts import is_trained_bare, warn_about_unused_content
+from raylm.data.prompts import PromptUse, is_trained_bare, warn_about_unused_content
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
-from raylm.data.sources.rows import parse_text, read_first_rows
+from raylm.data.sources.rows import FileRow, parse_text, read_first_rows
 from raylm.data.templates.resolve import AUTO, PLAIN, applies_to_text2text
 from raylm.data.tokenization.row_renderer import BARE_ROWS
 from raylm.engines.tool_parsers import lacks_chat_template, read_own_template
@@ -142,7 +139,7 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
         log_layouts(files)
         source_rows = read_source_rows(files, config.max_rows)
         first = None if config.rewards else _read_first_row(config, files, is_needed=not has_only_prompts)
-        is_plain = first is not None and _is_bare(first, config.template, folder)
+        is_plain = _is_bare(first, config.template, folder)
         if is_plain and config.template not in (AUTO, PLAIN):
             logger.warning("%s: template isn't used, because %s", format_path(source.path), BARE_ROWS)
         if config.rewards or config.scores_answers or config.judge:
@@ -158,7 +155,7 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
             jobs.append(replace(job, name=f"{job.name}-answers"))  # stored next to the same file's loss
         if not config.scores_rows:
             continue
-        is_pair = first is not None and classify_row(first) == PAIRS
+        is_pair = first is not None and first.row_kind == PAIRS
         # The tokenizer of the rows knows the files of all datasets.
         rows = [replace(row, file=row.file + num_files, is_pair=is_pair) for row in source_rows]
         num_samples = min(config.sample_completions, len(rows))
@@ -253,16 +250,18 @@ def _check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -
 def list_bare_datasets(config: EvaluateConfig, jobs: Iterable[Job], template: str, folder: str | None) -> set[Job]:
     """Returns the datasets of text pairs that a template doesn't apply to, given the model's tokenizer folder."""
     rows = {job: _read_first_row(config, job.files, is_needed=False) for job in jobs if job.source_rows}
-    return {job for job, row in rows.items() if row and _is_bare(row, template, folder)}
+    return {job for job, row in rows.items() if _is_bare(row, template, folder)}
 
 
-def _is_bare(row: ParsedRow, template: str, folder: str | None) -> bool:
+def _is_bare(first: FileRow | None, template: str, folder: str | None) -> bool:
+    if first is None or first.row is None:
+        return False
     has_template = template != AUTO or folder is None or not lacks_chat_template(folder, {})
     wraps_text2text = applies_to_text2text(template, read_own_template(folder) if folder else "")
-    return is_trained_bare(row, has_template=has_template, wraps_text2text=wraps_text2text)
+    return is_trained_bare(first.row, has_template=has_template, wraps_text2text=wraps_text2text)
 
 
-def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile], *, is_needed: bool) -> ParsedRow | None:
+def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile], *, is_needed: bool) -> FileRow | None:
     """Returns the first usable row, which decides how a dataset is scored.
 
     Raises:
@@ -271,11 +270,11 @@ def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile], *, is_n
     for first in read_first_rows(files[0], config.role_map):
         if is_needed and first.reason in ERROR_REASONS:
             raise DataError(first.where, first.problem)
-        if is_needed and first.row and classify_row(first.row) == LABELED:
+        if is_needed and first.row_kind == LABELED:
             remedy = "Set data to preference pairs or conversations."
             raise DataError(first.where, "is a labeled completion, which can't be scored.", remedy)
         if first.row:
-            return first.row
+            return first
     return None
 
 

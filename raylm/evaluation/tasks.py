@@ -16,10 +16,9 @@ from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskConfig, TaskFile
 from raylm.config.load import load_config
 from raylm.data.cache import compute_key
-from raylm.data.formats.content import PromptUse, format_completion
 from raylm.data.formats.images import PLACEHOLDER, describe_image, inspect_image, locate_image
-from raylm.data.prompts import PromptParser
-from raylm.data.schema import IMAGE_MARK, Message, RowProblem, as_row_problem, format_as_text, load_json
+from raylm.data.prompts import PromptParser, PromptUse, format_answer
+from raylm.data.schema import IMAGE_MARK, Message, RowProblem, as_row_problem, load_json
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.sources.resolve import SourceFile
@@ -350,7 +349,7 @@ class _QuestionRenderer:
 def _format_reference(value: Any) -> str:
     """Returns an expression's value as training would write it."""
     if isinstance(value, dict | list | int | float):
-        return format_as_text(format_completion(value, "the answer"))
+        return format_answer(value)
     return str(value)  # raises Jinja's error for a missing column
 
 

@@ -9,10 +9,10 @@ from typing import Any
 
 from raylm.config.inference import ChatConfig, InferenceConfig
 from raylm.data.formats.images import as_data_url
-from raylm.data.formats.parse_prompts import parse_prompt_row
+from raylm.data.prompts import parse_chat_messages
 from raylm.data.schema import Message, RowProblem
 from raylm.engines.llama_cpp import serve_gguf
-from raylm.errors import ConfigError, DataError
+from raylm.errors import ConfigError
 from raylm.inference.backends.codec import read_generation_defaults
 from raylm.inference.backends.protocol import Engine, Reply, Request, add_system_prompt
 from raylm.inference.checks import check_template
@@ -41,7 +41,7 @@ class Chat:
 
     def stream(self, messages: Sequence[Mapping[str, Any]]) -> Generator[str, None, None]:
         """Yields the parts of the answer to a conversation in OpenAI's format, without the thinking."""
-        with closing(self.stream_parts(parse_conversation(messages))) as parts:
+        with closing(self.stream_parts(parse_chat_messages(messages))) as parts:
             texts = _hide_thinking(parts)
             with log_when_silent():  # only until the reply begins, or its lines would interrupt it
                 first = list(islice(texts, 1))
@@ -116,14 +116,6 @@ def add_sampling_defaults(config: ChatConfig, generation_config: Mapping[str, An
     defaults["top_k"] = max(defaults["top_k"] or 0, 0)  # -1 also disables it
     defaults["max_tokens"] = generation_config.get("max_new_tokens")
     return config.model_copy(update={name: value for name, value in defaults.items() if getattr(config, name) is None})
-
-
-def parse_conversation(messages: Sequence[Mapping[str, Any]]) -> list[Message]:
-    """Parses messages in OpenAI's format, without opening their images. Raises DataError if they're malformed."""
-    try:
-        return list(parse_prompt_row({"messages": list(messages)}, "conversation", {}).fields["messages"])
-    except RowProblem as error:
-        raise DataError("the conversation", error.problem, error.remedy) from None
 
 
 def attach_images(message: Mapping[str, Any], images: Sequence[str]) -> Mapping[str, Any]:

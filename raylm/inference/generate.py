@@ -20,10 +20,9 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.cluster.connection import connect_to_ray
 from raylm.config.generate import GenerateConfig
-from raylm.data.formats.content import NO_REWARDS
-from raylm.data.prompts import warn_about_unused_content
+from raylm.data.prompts import NO_REWARDS, warn_about_unused_content
 from raylm.data.sources.readers import RawRow, read_rows
-from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
+from raylm.data.sources.resolve import SourceFile, check_files_exist, list_files, log_layouts
 from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
@@ -52,7 +51,7 @@ from raylm.inference.plan import (
     locate_engine,
 )
 from raylm.inference.progress import ProgressLogger
-from raylm.inference.reading import INHERITED_SETTINGS, check_files_exist, read_like_run
+from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import has_vision_tower, resolve_model_folder
 from raylm.models.rope import check_lengths

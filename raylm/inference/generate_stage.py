@@ -4,7 +4,6 @@ Several batches can run at the same time, each in its own thread. A row that fai
 """
 
 import json
-import re
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -12,12 +11,10 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 
 from raylm.config.generate import GenerateConfig
+from raylm.data.convert import choose_output_name
 from raylm.data.drop_reason import DropReason
-from raylm.data.formats.content import NO_REWARDS
 from raylm.data.formats.images import as_content_parts, locate_message_images
-from raylm.data.formats.parse_prompts import PROMPT_COLUMN_KEYS
-from raylm.data.formats.renaming import COMPLETION_KEYS, PROMPT_SOURCE_KEYS, fold_name, get_mapped_columns
-from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
+from raylm.data.prompts import NO_REWARDS, DatasetPrompt, PromptParser, get_row_id
 from raylm.data.schema import Message, as_row_problem
 from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile
@@ -32,13 +29,6 @@ from raylm.storage.urls import hide_secrets
 
 PROMPTS = -1
 """A stand-in file number for `config.prompts`, which don't come from a file."""
-_RESERVED = re.compile(
-    "id|file|row|prompt|messages|tools|turns|reference|completions?|full_completion|final_answer|finish_reason"
-    "|(prompt|completion)_tokens|token_ids|logprobs|error|error_kind|label|scores?|chosen(_messages)?|rejected_response"
-)
-"""Names that mean something in the output. With a `label`, training would take a line for a rated completion."""
-_PROMPT_KEYS = {*PROMPT_SOURCE_KEYS, *PROMPT_COLUMN_KEYS, "history", "functions", "chat"}
-_ANSWER_KEYS = {*COMPLETION_KEYS, "chosen_messages", "preferred_output"} - {"rejected"}
 
 
 class GeneratedBatch(ResultBatch):
@@ -170,7 +160,7 @@ class BatchGenerator:
             is_bug = problem.reason == DropReason.INTERNAL_ERROR
             row.error = Refusal("internal_error" if is_bug else "malformed", str(problem))
             return row
-        row.columns = _select_other_columns(json.loads(raw.text), loaded, row.prompt, parser)
+        row.columns = parser.select_other_columns(json.loads(raw.text), loaded, row.prompt)
         if row.prompt.completion_positions:
             row.history = list(row.prompt.messages[: row.prompt.completion_positions[0]])
         return row
@@ -215,7 +205,7 @@ class BatchGenerator:
         columns = json.loads(json.dumps(row.columns), parse_constant=lambda _: None)  # NaN isn't valid JSON
         for name, value in columns.items():
             if name not in line or line[name] != value:
-                line[_choose_output_name(name, row.columns)] = value
+                line[choose_output_name(name, row.columns)] = value
         if row.error:
             line |= {"completion": None, "error": row.error.problem, "error_kind": row.error.kind}
         else:
@@ -258,22 +248,6 @@ def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> Prom
         file=file,
         use=NO_REWARDS,
     )
-
-
-def _select_other_columns(original: Line, loaded: Line, prompt: DatasetPrompt, parser: PromptParser) -> Line:
-    """Returns the columns that became neither the prompt nor `reference`, and those whose name `columns` took over."""
-    aliases = parser.file.aliases if parser.file else {}
-    written = _PROMPT_KEYS | _ANSWER_KEYS if prompt.expected and prompt.reference is None else _PROMPT_KEYS
-    kept = [name for name in loaded if name in prompt.ignored_columns or aliases.get(name, name) not in written]
-    replaced = (original.keys() & parser.columns.keys()) - get_mapped_columns(parser.columns)
-    return {name: loaded[name] for name in kept} | {name: original[name] for name in sorted(replaced)}
-
-
-def _choose_output_name(name: str, columns: Line) -> str:
-    if _RESERVED.fullmatch(fold_name(name)):
-        while name in columns:
-            name = f"input_{name}"
-    return name
 
 
 def _format_logprob(token: TokenLogprob) -> dict[str, str | float]:

@@ -1,7 +1,6 @@
 """Reads a file as a model's run did, so that other commands and later runs give it the prompts it was trained on."""
 
 import logging
-from collections.abc import Collection
 from contextlib import suppress
 from itertools import islice
 from typing import TypeVar
@@ -10,38 +9,20 @@ from raylm.config.data import SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.score import ScoreConfig
-from raylm.data.formats.parse import FORMATS, LINES, ParsedRow
-from raylm.data.formats.parse_prompts import OPTIONAL_KEYS
-from raylm.data.formats.renaming import (
-    IMAGE_KEYS,
-    MESSAGE_COLUMNS,
-    PROMPT_SOURCE_KEYS,
-    fold_name,
-    get_mapped_columns,
-    respell_columns,
-)
+from raylm.data.formats.parse import LINES, ParsedRow
+from raylm.data.layouts import apply_closest_layout, apply_complete_layout, has_own_layout, has_own_prompt
 from raylm.data.prompts import PromptParser, is_trained_bare
-from raylm.data.schema import parse_if_json
 from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import NEUTRAL_KEYS, NUM_FIRST_ROWS, SourceFile, list_files, read_sample
-from raylm.data.sources.selection import select_files
+from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import ConfigError
-from raylm.models.files.export_record import DatasetLayout, ExportRecord
+from raylm.models.files.export_record import ExportRecord
 from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)
 
 CommandT = TypeVar("CommandT", GenerateConfig, ScoreConfig, EvaluateConfig)
 INHERITED_SETTINGS = {"system", "role_map", "allow_special_tokens"}
-_GENERATED_COLUMNS = {"row", "prompt_tokens"}
-"""These mark the output of raylm generate, whose columns are already mapped."""
-
-
-def check_files_exist(sources: Collection[SourceConfig]) -> None:
-    """Raises DataError for a missing dataset, so that a typo doesn't wait for the model's record to download."""
-    for source in sources:
-        select_files(source, "the data setting", for_training=False, by_line=True)
 
 
 def read_like_run(config: CommandT, record: ExportRecord, *, as_prompts: bool = False) -> CommandT:
@@ -77,71 +58,16 @@ def read_like_run(config: CommandT, record: ExportRecord, *, as_prompts: bool = 
 
 def add_training_columns(source: SourceConfig, record: ExportRecord, setting: str) -> SourceConfig:
     """Gives a dataset for further training a recorded layout, if it has all of that one's columns and no mapping."""
-    if source.format != "auto" or source.columns.keys() - NEUTRAL_KEYS:
+    if has_own_layout(source):
         return source
-    names = _read_column_names(list_files([source], setting, by_line=record.is_online)[0])
-    if names >= _GENERATED_COLUMNS:
-        return source
-    return _apply_best_layout(source, [layout for layout in record.layouts if _fits_fully(layout, names)], record)
-
-
-def _fits_fully(layout: DatasetLayout, names: set[str]) -> bool:
-    if layout.format == LINES:
-        return not names
-    return _fit_layout(layout, names) is layout and get_mapped_columns(respell_columns(layout.columns, names)) <= names
-
-
-def _read_column_names(file: SourceFile) -> set[str]:
-    rows = [parse_if_json(raw.text) for raw in read_sample(file)]
-    return {name for row in rows if isinstance(row, dict) for name in row}
+    return apply_complete_layout(source, list_files([source], setting, by_line=record.is_online)[0], record)
 
 
 def _add_columns(source: SourceConfig, record: ExportRecord, *, as_prompts: bool) -> SourceConfig:
     """Gives a dataset the most specific training layout that fits it, unless the user has chosen its prompt."""
-    if source.format != "auto" or source.columns.keys() & PROMPT_SOURCE_KEYS:
+    if has_own_prompt(source):
         return source
-    file = _find_first_file(source)
-    names = _read_column_names(file)
-    if names >= _GENERATED_COLUMNS:
-        return source
-    trained = list(record.layouts)
-    for dataset in record.layouts:
-        is_plain_text = not as_prompts and "text" in dataset.guessed and dataset.guessed.keys() - names  # perplexity
-        if dataset.guessed != file.aliases and not is_plain_text:
-            roles = {key: name for name, key in dataset.guessed.items() if key != fold_name(name)}
-            if as_prompts and record.has_rewards:  # rewards ask for the column by its own name
-                roles.pop("response", None)
-            trained.append(DatasetLayout(dataset.format, {**roles, **dataset.columns}))
-    if as_prompts and not record.is_online:  # plain text has no prompt, and may include the answer
-        trained = [dataset for dataset in trained if "text" not in dataset.columns and dataset.format != "text"]
-    layouts = [layout for candidate in trained if (layout := _fit_layout(candidate, names))]
-    return _apply_best_layout(source, layouts, record)
-
-
-def _apply_best_layout(source: SourceConfig, layouts: list[DatasetLayout], record: ExportRecord) -> SourceConfig:
-    best = max(layouts, key=lambda layout: len(layout.columns), default=DatasetLayout())
-    ignores_images = all(() in map(dataset.columns.get, IMAGE_KEYS) for dataset in record.layouts)
-    inherited = {key: name for key, name in best.columns.items() if name or ignores_images}
-    if columns := inherited | source.columns:
-        mapping = (
-            f"{key}: {name if isinstance(name, str) else ','.join(name) or 'none'}" for key, name in columns.items()
-        )
-        logger.info("%s", format_labeled([("columns", ", ".join(mapping))]))
-    return source.model_copy(update={"columns": columns, "format": best.format})
-
-
-def _fit_layout(trained: DatasetLayout, names: Collection[str]) -> DatasetLayout | None:
-    """Returns a training dataset's layout for a file with these columns, or None. The file may lack the answers."""
-    keys = FORMATS[trained.format].keys if trained.format in FORMATS else ()
-    needed = respell_columns({**{key: key for key in keys}, **trained.columns}, names)
-    missing = {key for key in needed if needed[key] and get_mapped_columns({key: needed[key]}).isdisjoint(names)}
-    if not missing:
-        return trained
-    columns = {key: name for key, name in trained.columns.items() if key not in missing}
-    own_prompts = {*columns, *MESSAGE_COLUMNS}.intersection(names) - get_mapped_columns(needed)
-    if own_prompts or missing.intersection(PROMPT_SOURCE_KEYS):
-        return None
-    return DatasetLayout(trained.format if trained.format in OPTIONAL_KEYS else "auto", columns)
+    return apply_closest_layout(source, _find_first_file(source), record, as_prompts=as_prompts)
 
 
 def _prefer_prompt_column(source: SourceConfig, record: ExportRecord) -> SourceConfig:

@@ -21,11 +21,10 @@ from raylm.config.data import DataConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.formats.preference_pairs import split_completions
+from raylm.data.prompts import parse_completions
 from raylm.data.schema import RowProblem, as_row_problem, build_conversation, load_json, parse_messages
 from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.sources.rows import parse_text
+from raylm.data.sources.resolve import SourceFile, check_files_exist, list_files
 from raylm.data.templates.reasoning import get_final_answer
 from raylm.errors import ModelError
 from raylm.inference.answers import ResultBatch
@@ -41,7 +40,7 @@ from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.launch import count_local_cpus, make_actor_options
 from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
-from raylm.inference.reading import check_files_exist, read_like_run
+from raylm.inference.reading import read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import resolve_model_folder
@@ -221,9 +220,7 @@ class ScoreStage:
                 row = {key: value for key, value in row.items() if key not in ("score", "scores")}
                 failed = {"error", "error_kind"} <= row.keys() and row.get("completion", "") is not None
                 row = {key: value for key, value in row.items() if not (failed and key in ("error", "error_kind"))}
-            completions = _parse_generated_row(row) or split_completions(
-                parse_text(raw.text, raw.format, self._files[file], self._role_map)
-            )
+            completions = _parse_generated_row(row) or parse_completions(raw, self._files[file], self._role_map)
             model = self._load_model()
             sequences = [model.encode(completion, file) for completion in completions]
             if (length := max(map(len, sequences), default=0)) > model.max_seq_len:

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping
 
 from raylm.config.rollout import RolloutConfig
-from raylm.data.formats.content import PromptUse
+from raylm.data.prompts import PromptUse
 from raylm.errors import ConfigError, join_names
 from raylm.models.files.folder import locate_model
 from raylm.rollouts.agents.protocol import AgentInfo

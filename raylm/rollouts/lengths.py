@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.rollout import AUTO_MAX_TOKENS, THINKING_MAX_TOKENS
 from raylm.config.train import TrainConfig
-from raylm.data.formats.content import PromptUse
+from raylm.data.prompts import PromptUse
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.thinking import read_searched_rows, template_thinks

@@ -11,8 +11,7 @@ import pytest
 
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
-from raylm.data.formats.content import PromptUse
-from raylm.data.prompts import check_prompt_content
+from raylm.data.prompts import PromptUse, check_prompt_content
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
 from raylm.data.sources.rows import check_unused_content

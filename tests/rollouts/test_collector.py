@@ -20,7 +20,7 @@ from raylm.config.load import dump_yaml
 from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
-from raylm.data.formats.content import NO_REWARDS
+from raylm.data.prompts import NO_REWARDS
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.window_reader import tokenize_files

@@ -74,7 +74,7 @@ _HEADING_WORDS = ("title", "subject")
 _SIDE_METADATA = "model generator source reward rank logp logps logprob logprobs length len id"
 """Words that make `chosen` and `rejected` after them metadata, as in `model_chosen`."""
 _OTHER_SYSTEMS = (("source", "system"), ("target", "system"), ("operating", "system"))
-_MEDIA_WORDS = frozenset(("video", "videos", "audio", "audios", "speech", "wav"))
+MEDIA_WORDS = frozenset(("video", "videos", "audio", "audios", "speech", "wav"))
 _MEDIA_FILE = re.compile(
     r"^data:(video|audio)/|\.(gif|jpe?g|png|mp4|avi|mov|mkv|webm|wav|mp3|flac|ogg|m4a)(\?|$)", re.I
 )
@@ -121,45 +121,6 @@ class UsedTexts:
     prompt: Sequence[str]
     completions: Sequence[str]
     is_plain: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class PromptUse:
-    """How a row's columns are used when it's read as a prompt.
-
-    Attributes:
-        reward_columns: Columns that reward functions name as arguments; None if an environment or an agent gets all.
-        has_kwargs: Whether a reward function gets the other columns too. Most do not read them, so this is no reason to
-            omit a part of the prompt.
-        has_rewards: Whether completions are scored. Then `prompt` is the prompt, and a plain `text` is continued.
-    """
-
-    reward_columns: frozenset[str] | None = None
-    has_kwargs: bool = False
-    has_rewards: bool = False
-
-    def uses(self, column: str, *, has_content: bool = False) -> bool:
-        """Returns whether the user's code probably reads a column."""
-        if self.reward_columns is None or column in self.reward_columns:
-            return True
-        meaning = read_name(column)
-        has_content = has_content or (meaning.part in (SYSTEM, CONTEXT) and not meaning.is_metadata)
-        is_for_prompt = meaning.part in PROMPT_PARTS and (meaning.is_clear or has_content)
-        return self.has_kwargs and not is_for_prompt and not (has_content and _MEDIA_WORDS & set(meaning.stem))
-
-    def may_omit(self, column: str) -> bool:
-        """Returns whether a content column can be left out of the prompt, given that the model writes the
-        completion."""
-        meaning = read_name(column)
-        if self.uses(column, has_content=True) or meaning.part in COMPLETION_PARTS:
-            return True
-        is_test = meaning.stem[0] == "test"  # `test_inputs` check generated code
-        is_for_prompt = (meaning.is_clear or meaning.part == CONTEXT) and not is_test
-        return self.has_kwargs and not is_for_prompt and _MEDIA_WORDS.isdisjoint(meaning.stem)
-
-
-NO_REWARDS = PromptUse(frozenset())
-"""For prompts without reward functions, where nothing reads the other columns."""
 
 
 @lru_cache(maxsize=4096)
@@ -218,7 +179,7 @@ def is_content(name: str, value: JsonValue) -> bool:
 
 def is_media(name: str, value: JsonValue) -> bool:
     """Returns whether a column holds video or audio, as file names or Hub media objects."""
-    if _MEDIA_WORDS.isdisjoint(read_name(name).stem):
+    if MEDIA_WORDS.isdisjoint(read_name(name).stem):
         return False
     value = parse_container(value)
     files = value if isinstance(value, list) else [value]

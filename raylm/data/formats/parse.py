@@ -13,7 +13,6 @@ from pydantic import JsonValue
 
 from raylm.data.formats.content import (
     LABEL_COLUMNS,
-    PromptUse,
     UsedTexts,
     flatten_texts,
     format_completion,
@@ -68,6 +67,8 @@ from raylm.errors import DataError, suggest_name
 
 LINES = "lines"
 Parser = Callable[[Mapping[str, Any], RoleMap], "ParsedRow"]
+MayOmit = Callable[[str], bool]
+"""For rows that are read as prompts: whether the prompt can do without a column."""
 
 RowValue = str | tuple[str, str] | tuple[list[int], list[int]] | Mapping[str, Any]
 """A parsed row's value. The type depends on the row's kind."""
@@ -256,7 +257,7 @@ def _needs_template(instance: Mapping[str, Any], prompt: str) -> bool:
     return any(has_value(part) and str(part) not in prompt for part in parts)
 
 
-def find_content(row: ParsedRow, instance: Mapping[str, Any], prompt_use: PromptUse | None = None) -> list[str]:
+def find_content(row: ParsedRow, instance: Mapping[str, Any], may_omit: MayOmit | None = None) -> list[str]:
     """Returns the unused columns that have content which the parsed row lacks. It's slow, so use it on samples only."""
     unused = {as_utf8(name): value for name, value in instance.items() if as_utf8(name) in row.ignored_columns}
     if not unused or row.kind == "tokens":  # the other columns are the texts that were tokenized
@@ -272,10 +273,10 @@ def find_content(row: ParsedRow, instance: Mapping[str, Any], prompt_use: Prompt
         names += [name for name in options if str(unused[name]).strip() not in prompt]
     if row.kind != "text":  # a transcript is complete without its recording
         names += [name for name, value in unused.items() if is_media(name, value)]
-    elif not names and not prompt_use:
+    elif not names and not may_omit:
         texts = [name for name in instance if fold_name(name) == "text"]
         names = [name for text in texts for name in find_label_columns(instance, text) if name in unused]
-    return sorted({name for name in names if not (prompt_use and prompt_use.may_omit(name))})
+    return sorted({name for name in names if not (may_omit and may_omit(name))})
 
 
 def _collect_used_texts(row: ParsedRow) -> UsedTexts:

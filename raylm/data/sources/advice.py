@@ -8,8 +8,8 @@ from itertools import islice
 from typing import Any
 
 from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
-from raylm.data.formats.content import PromptUse, is_frequent
-from raylm.data.formats.parse import FORMATS, ParsedRow, detect_format, find_content
+from raylm.data.formats.content import is_frequent
+from raylm.data.formats.parse import FORMATS, MayOmit, ParsedRow, detect_format, find_content
 from raylm.data.formats.parse_prompts import detect_prompt_format
 from raylm.data.formats.renaming import rename_columns
 from raylm.data.schema import LayoutProblem, load_json
@@ -30,60 +30,62 @@ _MAX_SHOWN_COLUMNS = 30
 
 
 def check_content(
-    file: SourceFile, parse: Callable[[RawRow, SourceFile], ParsedRow | None], prompt_use: PromptUse | None = None
+    file: SourceFile,
+    parse: Callable[[RawRow, SourceFile], ParsedRow | None],
+    may_omit: MayOmit | None = None,
+    hint: str = "",
 ) -> None:
     """Checks a file's sample for content that its detected format leaves unused. Later rows only get a warning.
 
     Args:
         parse: Returns a parsed row, or None to skip it.
-        prompt_use: Set if the rows are used as prompts.
+        may_omit: Set if the rows are used as prompts.
+        hint: More advice for the end of the error.
 
     Raises:
         DataError: A column with content is unused.
     """
     sample = [raw for raw in read_sample(file) if file.is_guessed(raw.format)]
     rows = {raw: (row, load_json(raw.text)) for raw in sample if raw.text and (row := parse(raw, file))}
-    counts = _count_unused_content(rows.values(), prompt_use)
+    counts = _count_unused_content(rows.values(), may_omit)
     if not counts:
         return
-    first = next(raw for raw in rows if counts.keys() & find_content(*rows[raw], prompt_use))
+    first = next(raw for raw in rows if counts.keys() & find_content(*rows[raw], may_omit))
     _, instance = rows[first]
     renamed = rename_columns(instance, file.columns, file.aliases)
-    format_name = detect_prompt_format(renamed) if prompt_use else detect_format(renamed)
+    format_name = detect_prompt_format(renamed) if may_omit else detect_format(renamed)
     names = join_names(list(counts))
     subject = f"the column {names}, which has" if len(counts) == 1 else f"the columns {names}, which have"
     num_rows = format_count(max(counts.values()), "row")
     problem = f"the detected format {format_name} does not use {subject} content ({num_rows})."
-    purpose = "the prompt" if prompt_use else "training"
+    purpose = "the prompt" if may_omit else "training"
     explicit = f"format: {format_name}"
     if format_name in ("text2text", "prompt_completion"):  # naming these would also turn off the chat template
         columns = {key: key for key in FORMATS[format_name].keys if key in renamed}
         explicit = f"columns: {json.dumps({**columns, **file.columns}, ensure_ascii=False)}"
     ignore = f"If this content is not meant for {purpose}, set `{explicit}` for this dataset."
-    if prompt_use and prompt_use.has_kwargs:
-        ignore += " If only a reward function needs a column, name it as an argument."
-    remedy = f"{_explain_mapping(instance, file, prompt_use)} {ignore}"
+    remedy = f"{_explain_mapping(instance, file, is_prompt=bool(may_omit))} {ignore} {hint}".rstrip()
     raise DataError(format_position(file.path, first.index, first.line), problem, remedy)
 
 
 def _count_unused_content(
-    rows: Collection[tuple[ParsedRow, Mapping[str, Any]]], prompt_use: PromptUse | None
+    rows: Collection[tuple[ParsedRow, Mapping[str, Any]]], may_omit: MayOmit | None
 ) -> dict[str, int]:
     """Returns the number of rows with content for each unused column that often has some."""
     with_value = Counter(name for row, _ in rows for name in row.ignored_columns)
-    with_content = Counter(name for row, instance in rows for name in find_content(row, instance, prompt_use))
+    with_content = Counter(name for row, instance in rows for name in find_content(row, instance, may_omit))
     return {name: count for name, count in with_content.items() if is_frequent(count, with_value[name])}
 
 
 def add_advice(
-    problem: LayoutProblem, row: Mapping[str, Any], file: SourceFile | None, prompt_use: PromptUse | None = None
+    problem: LayoutProblem, row: Mapping[str, Any], file: SourceFile | None, *, is_prompt: bool = False
 ) -> LayoutProblem:
-    """Adds the row and the `columns` syntax to a problem. Pass `prompt_use` if rows don't need a completion."""
-    return LayoutProblem(problem.problem, _explain_mapping(row, file, prompt_use))
+    """Adds the row and the `columns` syntax to a problem. Set `is_prompt` if rows don't need a completion."""
+    return LayoutProblem(problem.problem, _explain_mapping(row, file, is_prompt=is_prompt))
 
 
-def _explain_mapping(row: Mapping[str, Any], file: SourceFile | None, prompt_use: PromptUse | None) -> str:
-    syntax = COLUMN_SYNTAX[PROMPTS] if prompt_use else _ANY_SYNTAX
+def _explain_mapping(row: Mapping[str, Any], file: SourceFile | None, *, is_prompt: bool) -> str:
+    syntax = COLUMN_SYNTAX[PROMPTS] if is_prompt else _ANY_SYNTAX
     if file and file.column_syntax:
         syntax = file.column_syntax
     return (

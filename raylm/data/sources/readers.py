@@ -10,6 +10,8 @@ import io
 import itertools
 import json
 import re
+import subprocess
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -37,6 +39,7 @@ PICKLES_PROBLEM = "has a column of pickled Python objects, and loading them can 
 MAX_ROW_BYTES = 64 * 2**20
 PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
 """With a buffer, Arrow reads one page at a time instead of a complete row group."""
+_WORKBOOK_TIMEOUT_S = 60
 _PARQUET_ROWS = 16
 """Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
 _MEMBER = r'\s*"[^"]*"\s*:\s*(?:"(?:[^"\\]++|\\.)*+"|[\w.+-]+)\s*'
@@ -122,6 +125,21 @@ def count_rows(path: str, options: ReadOptions) -> int:
             raise DataError(format_path(path), row.problem)
         num_rows += 1
     return num_rows
+
+
+def check_workbook(filename: str, content: bytes, max_mib: float) -> None:
+    """Tries an untrusted workbook in another process, because one of 1 KB can take gigabytes to read.
+
+    Raises:
+        DataError: It can't be read, or it's larger than `max_mib` as CSV.
+    """
+    command = [sys.executable, "-m", "raylm.data.sources.workbooks", str(max_mib)]
+    try:
+        problem = subprocess.check_output(command, input=content, timeout=_WORKBOOK_TIMEOUT_S)
+    except subprocess.SubprocessError:
+        raise DataError(filename, "is damaged, or too large once unpacked.", "Save it as CSV UTF-8.") from None
+    if problem:
+        raise DataError(filename, problem.decode())
 
 
 def format_position(path: str, index: int, line: int) -> str:

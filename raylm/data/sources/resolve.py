@@ -160,6 +160,12 @@ def list_files(
     return files
 
 
+def check_files_exist(sources: Sequence[SourceConfig]) -> None:
+    """Raises DataError for a missing dataset, so that a typo doesn't wait for the model's record to download."""
+    for source in sources:
+        select_files(source, "the data setting", for_training=False, by_line=True)
+
+
 def decide_columns(
     file: SourceFile, accepts_images: Callable[[], bool] | None = None, *, skips_links: bool = False
 ) -> SourceFile:

@@ -48,6 +48,11 @@ class FileRow:
         """File and position, for messages."""
         return format_position(self.file.path, self.index, self.line)
 
+    @property
+    def row_kind(self) -> str | None:
+        """What the row can train, as a key of ROW_KINDS. None if it has a problem."""
+        return classify_row(self.row) if self.row else None
+
 
 def iterate_rows(sources: Sequence[SourceConfig], role_map: Mapping[str, str]) -> Iterator[FileRow]:
     """Yields all rows in order, including those with problems. Raises DataError if a file is missing."""
@@ -115,8 +120,8 @@ def check_first_rows(
         first = next(iterate_file(file, role_map), None)
         if first is None:
             continue
-        if first.row:
-            problem = objective.describe_kind_mismatch(classify_row(first.row))
+        if first.row_kind:
+            problem = objective.describe_kind_mismatch(first.row_kind)
             if problem:
                 raise DataError(first.where, *problem)
         if first.reason == DropReason.MALFORMED and on_bad_row != "quarantine":

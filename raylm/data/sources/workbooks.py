@@ -1,12 +1,19 @@
-"""Converts a sheet of an Excel workbook to CSV text, so that both follow the same rules (spreadsheets.py)."""
+"""Converts a sheet of an Excel workbook to CSV text, so that both follow the same rules (spreadsheets.py).
+
+As a program, it converts the workbook on stdin with limited memory. It prints the workbook's problem, or fails if the
+CSV text exceeds argv[1] MiB.
+"""
 
 import csv
 import datetime
 import io
+import sys
 from decimal import Decimal
 
 from raylm.data.schema import RowProblem
 from raylm.errors import join_names, suggest_name
+
+_TRIAL_BYTES = 2**30
 
 
 def export_sheet(content: bytes, name: str | None) -> io.StringIO:
@@ -49,3 +56,15 @@ def _format_cell(value: object) -> str:
     if isinstance(value, datetime.datetime | datetime.time):
         return str(value).removesuffix(":00")
     return str(value).upper() if isinstance(value, bool) else str(value)
+
+
+if __name__ == "__main__":
+    import resource
+
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_AS, (_TRIAL_BYTES, _TRIAL_BYTES))
+    try:
+        lines = export_sheet(sys.stdin.buffer.read(), None)
+        sys.exit(sum(len(line.encode()) for line in lines) > float(sys.argv[1]) * 2**20)
+    except RowProblem as problem:
+        sys.stdout.buffer.write(str(problem).encode())

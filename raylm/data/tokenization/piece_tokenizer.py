@@ -11,7 +11,7 @@ from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED
 from raylm.data.cache import compute_key
 from raylm.data.drop_reason import DropReason
-from raylm.data.formats.content import PromptUse
+from raylm.data.prompts import PromptUse
 from raylm.data.sources.pieces import parse_piece, parse_slice
 from raylm.data.sources.raw_tables import BATCH_ROWS
 from raylm.data.sources.resolve import SourceFile

@@ -13,11 +13,11 @@ import pyarrow as pa
 from raylm.config.data import DataConfig
 from raylm.config.objective import PROMPTS
 from raylm.data.drop_reason import DropReason
-from raylm.data.formats.content import NO_REWARDS, PromptUse, is_messages, parse_container
+from raylm.data.formats.content import is_messages, parse_container
 from raylm.data.formats.hashes import SplitHashes, hash_conversation
 from raylm.data.formats.parse import describe_column
 from raylm.data.formats.renaming import fold_name
-from raylm.data.prompts import DatasetPrompt, PromptParser
+from raylm.data.prompts import NO_REWARDS, DatasetPrompt, PromptParser, PromptUse
 from raylm.data.schema import Message, RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template

@@ -14,10 +14,11 @@ from contextlib import ExitStack, closing, suppress
 from raylm.cluster.connection import connect_to_ray
 from raylm.cluster.hardware import find_hardware
 from raylm.config.inference import ChatConfig, InferenceConfig
+from raylm.data.prompts import parse_chat_messages
 from raylm.errors import DataError, ModelError, RaylmError
 from raylm.inference.backends.codec import read_generation_defaults
 from raylm.inference.backends.protocol import Engine
-from raylm.inference.chat import Chat, add_sampling_defaults, parse_conversation
+from raylm.inference.chat import Chat, add_sampling_defaults
 from raylm.inference.fit import can_load_together
 from raylm.inference.launch import open_engine
 from raylm.inference.plan import EnginePlan, GenerationLoad, plan_engines
@@ -111,7 +112,7 @@ class _ChatModels:
     def _stream_events(self, request: ReplyRequest) -> Generator[dict[str, object], None, None]:
         yield {"choices": []}  # sending this fails if the user has clicked Stop in the meantime, so nothing is loaded
         try:
-            conversation = parse_conversation(request.messages)
+            conversation = parse_chat_messages(request.messages)
             images = [image for message in conversation for image in message.get("images", ())]
             if not all(image and image.startswith("data:") for image in images):
                 raise DataError("the conversation", "names an image by its path or URL.", "Attach the image itself.")

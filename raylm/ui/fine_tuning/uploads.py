@@ -2,8 +2,6 @@
 
 import re
 import shutil
-import subprocess
-import sys
 import time
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO
@@ -20,7 +18,6 @@ SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".xlsx", ".txt", ".md")
 """Allowed file types. Other compressed and columnar files are left out because they can expand past any size limit."""
 _ID_PREFIX = "file"
 _MAX_STEM_CHARS = 60
-_WORKBOOK_TIMEOUT_S = 60
 
 
 class Upload(BaseModel):
@@ -59,7 +56,10 @@ class UploadStore:
         if num_bytes > max_mib * 2**20:
             raise DataError(filename, f"is larger than max_upload_mib={max_mib:g}.", "Upload a smaller file.")
         if upload.stored_name.endswith(".xlsx"):
-            _check_workbook(filename, content, max_mib)
+            from raylm.data.sources.readers import check_workbook
+
+            content.seek(0)
+            check_workbook(filename, content.read(), max_mib)
         content.seek(0)
         path = self.locate(upload)
         try:
@@ -117,15 +117,3 @@ class UploadStore:
             return None
         path = self.locate(upload)
         return upload if path.is_file() and has_no_link(path, self._folder) else None
-
-
-def _check_workbook(filename: str, content: BinaryIO, max_mib: float) -> None:
-    """Tries the conversion in another process, because a workbook of 1 KB can take gigabytes to read."""
-    command = [sys.executable, "-m", "raylm.ui.fine_tuning.workbook_trial", str(max_mib)]
-    content.seek(0)
-    try:
-        problem = subprocess.check_output(command, input=content.read(), timeout=_WORKBOOK_TIMEOUT_S)
-    except subprocess.SubprocessError:
-        raise DataError(filename, "is damaged, or too large once unpacked.", "Save it as CSV UTF-8.") from None
-    if problem:
-        raise DataError(filename, problem.decode())

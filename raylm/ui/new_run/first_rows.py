@@ -1,21 +1,15 @@
 """Reads an upload's first rows and shows the column roles and objective that training detects."""
 
 import json
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, get_args
+from typing import get_args
 
 from pydantic import JsonValue
 
-from raylm.config.objective import PAIRS
 from raylm.errors import DataError
 from raylm.ui.fine_tuning.request import ColumnKey
-
-if TYPE_CHECKING:
-    from raylm.data.formats.parse import ParsedRow
-    from raylm.data.sources.resolve import SourceFile
 
 _NUM_SHOWN_ROWS = 4
 _MAX_CELL_CHARS = 300
@@ -59,62 +53,28 @@ def read_upload_start(path: Path) -> FirstRows:
     Raises:
         DataError: The file has too many columns.
     """
-    from raylm.data.formats.columns import list_columns
-    from raylm.data.formats.content import has_value
-    from raylm.data.formats.preference_pairs import classify_row
+    from raylm.data.layouts import ColumnSurvey
     from raylm.data.schema import parse_if_json
     from raylm.data.sources.readers import read_rows
-    from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, decide_columns
+    from raylm.data.sources.resolve import NUM_FIRST_ROWS
 
     values = (parse_if_json(raw.text) for raw in islice(read_rows(str(path)), NUM_FIRST_ROWS))
     rows = [value for value in values if isinstance(value, dict)]
-    names_in_file = list_columns(rows)
-    if len(names_in_file) > _MAX_COLUMNS:
-        problem = f"has {len(names_in_file):,} columns, but the web UI can only show {_MAX_COLUMNS}."
+    survey = ColumnSurvey(path, rows)
+    if len(survey.names) > _MAX_COLUMNS:
+        problem = f"has {len(survey.names):,} columns, but the web UI can only show {_MAX_COLUMNS}."
         raise DataError(path.name, problem, "Remove the columns you don't need and upload it again.")
-    file = decide_columns(SourceFile(str(path)))
-    with suppress(DataError):  # the model isn't chosen yet, and only a vision model needs a single image column
-        file = decide_columns(file, lambda: True)
-    parsed_rows = _parse_first_rows(file)
+    keys = survey.find_keys()
     roles = {}
-    if not parsed_rows:
-        roles = dict.fromkeys(names_in_file, "")
-    elif path.suffix in (".csv", ".tsv", ".xlsx") or (
-        file.aliases and all(row.keys() == rows[0].keys() for row in rows)
-    ):
-        unused = {name for row in parsed_rows for name in row.ignored_columns}
-        used = {name for row in rows for name, value in row.items() if has_value(value)} - unused
-        keys = {name: file.aliases.get(name, name) for name in used}
-        if set(keys.values()) <= _ROLES.keys():
-            roles = {name: _ROLES[key] for name, key in keys.items()}
+    if not survey.has_format:
+        roles = dict.fromkeys(survey.names, "")
+    elif set(keys.values()) <= _ROLES.keys():
+        roles = {name: _ROLES[key] for name, key in keys.items()}
     columns = []
-    for name in names_in_file:
-        key = roles.get(name, "")
+    for name in survey.names:
         cells = [_format_cell(row.get(name, "")) for row in rows[:_NUM_SHOWN_ROWS]]
-        needs_conversion = not parsed_rows and any(_needs_conversion(name, row.get(name)) for row in rows)
-        is_listed = needs_conversion or any(name not in row for row in rows)
-        columns.append(UploadColumn(name, key, is_listed, cells))
-    has_pairs = any(classify_row(row) == PAIRS for row in parsed_rows[:1])
-    if not parsed_rows:
-        has_pairs = {"chosen", "rejected"}.issubset(names_in_file)
-    return FirstRows(columns, is_automatic=not roles, has_pairs=has_pairs)
-
-
-def _parse_first_rows(file: "SourceFile") -> "list[ParsedRow]":
-    """Returns the first valid rows, or none if the file needs `columns`."""
-    from raylm.data.sources.rows import read_first_rows
-
-    with suppress(DataError):  # the detected format leaves content unused
-        return [first.row for first in read_first_rows(file, {}) if first.row]
-    return []
-
-
-def _needs_conversion(name: str, value: JsonValue) -> bool:
-    """Returns whether a value, such as a number or a list of choices, must become text to be part of a prompt."""
-    from raylm.data.formats.content import is_messages
-    from raylm.data.formats.renaming import COMPLETION_KEYS
-
-    return not isinstance(value, str | None) and not is_messages(value) and name not in COMPLETION_KEYS
+        columns.append(UploadColumn(name, roles.get(name, ""), survey.must_be_listed(name), cells))
+    return FirstRows(columns, is_automatic=not roles, has_pairs=survey.has_pairs)
 
 
 def _format_cell(value: JsonValue) -> str:

@@ -8,8 +8,8 @@ import pytest
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.rollout import RolloutConfig
-from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import parse_row
+from raylm.data.prompts import PromptUse
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.run import run_evaluation
 from raylm.inference.generate import run_generation

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raylm.data.formats.content import NO_REWARDS
+from raylm.data.prompts import NO_REWARDS
 from tests.data.advice_support import QUESTION, Row, map_columns, name_of, refuse, train_on, write
 
 OPTIONS = ["lead", "granite", "cork", "gold"]

@@ -12,7 +12,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.convert import format_prompt_rows, format_standalone_rows
-from raylm.data.formats.content import NO_REWARDS, PromptUse
+from raylm.data.prompts import NO_REWARDS, PromptUse
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import load_with_objects
 from raylm.data.sources.raw_tables import read_files

@@ -6,7 +6,7 @@ import pytest
 
 from raylm.cli import main
 from raylm.config.data import DataConfig
-from raylm.data.formats.content import PromptUse
+from raylm.data.prompts import PromptUse
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.source import TokenizerSource

@@ -15,7 +15,7 @@ import pytest
 from PIL import Image
 
 from raylm.data.cache import decode_table
-from raylm.data.formats.content import NO_REWARDS
+from raylm.data.prompts import NO_REWARDS
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.windows import PieceSlice
 from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PromptOptions
