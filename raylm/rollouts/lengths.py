@@ -12,7 +12,7 @@ from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.rollout import AUTO_MAX_TOKENS, THINKING_MAX_TOKENS
 from raylm.config.train import TrainConfig
 from raylm.data.dataset import FileDataset
-from raylm.data.formats.content import PromptUse
+from raylm.data.prompts import PromptUse
 from raylm.data.thinking import template_thinks
 from raylm.data.tokenization.prompts import PromptOptions
 from raylm.errors import ConfigError

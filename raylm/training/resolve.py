@@ -21,7 +21,7 @@ from raylm.config.names import map_marked, read_marked
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
 from raylm.data.dataset import FileDataset
-from raylm.data.formats.content import PromptUse
+from raylm.data.prompts import PromptUse
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.thinking_switch import SWITCHES

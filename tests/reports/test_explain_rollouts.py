@@ -8,7 +8,7 @@ from pyarrow import feather
 
 from raylm.config.data import DataConfig
 from raylm.data.dataset import FileDataset
-from raylm.data.formats.content import NO_REWARDS
+from raylm.data.prompts import NO_REWARDS
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.prompts import PromptOptions

@@ -18,7 +18,7 @@ from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig, RolloutConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.dataset import FileDataset
-from raylm.data.formats.content import NO_REWARDS
+from raylm.data.prompts import NO_REWARDS
 from raylm.data.sources.raw_tables import RAW_SCHEMA
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import ReasoningMarkers

@@ -45,6 +45,11 @@ class FileRow:
         """File and position, for messages."""
         return format_position(self.file.path, self.index, self.line)
 
+    @property
+    def row_kind(self) -> str | None:
+        """What the row can train, as a key of ROW_KINDS. None if it has a problem."""
+        return classify_row(self.row) if self.row else None
+
 
 def check_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str]) -> None:
     """Raises DataError if a file's detected format leaves content in its first rows unused."""
@@ -106,8 +111,8 @@ def check_first_rows(
         if not raw_rows:
             continue
         first = parse_raw_row(raw_rows[0], file, role_map)
-        if first.row:
-            problem = objective.describe_kind_mismatch(classify_row(first.row))
+        if first.row_kind:
+            problem = objective.describe_kind_mismatch(first.row_kind)
             if problem:
                 raise DataError(first.where, *problem)
         if first.reason == DropReason.MALFORMED and on_bad_row != "quarantine":
