@@ -64,9 +64,10 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.micro_batches import PackingOptions, plan_micro_batches
 from raylm.data.batching.reader import StepReader
-from raylm.data.cache import Cache, decode_table
 from raylm.data.tokenization.table import gather_examples
 from raylm.runs.metrics import read_metrics
+from raylm.storage.arrow_tables import decode_table
+from raylm.storage.cache import Cache
 
 GLOBAL_BATCH_SIZE = 360
 BYTES_PER_TOKEN = 4

@@ -14,10 +14,11 @@ from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
 from raylm.data.dataset import Use, open_dataset
 from raylm.data.formats.images import as_content_parts, locate_image
-from raylm.data.formats.parse import LINES, ParsedRow
+from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
 from raylm.data.schema import load_json
+from raylm.data.sources.readers import LINES
 from raylm.data.sources.resolve import SourceFile, log_layouts
 from raylm.data.sources.rows import check_unused_content, iterate_file, parse_text
 from raylm.errors import DataError

@@ -14,7 +14,7 @@ import pyarrow as pa
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.prompts import check_prompt_content
+from raylm.data.prompts import PromptOptions, check_prompt_content
 from raylm.data.sources.raw_tables import RAW_SCHEMA, build_raw_table, read_files, read_searched_rows
 from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
@@ -26,7 +26,8 @@ from raylm.data.sources.rows import (
     read_first_rows,
     read_selected_rows,
 )
-from raylm.data.tokenization.prompts import PromptOptions, PromptReader
+from raylm.data.sources.snapshots import reject_incomplete_snapshot
+from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource
 
@@ -149,6 +150,11 @@ class FileDataset:
             rows = pa.concat_tables([RAW_SCHEMA.empty_table(), *tables])
         return self.row_tokenizer.tokenize(rows)
 
+    def encode(self, file: int, row: ParsedRow) -> list[int]:
+        """Returns a whole conversation's or text's token IDs, however many. Raises RowProblem if that fails."""
+        assert isinstance(self.row_tokenizer, RowTokenizer)
+        return self.row_tokenizer.encode(row, file)
+
     @cached_property
     def tokenizer(self) -> "PreTrainedTokenizerBase":
         """The model's tokenizer. Raises ModelError if it can't be loaded."""
@@ -198,6 +204,8 @@ def open_dataset(
     def accepts_images() -> bool:
         return model is None or model.accepts_images()
 
+    for source in sources:
+        reject_incomplete_snapshot(source.path)
     rules = use.value
     files = list_files(
         sources,

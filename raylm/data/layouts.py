@@ -13,7 +13,7 @@ from raylm.config.data import SourceConfig
 from raylm.config.objective import PAIRS
 from raylm.data.formats.columns import list_columns
 from raylm.data.formats.content import has_value, is_messages
-from raylm.data.formats.parse import FORMATS, LINES, ParsedRow
+from raylm.data.formats.parse import FORMATS, ParsedRow
 from raylm.data.formats.parse_prompts import OPTIONAL_KEYS
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.formats.renaming import (
@@ -26,6 +26,7 @@ from raylm.data.formats.renaming import (
     respell_columns,
 )
 from raylm.data.schema import parse_if_json
+from raylm.data.sources.readers import LINES
 from raylm.data.sources.resolve import NEUTRAL_KEYS, SourceFile, decide_columns, read_sample
 from raylm.data.sources.rows import read_first_rows
 from raylm.errors import DataError

@@ -4,6 +4,7 @@ Every format in data/formats/parse.py works. Unlike in SFT, the completion is op
 `parse_completions` joins a row's prompt with each of its completions.
 """
 
+import json
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -12,17 +13,10 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.formats.content import (
-    COMPLETION_PARTS,
-    CONTEXT,
-    MEDIA_WORDS,
-    PROMPT_PARTS,
-    SYSTEM,
-    format_completion,
-    read_name,
-)
+from raylm.data.column_names import COMPLETION_PARTS, CONTEXT, PROMPT_PARTS, SYSTEM, read_name
+from raylm.data.formats.content import MEDIA_WORDS, format_completion, is_messages, parse_container
 from raylm.data.formats.images import IGNORE_IMAGES
-from raylm.data.formats.parse import LINES, ParsedRow
+from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import (
     PROMPT_COLUMN_KEYS,
     choose_prompt_format,
@@ -37,24 +31,18 @@ from raylm.data.formats.renaming import (
     PROMPT_SOURCE_KEYS,
     Columns,
     find_own_names,
+    fold_name,
     get_mapped_columns,
     name_columns_in,
     rename_columns,
 )
-from raylm.data.schema import (
-    LayoutProblem,
-    Message,
-    RowProblem,
-    Tool,
-    format_as_text,
-    load_json,
-)
+from raylm.data.problems import LayoutProblem, RowProblem
+from raylm.data.schema import Message, Tool, format_as_text, load_json, starts_with_markup
 from raylm.data.sources.advice import add_advice, check_content
-from raylm.data.sources.readers import RawRow
+from raylm.data.sources.readers import LINES, RawRow
 from raylm.data.sources.resolve import SourceFile, select_sampled_files
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.resolve import AUTO, PLAIN
-from raylm.data.templates.written_tokens import starts_with_markup
 from raylm.errors import DataError
 
 logger = logging.getLogger(__name__)
@@ -315,6 +303,42 @@ def get_row_id(row: Mapping[str, Any]) -> str | int | None:
     if isinstance(value, str | int) and not isinstance(value, bool) and value != "":
         return value
     return None
+
+
+@dataclass(frozen=True, slots=True)
+class PromptOptions:
+    """How rows are read as prompts.
+
+    Attributes:
+        max_tokens: The maximum prompt length.
+        use: Which columns the user's code receives.
+    """
+
+    max_tokens: int
+    use: PromptUse
+
+
+def serialize_reward_arguments(
+    row: Mapping[str, Any], messages: Sequence[Mapping[str, Any]], options: Mapping[str, Any]
+) -> str:
+    """Returns the arguments of reward functions as JSON text (PROMPTS_SCHEMA).
+
+    Args:
+        row: The dataset row.
+        messages: The input of the model.
+        options: `tools` and `chat_template_kwargs`.
+    """
+    folded = {fold_name(name): value for name, value in row.items()}
+    is_chat = not {"messages", "conversations"}.isdisjoint(folded)
+    if folded.get("prompt") is not None:
+        is_chat = isinstance(folded["prompt"], list) or is_messages(parse_container(folded["prompt"]))
+    prompt = messages if is_chat else messages[-1]["content"]
+    columns = {key: value for key, value in row.items() if fold_name(key) != "prompt"}
+    arguments = {"prompt": prompt, "columns": columns}
+    prompt_is_whole_input = not any(options.values()) and (is_chat or len(messages) == 1)
+    if not prompt_is_whole_input:
+        arguments["template_input"] = {"messages": messages, **options}
+    return json.dumps(arguments, ensure_ascii=False)
 
 
 def _get_conversation(row: ParsedRow) -> tuple[list[Message], list[Tool]]:

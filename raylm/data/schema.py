@@ -6,15 +6,13 @@ content parts) the same keys in all rows, which changes the output of a template
 
 import json
 import re
-import traceback
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypedDict
 
 from pydantic import JsonValue
 
-from raylm.data.drop_reason import DropReason
-from raylm.errors import RaylmError
+from raylm.data.problems import RowProblem
 
 IGNORE_INDEX = -100
 """The label for positions that the loss ignores, as in PyTorch."""
@@ -56,6 +54,11 @@ _PLAIN_ROLES = {*ROLES, *(alias for alias, role in ROLE_ALIASES.items() if role 
 
 Tool = dict[str, Any] | str
 """A tool definition: a JSON schema in OpenAI's format, or plain text."""
+MARKUP = re.compile(
+    r"\A\s*<s>|</s>\s*\Z|\[/?INST\]|<(start|end)_of_turn>|<\uff5c[\w\u2581]+\uff5c>"
+    r"|<\|(im_start|im_end|start_header_id|eot_id|user|assistant|end|endoftext|end_of_text)\|>"
+)
+"""Control tokens of common models. `<s>` is also an HTML tag, so it counts only at the beginning of a text."""
 
 
 class Message(TypedDict, total=False):
@@ -86,28 +89,6 @@ class Conversation(TypedDict, total=False):
     chat_template_kwargs: dict[str, Any]
 
 
-class RowProblem(Exception):
-    """Why a row can't be used. Callers either count it or turn it into a DataError with the file and position."""
-
-    reason = DropReason.MALFORMED
-    num_tokens = 0
-    """Length of a row that is too long."""
-
-    def __init__(self, problem: str, remedy: str = "") -> None:
-        problem = as_utf8(problem)
-        remedy = as_utf8(remedy)
-        super().__init__(problem, remedy)
-        self.problem = problem
-        self.remedy = remedy
-
-    def __str__(self) -> str:
-        return " ".join(filter(None, (self.problem, self.remedy)))
-
-
-class LayoutProblem(RowProblem):
-    """A row whose columns don't match a format. data/sources/advice.py adds how to map them."""
-
-
 class WrongType(RowProblem):
     """A value that doesn't have the expected type, such as `text`."""
 
@@ -119,38 +100,14 @@ class WrongType(RowProblem):
         self.expected = expected
 
 
-class UnusedRow(RowProblem):
-    """A row that's dropped for a reason other than being malformed."""
-
-    def __init__(self, reason: DropReason, problem: str, num_tokens: int = 0) -> None:
-        super().__init__(problem)
-        self.reason = reason
-        self.num_tokens = num_tokens
+def strip_markup_ends(text: str) -> str:
+    """Strips common models' control tokens from the end of a text, for when there's no tokenizer to ask."""
+    return re.sub(rf"(\s*({MARKUP.pattern}))+\s*\Z", "", text)
 
 
-def as_row_problem(error: Exception) -> RowProblem:
-    """Converts an exception to a RowProblem, so that only the offending row is rejected.
-
-    An unexpected exception's traceback becomes part of the problem, because users don't see a Ray task's log.
-    Re-raises RaylmError and MemoryError, which aren't specific to one row.
-    """
-    if isinstance(error, RaylmError | MemoryError):
-        raise error
-    if isinstance(error, RowProblem):
-        return error
-    if isinstance(error, RecursionError):
-        return RowProblem("is nested too deeply.")
-    if isinstance(error, json.JSONDecodeError):
-        return RowProblem(f"column {error.colno}: not valid JSON: {error.msg}.")
-    if isinstance(error, ValueError) and "integer string conversion" in str(error):  # it has no class of its own
-        return RowProblem("has an integer with too many digits.")
-    trace = "".join(traceback.format_exception(error))
-    return UnusedRow(DropReason.INTERNAL_ERROR, f"hit an internal error in raylm.\n{trace}Please report this bug.")
-
-
-def as_utf8(text: str) -> str:
-    """Escapes unpaired surrogates, which neither Arrow nor terminals accept."""
-    return text.encode(errors="backslashreplace").decode()
+def starts_with_markup(text: str) -> bool:
+    """Returns whether a common chat template seems to have been applied to a text."""
+    return bool(MARKUP.match(text.removeprefix("<|begin_of_text|>").removeprefix("<bos>")))
 
 
 def _refuse_constant(name: str) -> NoReturn:

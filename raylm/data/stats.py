@@ -16,19 +16,17 @@ import pyarrow.compute as pc
 
 from raylm.data.batching.split import select_held_out
 from raylm.data.dataset import FileDataset, Use, open_dataset
-from raylm.data.duplicates.datasets import open_texts
-from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates, describe_count
+from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates, describe_count, open_texts
 from raylm.data.duplicates.texts import ComparedRow
-from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_unused_content
 from raylm.data.templates.resolve import warn_about_unknown_variables
-from raylm.data.tokenization.progress import ShowProgress
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowReader, split_into_windows
 from raylm.errors import DataError, RaylmError
+from raylm.utils.display import ShowProgress
 from raylm.utils.formatting import split_sentences
 
 _NUM_EXAMPLES = 5
@@ -209,9 +207,9 @@ def _count_near_duplicates(
     """
     config = dataset.config
     others = {f"task {name}": questions for name, questions in tasks.items()}
-    with open_texts(dataset.files, config, address=address) as texts:
+    with open_texts(dataset, address=address) as texts:
         search = DuplicateSearch(texts, [rows for rows in tasks.values() if not isinstance(rows, RaylmError)])
-        keys = None if table is None else make_row_keys(table.stored["file"], table.stored["index"])
+        keys = None if table is None else table.row_keys
         results = {TRAIN: search.find_within(keys)}
         if config.eval:
             others = {**_read_evaluation_rows(dataset, address), **others}
@@ -235,7 +233,7 @@ def _read_evaluation_rows(
     names = [f"data.eval {name}" for name in config.eval_names] or ["data.eval"]
     datasets: dict[str, list[ComparedRow]] = {name: [] for name in names}
     try:
-        with open_texts(_open_validation(dataset).files, config, address=address) as texts:
+        with open_texts(_open_validation(dataset), address=address) as texts:
             for row in texts.read_rows():
                 datasets[names[texts.get_file(row.id).source]].append(row)
     except RaylmError as error:

@@ -5,7 +5,7 @@ and the rows, so previews, sweep trials and resumed runs all make the same one.
 """
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from raylm.config.data import DataConfig
@@ -18,18 +18,17 @@ from raylm.data.sources.resolve import NUM_FIRST_ROWS
 from raylm.data.sources.rows import parse_raw_row
 from raylm.data.templates.jinja import list_variables
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
-from raylm.data.templates.resolve import AUTO, find_reasoning_markers
+from raylm.data.templates.resolve import AUTO, find_reasoning_markers, get_default_template
 from raylm.data.templates.thinking_switch import (
     SWITCHES,
     ThinkingSwitch,
     find_switch,
     find_switch_default,
-    render_trial_prompt,
 )
 from raylm.models.template_defaults import TemplateValue
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
+    pass
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +51,7 @@ def resolve_thinking(
     tokenizer = dataset.tokenizer
     if data.template != AUTO or not tokenizer.chat_template or config.objective.spec.scores:
         return config
-    template = _get_default_template(tokenizer)
+    template = get_default_template(tokenizer)
     switch = find_switch(template)
     if switch is None or _SWITCH_NAMES & list_variables(template) & data.chat_template_kwargs.keys():
         return config
@@ -70,28 +69,6 @@ def resolve_thinking(
     if value == find_switch_default(template, switch):
         return config
     return config.model_copy(update={"data": _set_switch(data, switch, value)})
-
-
-def template_thinks(
-    setting: str, tokenizer: "PreTrainedTokenizerBase", name: str, variables: Mapping[str, TemplateValue]
-) -> bool:
-    """Returns whether the chat template, with these variables, has the model think before it answers."""
-    markers = find_reasoning_markers(setting, tokenizer, name, variables)
-    if setting != AUTO:  # presets have no variables
-        return bool(markers)
-    template = _get_default_template(tokenizer)
-    prompt = render_trial_prompt(template, variables).rstrip()
-    for each in markers:  # variables other than the switch can open or close the thinking: DeepSeek V3.1, Hunyuan 3
-        if each.opening and prompt.endswith((each.opening, each.closing)):
-            return not prompt.endswith(each.closing)
-    if switch := find_switch(template):
-        return bool(variables.get(switch.name, find_switch_default(template, switch)) != switch.off)
-    return bool(markers)
-
-
-def _get_default_template(tokenizer: "PreTrainedTokenizerBase") -> str:
-    templates = tokenizer.chat_template or ""
-    return str(templates.get("default", "") if isinstance(templates, dict) else templates)
 
 
 def _set_switch(data: DataConfig, switch: ThinkingSwitch, value: TemplateValue) -> DataConfig:

@@ -18,7 +18,8 @@ from raylm.config.objective import SUPERVISED
 from raylm.data.dataset import FileDataset
 from raylm.data.formats.renaming import Columns
 from raylm.data.pipeline import load_shared, tokenizing_in_task
-from raylm.data.schema import IGNORE_INDEX, RowProblem
+from raylm.data.problems import RowProblem
+from raylm.data.schema import IGNORE_INDEX
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.raw_tables import BATCH_ROWS, MAX_SEARCHED_CHARS, build_raw_table

@@ -21,7 +21,6 @@ from pydantic import TypeAdapter
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig
-from raylm.data.cache import compute_key
 from raylm.errors import RunDirError
 from raylm.evaluation.candidates import Candidate
 from raylm.inference.backends.client import strip_url_secrets
@@ -29,6 +28,7 @@ from raylm.inference.fingerprint import RULES_VERSION
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
 from raylm.storage.filesystem import as_data_error
 from raylm.storage.urls import hide_secrets
+from raylm.utils.keys import compute_key
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)

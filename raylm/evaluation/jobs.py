@@ -10,16 +10,14 @@ from raylm.config.data import DataConfig, EvalSourceConfig
 from raylm.config.evaluation import ANSWER_METRICS, EvaluateConfig, TaskConfig
 from raylm.config.objective import LABELED, PAIRS
 from raylm.config.rollout import RewardSources, RolloutConfig
-from raylm.data.cache import compute_key
 from raylm.data.dataset import FileDataset, Use, open_dataset
-from raylm.data.drop_reason import ERROR_REASONS
 from raylm.data.duplicates.texts import read_row_text
+from raylm.data.problems import BARE_ROWS, ERROR_REASONS
 from raylm.data.prompts import PromptUse, is_trained_bare, warn_about_unused_content
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import FileRow
 from raylm.data.templates.resolve import AUTO, PLAIN, applies_to_text2text
-from raylm.data.tokenization.row_renderer import BARE_ROWS
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.tool_parsers import lacks_chat_template, read_own_template
 from raylm.errors import ConfigError, DataError
@@ -36,6 +34,7 @@ from raylm.evaluation.tasks import (
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_models
 from raylm.storage.filesystem import format_path
+from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,6 @@ from contextlib import closing
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
-from raylm.data.cache import compute_key
 from raylm.data.schema import IMAGE_MARK, Message
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.cache import EvaluationCache, compute_model_key
@@ -24,6 +23,7 @@ from raylm.inference.backends.protocol import Completion, Refusal, Request, make
 from raylm.inference.backends.server_backend import ServerBackend
 from raylm.inference.lengths import choose_max_tokens
 from raylm.inference.plan import GenerationLoad, check_settings_apply, complete_plans, locate_engine
+from raylm.utils.keys import compute_key
 
 PROMPT = """Which answer to the request is better? {criteria}
 

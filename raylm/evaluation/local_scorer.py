@@ -15,7 +15,7 @@ from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.micro_batches import MicroBatch
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.encoder import TokenSequence
+from raylm.data.tokenization.table import TokenSequence
 from raylm.engines.precision import choose_inference_precision
 from raylm.errors import ModelError, explain_non_finite
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer

@@ -14,14 +14,13 @@ import numpy as np
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.batching.micro_batches import MicroBatch, PackingOptions, plan_micro_batches
-from raylm.data.cache import compute_key
 from raylm.data.dataset import FileDataset
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
-from raylm.data.tokenization.encoder import TokenSequence
-from raylm.data.tokenization.table import Example
+from raylm.data.tokenization.table import Example, TokenSequence
 from raylm.evaluation.results import RowResult
 from raylm.evaluation.tasks import Question, SourceRow, build_messages
+from raylm.utils.keys import compute_key
 
 if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource
@@ -66,8 +65,7 @@ class LoglikelihoodScorer(ABC):
 
     def score_rows(self, rows: Sequence[SourceRow]) -> list[RowResult]:
         """Scores the assistant turns in dataset rows, using the same tokens and labels as training."""
-        from raylm.data.templates.chat import DROPPED_THINKING
-        from raylm.data.tokenization.row_tokenizer import OMITTED_TURNS
+        from raylm.data.problems import DROPPED_THINKING, OMITTED_TURNS
         from raylm.models.greedy import build_samples, split_last_turn
 
         sequences = self._tokenize_rows(rows)
@@ -182,7 +180,7 @@ class LoglikelihoodScorer(ABC):
             load_chat_template,
             warn_about_unknown_variables,
         )
-        from raylm.data.tokenization.row_renderer import detect_added_bos
+        from raylm.models.tokenizer import detect_added_bos
 
         config = self._config
         data = DataConfig(

@@ -13,7 +13,6 @@ from pydantic import TypeAdapter
 
 from raylm.cluster.connection import require_ray
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.data.cache import compute_key
 from raylm.errors import DataError, RaylmError
 from raylm.evaluation.cache import CacheEntry, EvaluationCache, ValueT, compute_model_key
 from raylm.evaluation.candidates import Candidate
@@ -26,6 +25,7 @@ from raylm.inference.backends.protocol import Completion, Refusal, Request
 from raylm.inference.launch import make_actor_options, open_engine
 from raylm.inference.progress import ProgressLogger
 from raylm.utils.formatting import format_count
+from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)
 

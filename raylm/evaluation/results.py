@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TypedDict
 
-from raylm.data.cache import compute_key
 from raylm.errors import DataError
 from raylm.storage.files import write_atomically
+from raylm.utils.keys import compute_key
 
 
 class RowResult(TypedDict, total=False):

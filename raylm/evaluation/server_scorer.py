@@ -18,7 +18,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.data.batching.micro_batches import MicroBatch
 from raylm.data.schema import Message
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.encoder import TokenSequence
+from raylm.data.tokenization.table import TokenSequence
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.evaluation.tasks import build_messages

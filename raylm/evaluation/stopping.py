@@ -9,14 +9,14 @@ from dataclasses import replace
 
 from raylm.config.evaluation import WHOLE_ANSWER, EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.templates.resolve import PLAIN, load_chat_template
-from raylm.data.templates.special_tokens import list_control_tokens
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.tasks import Prompt, Question, build_messages
 from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.inference.backends.protocol import Completion
+from raylm.models.tokenizer import list_control_tokens
 
 _LABEL = re.compile(r"(?m)^(?:#+ )?[^\W\d]+(?: [^\W\d]+)?[:\uff1a]")
 """Such as `Question:` or `### Instruction:`."""

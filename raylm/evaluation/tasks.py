@@ -15,18 +15,16 @@ from typing import Any
 from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskConfig, TaskFile
 from raylm.config.load import load_config
-from raylm.data.cache import compute_key
 from raylm.data.formats.images import PLACEHOLDER, describe_image, inspect_image, locate_image
-from raylm.data.prompts import PromptParser, PromptUse, format_answer
-from raylm.data.schema import IMAGE_MARK, Message, RowProblem, as_row_problem, load_json
-from raylm.data.sources.files import get_suffix
+from raylm.data.problems import RowProblem, as_row_problem
+from raylm.data.prompts import PromptParser, PromptUse, format_answer, serialize_reward_arguments
+from raylm.data.schema import IMAGE_MARK, Message, load_json, starts_with_markup
 from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.written_tokens import starts_with_markup
-from raylm.data.tokenization.prompts import serialize_reward_arguments
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_name
 from raylm.inference.backends.protocol import add_system_prompt
-from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.filesystem import format_path, get_scheme, get_suffix
+from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)
 

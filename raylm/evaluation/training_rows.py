@@ -5,20 +5,18 @@ data files, which must be unchanged.
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.data.dataset import Use, open_dataset
-from raylm.data.duplicates.datasets import DatasetTexts, open_texts
-from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates
+from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates, open_texts
 from raylm.data.duplicates.texts import ComparedRow, RowText, join_user_messages, read_compared_row
-from raylm.data.sources.pieces import digest_pieces
-from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.source import TokenizerSource
+from raylm.data.tokenization.table import make_row_keys
 from raylm.errors import DataError, RaylmError, RunDirError
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.tasks import Question, SourceRow, load_tasks, read_source_rows
@@ -101,8 +99,8 @@ def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | 
     model = TokenizerSource(config.model.path, config.model.path, config.model.revision)
     use = Use.PROMPTS if config.objective.is_online else Use.EXAMPLES
     dataset = open_dataset(config.data.train, use, "the run's data.train", config=config.data, model=model)
-    with open_texts(dataset.files, config.data, address=address) as texts:
-        _check_unchanged(run, stages, texts)
+    with open_texts(dataset, address=address) as texts:
+        _check_unchanged(run, stages, texts.digest_source, num_files=len(dataset.files))
         logger.info("%s: searching its training rows for near duplicates", run.store)
         # The records of online training name rollouts, so all its prompts count, except the held-out ones.
         if not config.objective.is_online:
@@ -122,14 +120,16 @@ def _list_complete_stages(run: RunDir) -> list[Stage]:
     return stages
 
 
-def _check_unchanged(run: RunDir, stages: Sequence[Stage], texts: DatasetTexts) -> None:
+def _check_unchanged(
+    run: RunDir, stages: Sequence[Stage], digest_source: Callable[[int], str], *, num_files: int
+) -> None:
     """Raises DataError unless the data have the content that they had in all steps."""
     for stage in stages:
         for source, dataset in enumerate(stage.attempt.datasets):
-            digest = digest_pieces(piece for piece in texts.pieces if texts.files[piece.file].source == source)
+            digest = digest_source(source)
             if not dataset.digest or not digest.startswith(dataset.digest):
                 raise DataError(dataset.path, "has changed since the run.")
-    if len(list_row_files(run)) != len(texts.files):
+    if len(list_row_files(run)) != num_files:
         raise DataError("data.train", "had different files during the run.")
 
 

@@ -9,8 +9,9 @@ from typing import Any
 
 from raylm.config.inference import ChatConfig, InferenceConfig
 from raylm.data.formats.images import as_data_url
+from raylm.data.problems import RowProblem
 from raylm.data.prompts import parse_chat_messages
-from raylm.data.schema import Message, RowProblem
+from raylm.data.schema import Message
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ConfigError
 from raylm.inference.backends.codec import read_generation_defaults

@@ -12,10 +12,10 @@ import pyarrow as pa
 
 from raylm.config.generate import GenerateConfig
 from raylm.data.convert import choose_output_name
-from raylm.data.drop_reason import DropReason
 from raylm.data.formats.images import as_content_parts, locate_message_images
+from raylm.data.problems import DropReason, as_row_problem
 from raylm.data.prompts import NO_REWARDS, DatasetPrompt, PromptParser, get_row_id
-from raylm.data.schema import Message, as_row_problem
+from raylm.data.schema import Message
 from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import build_completion_fields

@@ -3,8 +3,7 @@
 from collections.abc import Sequence
 
 from raylm.config.rollout import AUTO_MAX_TOKENS, THINKING_MAX_TOKENS
-from raylm.data.templates.resolve import PLAIN
-from raylm.data.thinking import template_thinks
+from raylm.data.templates.resolve import PLAIN, template_thinks
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.inference.plan import EnginePlan

@@ -6,9 +6,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from raylm.data.sources.files import get_suffix
 from raylm.data.sources.resolve import SourceFile
-from raylm.storage.filesystem import get_scheme
+from raylm.storage.filesystem import get_scheme, get_suffix
 
 logger = logging.getLogger(__name__)
 

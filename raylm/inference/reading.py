@@ -8,9 +8,10 @@ from raylm.config.data import SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.score import ScoreConfig
-from raylm.data.formats.parse import LINES, ParsedRow
+from raylm.data.formats.parse import ParsedRow
 from raylm.data.layouts import apply_closest_layout, apply_complete_layout, has_own_layout, has_own_prompt
 from raylm.data.prompts import PromptParser, is_trained_bare
+from raylm.data.sources.readers import LINES
 from raylm.data.sources.resolve import SourceFile, list_files, read_first_raw_rows
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import ConfigError

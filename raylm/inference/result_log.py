@@ -18,7 +18,6 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
-from raylm.data.cache import compute_key
 from raylm.errors import DataError, RunDirError
 from raylm.inference.answers import AnswerReader, Line, ResultBatch, StoredRow
 from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_changes
@@ -28,6 +27,7 @@ from raylm.storage.locks import lock_file
 from raylm.storage.remote_path import read_file_size, to_location
 from raylm.storage.urls import is_server_url
 from raylm.utils.formatting import format_count
+from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)
 

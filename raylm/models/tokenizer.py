@@ -61,6 +61,21 @@ def check_spaces(tokenizer: "PreTrainedTokenizerBase", name: str) -> None:
         raise ModelError(name, f"has a damaged tokenizer, which turns {_SENTENCE!r} into {decoded!r}.", remedy)
 
 
+def list_control_tokens(tokenizer: "PreTrainedTokenizerBase") -> tuple[str, ...]:
+    """Returns a tokenizer's special tokens, longest first."""
+    names = {str(token) for token in tokenizer.added_tokens_decoder.values() if token.special}
+    named = {token for token in tokenizer.all_special_tokens if token}
+    return tuple(sorted(names | named, key=lambda token: (-len(token), token)))
+
+
+def detect_added_bos(tokenizer: "PreTrainedTokenizerBase") -> str:
+    """Returns what the tokenizer puts before plain text: its start token (BOS), GLM's two, or an empty string."""
+    encoded = tokenizer("a", return_special_tokens_mask=True)
+    is_added = encoded["special_tokens_mask"]
+    num_added = is_added.index(0) if 0 in is_added else 0
+    return "".join(tokenizer.convert_ids_to_tokens(encoded["input_ids"][:num_added]))
+
+
 def _adopt_special_tokens(tokenizer: "PreTrainedTokenizerFast", config: Mapping[str, Any]) -> None:
     """Gives a tokenizer the start and end token that only config.json names. Ids that are not special tokens of the
     tokenizer are ignored, because they can be the unchanged defaults of the architecture."""

@@ -8,12 +8,11 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 
 from raylm.config.data import DataConfig
+from raylm.data.dataset import FileDataset
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.resolve import AUTO, warn_about_unknown_variables
-from raylm.data.tokenization.encoder import Encoder
-from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.errors import explain_non_finite
 from raylm.models.load import load_classifier
 from raylm.models.precision import convert_weights, look_up_in_fp32, resolve_precision
@@ -39,14 +38,14 @@ class RewardModel:
         precision: str = "auto",
     ) -> None:
         hf_config = check_classifier(use)
-        source = locate_tokenizer(use.config)
-        self.tokenizer = source.load()
+        source = replace(locate_tokenizer(use.config), text_only=True)
+        self._dataset = FileDataset(tuple(files), data, model=source)
+        self.tokenizer = self._dataset.tokenizer
         warn_about_unknown_variables(data.template, self.tokenizer, source.name, data.chat_template_kwargs)
         self.max_seq_len = use.max_seq_len or get_max_positions(hf_config) or MAX_FORWARD_TOKENS
         self._has_template = data.template != AUTO or bool(self.tokenizer.chat_template)
         if self._has_template:
-            self._renderer = RowTokenizer(files, data, replace(source, text_only=True), self.tokenizer).renderer
-            self._encoder = Encoder(self.tokenizer)
+            self._dataset.check_template()
         else:  # RoBERTa has more positions than it can use
             self.max_seq_len = min(self.max_seq_len, self.tokenizer.model_max_length)
         self._label_index = next((index for index, name in hf_config.id2label.items() if name == use.label), 0)
@@ -74,11 +73,7 @@ class RewardModel:
             if not ids:
                 raise RowProblem("has no text to score.")
             return ids
-        rendering = self._renderer.render(self._renderer.convert_text_pair(row), file)
-        (tokens,) = self._encoder.encode(rendering.sequences[-1:])
-        if isinstance(tokens, RowProblem):
-            raise tokens
-        return list(tokens.input_ids.tolist())
+        return self._dataset.encode(file, row)
 
     def score(self, sequences: Sequence[list[int]]) -> list[float]:
         """Returns each sequence's score: the model's only output, or the label's probability if it has several."""

@@ -19,8 +19,7 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.readers import format_position
 from raylm.data.templates.reasoning import CompletionReader
-from raylm.data.templates.resolve import find_reasoning_markers
-from raylm.data.tokenization.prompts import collect_end_token_ids
+from raylm.data.templates.resolve import collect_end_token_ids, find_reasoning_markers
 from raylm.engines.defaults import ROLLOUT_GPU_SHARE, fit_gpu_share
 from raylm.engines.footprint import read_footprint
 from raylm.engines.vllm_engine import (

@@ -12,9 +12,8 @@ from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.rollout import AUTO_MAX_TOKENS, THINKING_MAX_TOKENS
 from raylm.config.train import TrainConfig
 from raylm.data.dataset import FileDataset
-from raylm.data.prompts import PromptUse
-from raylm.data.thinking import template_thinks
-from raylm.data.tokenization.prompts import PromptOptions
+from raylm.data.prompts import PromptOptions, PromptUse
+from raylm.data.templates.resolve import template_thinks
 from raylm.errors import ConfigError
 
 _MIN_PROMPT_TOKENS = 512

@@ -10,7 +10,7 @@ import torch
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.objectives.reward_scoring import RewardModel

@@ -18,7 +18,6 @@ from raylm.config.base import flatten
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import LoraConfig
-from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.models.files.download import fetch_adapter, fetch_model, read_model_version
 from raylm.models.files.folder import digest_file, list_code_files, list_model_files, locate_model, read_json
@@ -30,6 +29,7 @@ from raylm.storage.remote_path import parse_path
 from raylm.storage.urls import hide_secrets
 from raylm.user_code.code_files import find_code_files
 from raylm.user_code.imports import is_object_name
+from raylm.utils.keys import compute_key
 
 UNKNOWN = ""
 """Fingerprint of content whose changes cannot be detected. Finished results that depend on it are never reused."""

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
-from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import RunDirError
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.remote_code import needs_own_code
 from raylm.runs.run_dir import RunDir
+from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -7,6 +7,7 @@ are not percent-decoded. Options of the file system follow `?` (`endpoint_overri
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import parse_qsl, urlsplit
 
@@ -28,6 +29,7 @@ _ATTEMPTS = 3
 _RESPONSE_S = 10
 _GOOGLE_RETRIES_S = 30
 _S3_OPTIONS = ("endpoint_override", "region", "scheme")
+COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
 
 
 def get_scheme(path: str) -> str:
@@ -63,6 +65,12 @@ def check_url(path: str) -> None:
 def get_object_key(path: str) -> str:
     """Returns the part of a URL after the bucket or host, without options. Local paths are returned unchanged."""
     return _split_url(path)[1] if get_scheme(path) else path
+
+
+def get_suffix(path: str) -> str:
+    """Returns the file extension, ignoring compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
+    suffixes = [suffix.lower() for suffix in Path(get_object_key(path)).suffixes]
+    return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
 
 
 def _split_url(path: str) -> tuple[str, str, str]:

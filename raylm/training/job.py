@@ -14,7 +14,7 @@ from raylm.storage.remote_path import AnyPath, retry
 
 if TYPE_CHECKING:
     from raylm.data.batching.sampler import WindowStart
-    from raylm.data.cache import Cache
+    from raylm.storage.cache import Cache
 
 Report = Callable[[dict[str, float], AnyPath | None], None]
 """Reports metrics and their complete checkpoint, if any. Blocks until all ranks have called it."""

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from raylm.config.train import TrainConfig
-from raylm.data.batching.micro_batches import PackingOptions, count_computed_tokens, plan_micro_batches
-from raylm.data.batching.packing import estimate_time
+from raylm.data.batching.micro_batches import PackingOptions, count_computed_tokens, estimate_time, plan_micro_batches
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable, gather_examples
 from raylm.models.load import load_model_config

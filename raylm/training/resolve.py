@@ -21,11 +21,10 @@ from raylm.config.names import map_marked, read_marked
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
 from raylm.data.dataset import FileDataset
-from raylm.data.prompts import PromptUse
+from raylm.data.prompts import PromptOptions, PromptUse
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.thinking_switch import SWITCHES
-from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, suggest_name
 from raylm.inference.reading import INHERITED_SETTINGS, add_training_columns

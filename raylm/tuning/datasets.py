@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from raylm.config.train import TrainConfig
-from raylm.data.cache import compute_key
 from raylm.errors import ConfigError
 from raylm.runs.metrics import EVENTS_FILE
 from raylm.runs.progress import watch_run
@@ -18,6 +17,7 @@ from raylm.training.resume.fingerprint import fingerprint_inputs
 from raylm.training.resume.score_name import digest_scored_rows
 from raylm.tuning.space import Settings, format_settings
 from raylm.tuning.trial_configs import Samples
+from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)
 

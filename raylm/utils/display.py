@@ -15,6 +15,8 @@ details = logging.getLogger("raylm.details")
 """For messages that need no attention. During a run, they only go to its events.jsonl (runs/worker_log.py)."""
 _NOTEBOOK_LOGS: list[list[str]] = []
 """The log lines above each progress display that is still being updated in a notebook."""
+ShowProgress = Callable[[str], None]
+"""Displays a text such as `20,000 of 180,000 rows, 1:12 left`."""
 
 
 class ReadableResult:

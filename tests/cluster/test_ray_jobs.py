@@ -16,12 +16,12 @@ from raylm.cluster.ray_jobs import (
     make_job_paths_relative,
     warn_about_job_files,
 )
-from raylm.data.cache import Cache
 from raylm.data.sources.files import fingerprint_file
 from raylm.errors import RunDirError
 from raylm.exporting.save import check_output_folder
 from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import open_run_dir
+from raylm.storage.cache import Cache
 from raylm.storage.locks import work_folder
 from tests.training.support import make_attempt, make_config
 

@@ -14,6 +14,7 @@ import pytest
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.dataset import FileDataset, Use, open_dataset
+from raylm.data.prompts import PromptOptions
 from raylm.data.schema import load_json
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import build_raw_table
@@ -21,7 +22,6 @@ from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import FileRow
 from raylm.data.sources.windows import PieceSlice
-from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable

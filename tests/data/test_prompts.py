@@ -11,8 +11,9 @@ import pyarrow as pa
 import pytest
 
 from raylm.config.data import SourceConfig
+from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import DatasetPrompt, PromptParser
-from raylm.data.schema import IMAGE_MARK, RowProblem, as_row_problem
+from raylm.data.schema import IMAGE_MARK
 from raylm.data.sources import readers
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import list_files

@@ -224,8 +224,8 @@ def test_a_plain_trainer_learns_from_raylms_tokens(submit: Submit, tiny_model_di
     paths = (f"--model={tiny_model_dir}", f"--data={tmp_path / 'a.csv'}", f"--output={tmp_path / 'run'}")
     job = submit("python", "jobs/train_own_loop.py", *paths, "--learning-rate=0.01")
     assert job.returncode == 0, job.stdout[-4000:]
-    first, second = map(float, re.findall(r"epoch \d: loss ([\d.]+)", job.stdout))
-    assert second < 0.9 * first
+    losses = dict(re.findall(r"epoch (\d): loss ([\d.]+)", job.stdout))
+    assert float(losses["2"]) < 0.9 * float(losses["1"])
 
 
 def test_sweep_optimizers_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -11,8 +11,8 @@ import pytest
 
 import raylm
 from raylm.config.data import DataConfig
-from raylm.data.duplicates.datasets import open_texts
-from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates
+from raylm.data.dataset import FileDataset
+from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates, open_texts
 from raylm.data.sources.pieces import read_range
 from raylm.data.sources.resolve import list_files
 from raylm.evaluation.duplicates import DUPLICATES_FILE
@@ -23,7 +23,7 @@ from raylm.models.resolved import Ancestor
 from raylm.runs.row_log import read_trained_rows
 from raylm.runs.run_dir import RunDir
 from tests.data.duplicates.support import Writer
-from tests.data.support import chat, write_rows
+from tests.data.support import chat, open_train, write_rows
 from tests.evaluation.support import store_duplicates
 from tests.support import in_process
 from tests.support.settings import PLAIN_FULL
@@ -97,7 +97,7 @@ def test_only_a_copy_of_a_whole_row_counts_as_trained_on(tmp_path: Path) -> None
     train = write_rows(tmp_path / "train.jsonl", [{"prompt": f"{document} Who?", "response": "I"}])
     config = DataConfig(train=str(train), eval=str(write_rows(tmp_path / "eval.jsonl", rows)), cache=False)
     files = list_files(config.eval)
-    with open_texts(list_files(config.train), config) as texts:
+    with open_texts(open_train(config, "none")) as texts:
         found = DuplicateSearch(texts).find(convert_rows(read_source_rows(files, None), files, {}).rows)
     assert (found.ids, found.exact_ids) == ([0, 1, 2], [0])
 
@@ -175,6 +175,6 @@ def test_held_out_prompts_do_not_count_as_trained(tmp_path: Path) -> None:
     data = DataConfig(train=str(write_rows(tmp_path / "a.jsonl", [{"prompt": writer.write(20)} for _ in range(4)])))
     files = list_files(data.train, "data")
     rows = convert_rows(read_source_rows(files, None), files, {}).rows
-    with open_texts(files, data) as texts:
+    with open_texts(FileDataset(tuple(files), data)) as texts:
         texts.exclude(rows[:2])
         assert DuplicateSearch(texts, []).find(rows).exact_ids == [2, 3]

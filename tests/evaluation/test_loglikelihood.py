@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.load import load_config
-from raylm.data.tokenization.encoder import TokenSequence
+from raylm.data.tokenization.table import TokenSequence
 from raylm.errors import ModelError
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.report import collect_answers

@@ -14,8 +14,7 @@ from transformers import AutoModelForCausalLM, GlmConfig, LlamaConfig, PreTraine
 
 import raylm
 from raylm.data.templates.resolve import load_chat_template
-from raylm.data.tokenization.row_renderer import detect_added_bos
-from raylm.models.tokenizer import load_tokenizer
+from raylm.models.tokenizer import detect_added_bos, load_tokenizer
 from tests.support.in_process import train
 from tests.training.support import make_config
 

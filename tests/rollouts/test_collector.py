@@ -20,8 +20,7 @@ from raylm.config.load import dump_yaml
 from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
-from raylm.data.prompts import NO_REWARDS
-from raylm.data.tokenization.prompts import PromptOptions
+from raylm.data.prompts import NO_REWARDS, PromptOptions
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.window_reader import tokenize_all
 from raylm.errors import ConfigError

@@ -14,8 +14,7 @@ from starlette.testclient import TestClient
 import raylm
 from raylm.cli.entry import main
 from raylm.config.ui import UiConfig
-from raylm.data.cache import decode_table, encode_table
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.templates.resolve import load_chat_template
 from raylm.errors import DataError, RunDirError
 from raylm.models.tokenizer import load_tokenizer
@@ -24,6 +23,7 @@ from raylm.reports.run_report import write_run_report
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
 from raylm.runs.run_dir import RunDir
 from raylm.runs.untrusted import replace_model_trust
+from raylm.storage.arrow_tables import decode_table, encode_table
 from raylm.ui.app import create_app
 from tests.support.in_process import train
 from tests.training.support import make_config

@@ -21,10 +21,11 @@ from raylm.cli.chat import HELP, chat_in_terminal
 from raylm.cluster.placement import Node
 from raylm.config.inference import ChatConfig
 from raylm.config.serving import ServeConfig
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.templates.presets import PRESETS
 from raylm.data.templates.resolve import load_chat_template
-from raylm.data.tokenization.encoder import Encoder, TokenSequence
+from raylm.data.tokenization.encoder import Encoder
+from raylm.data.tokenization.table import TokenSequence
 from raylm.errors import ServingError
 from raylm.inference.chat import open_chat
 from raylm.serving.proxy import HttpProxy

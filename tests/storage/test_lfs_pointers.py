@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raylm.data.formats.images import inspect_image
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.sources.readers import READERS, read_rows
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError

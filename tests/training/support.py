@@ -14,7 +14,6 @@ from raylm.data.batching.batch import PackedBatch, collate
 from raylm.data.batching.micro_batches import PackingOptions, plan_micro_batches
 from raylm.data.batching.reader import StepReader
 from raylm.data.batching.sampler import BatchOrder
-from raylm.data.cache import Cache
 from raylm.data.tokenization.table import TokenTable, gather_examples
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_weights
@@ -25,6 +24,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.run_dir import MARKER, RunDir, dump_stored_settings
+from raylm.storage.cache import Cache
 from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.job import Report, WorkerJob
 from raylm.training.launch.export_task import export_trained_model

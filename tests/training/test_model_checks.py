@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM
 import raylm
 from raylm.config.data import DataConfig
 from raylm.config.shared import ModelConfig, RopeConfig
-from raylm.data.tokenization.prompts import collect_end_token_ids
+from raylm.data.templates.resolve import collect_end_token_ids
 from raylm.engines.vllm_engine import make_model_options
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import read_stored_dtype

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from raylm.data.batching.packing import estimate_time, pack_rounds, sum_by_bin
+from raylm.data.batching.packing import pack_rounds, sum_by_bin
 from raylm.data.prefix_tree import count_common_prefix, count_tree_tokens, sort_by_prefix
 from raylm.data.tokenization.table import Example
 
@@ -164,6 +164,11 @@ class _StepTree:
         saves_tokens = self._root + np.array(tree_sizes) < sum_by_bin(self._plain_sizes, groups)
         batch_costs = _add_attention(np.array(self._root), self._options) + sum_by_bin(costs, bins)
         return list(map(MicroBatch, map(np.array, groups), batch_costs.tolist(), saves_tokens.tolist()))
+
+
+def estimate_time(batch_costs: list[float], world_size: int) -> float:
+    """Returns the time of all rounds, if micro-batches of similar cost share a round."""
+    return sum(sorted(batch_costs, reverse=True)[::world_size])
 
 
 def _add_overhead(time: float, num_micro_batches: float, options: PackingOptions) -> float:

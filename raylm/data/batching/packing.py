@@ -60,11 +60,6 @@ def sum_by_bin(values: np.ndarray, bins: list[list[int]]) -> list[float]:
     return [sum(map(numbers.__getitem__, members)) for members in bins]
 
 
-def estimate_time(batch_costs: list[float], world_size: int) -> float:
-    """Returns the time of all rounds, if micro-batches of similar cost share a round."""
-    return sum(sorted(batch_costs, reverse=True)[::world_size])
-
-
 def _choose_targets(costs: np.ndarray, num_rounds: int, world_size: int) -> np.ndarray:
     """Returns the cost that each round's micro-batches should have, (num_rounds,).
 

@@ -97,7 +97,7 @@ class BatchReader:
         if not images:
             return {}
         from raylm.data.formats.images import load_image
-        from raylm.data.schema import RowProblem
+        from raylm.data.problems import RowProblem
 
         try:
             loaded = [load_image(image) for image in images]

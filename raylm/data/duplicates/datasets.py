@@ -3,27 +3,22 @@
 Only the signatures stay in memory. A row's text is reread when needed.
 """
 
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import chain, compress, groupby
-from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 
-from raylm.cluster.connection import connect_when_needed
-from raylm.config.data import DataConfig
 from raylm.data.duplicates.minhash import SIGNATURE_BYTES, compute_signatures
 from raylm.data.duplicates.texts import ComparedRow, RowText, read_compared_row, read_row_text
 from raylm.data.duplicates.words import SAMPLE_ROWS, SharedText, draw_sample
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.pieces import DataPiece, PieceContent, group_reads, is_small, parse_piece
-from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
+from raylm.data.tokenization.table import make_row_keys
 
 _SIGNED = np.dtype([("key", "<i8"), ("digest", "<u8"), ("signature", "u1", SIGNATURE_BYTES)])
 _SAMPLE_PIECES = 16
@@ -55,26 +50,6 @@ class SignedRows:
         return SignedRows(self.keys[rows], self.signatures[rows], self.digests[digests], self.digest_keys[digests])
 
 
-@contextmanager
-def open_texts(
-    files: Sequence[SourceFile], config: DataConfig, *, address: str | None = None
-) -> Iterator["DatasetTexts"]:
-    """Yields the rows that training would read from the files.
-
-    Args:
-        address: The Ray cluster, used only for large datasets.
-
-    Raises:
-        DataError: The data can't be read or used.
-        ClusterError: The cluster is unreachable or lacks resources.
-    """
-    with (
-        tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,
-        connect_when_needed(address),
-    ):
-        yield DatasetTexts(PieceSource(tuple(files), config, Path(scratch)))
-
-
 class DatasetTexts:
     """The well-formed rows of one or more datasets. All methods raise DataError if a file has changed."""
 
@@ -84,6 +59,10 @@ class DatasetTexts:
         self.pieces = source.list_pieces()
         self._keys: np.ndarray | None = None
         self._excluded = np.zeros(0, np.uint64)
+
+    def digest_source(self, source: int) -> str:
+        """Returns the same digest of a dataset's text as a run records. Call it before `restrict`."""
+        return self._source.digest_source(self.pieces, source)
 
     def exclude(self, rows: Sequence[ComparedRow]) -> None:
         """From now on, signs no row that has the same text as one of these."""

@@ -1,15 +1,21 @@
 """Finds near duplicates within the training data, and between it and evaluation rows or task questions."""
 
-from collections.abc import Iterable, Sequence
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import chain
+from pathlib import Path
 
 import numpy as np
 
+from raylm.cluster.connection import connect_when_needed
+from raylm.data.dataset import FileDataset
 from raylm.data.duplicates.datasets import DatasetTexts, SignedRows
 from raylm.data.duplicates.minhash import NO_MATCH, compute_signatures, find_matches
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.duplicates.words import RowHashes, find_frequent, find_shared_text, remove_shared_start
+from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import BATCH_ROWS
 from raylm.errors import RaylmError
 from raylm.utils.formatting import format_count
@@ -132,6 +138,24 @@ class DuplicateSearch:
         line = " ".join(remove_shared_start(row.text, self._shared).split())
         line = line if len(line) <= _EXAMPLE_CHARS else f"{line[:_EXAMPLE_CHARS]}…"
         return "".join(character if character.isprintable() else "\ufffd" for character in line)
+
+
+@contextmanager
+def open_texts(dataset: FileDataset, *, address: str | None = None) -> Iterator[DatasetTexts]:
+    """Yields the rows that training would read.
+
+    Args:
+        address: The Ray cluster, used only for large datasets.
+
+    Raises:
+        DataError: The data can't be read or used.
+        ClusterError: The cluster is unreachable or lacks resources.
+    """
+    with (
+        tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,
+        connect_when_needed(address),
+    ):
+        yield DatasetTexts(PieceSource(dataset.files, dataset.config, Path(scratch)))
 
 
 def _find_trained(rows: Sequence[ComparedRow], signed: SignedRows) -> np.ndarray:

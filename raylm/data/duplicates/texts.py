@@ -14,7 +14,8 @@ from raylm.data.formats.images import locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
 from raylm.data.formats.renaming import rename_columns
-from raylm.data.schema import IGNORE_INDEX, RowProblem, load_json
+from raylm.data.problems import RowProblem
+from raylm.data.schema import IGNORE_INDEX, load_json
 from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile
 

@@ -9,15 +9,9 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from raylm.data.column_names import COMPLETION, COMPLETION_PARTS, CONTEXT, HISTORY, OTHER, PROMPT, REASONING, read_name
 from raylm.data.formats.content import (
-    COMPLETION,
-    COMPLETION_PARTS,
-    CONTEXT,
-    HISTORY,
     LABEL_COLUMNS,
-    OTHER,
-    PROMPT,
-    REASONING,
     has_value,
     is_boolean,
     is_content,
@@ -25,7 +19,6 @@ from raylm.data.formats.content import (
     is_media,
     is_messages,
     parse_container,
-    read_name,
 )
 from raylm.data.formats.labels import is_row_id
 from raylm.data.formats.parse import FORMATS, find_content, parse_row
@@ -37,7 +30,7 @@ from raylm.data.formats.renaming import (
     fold_name,
     get_mapped_columns,
 )
-from raylm.data.schema import LayoutProblem, RowProblem
+from raylm.data.problems import LayoutProblem, RowProblem
 
 Rows = Sequence[Mapping[str, Any]]
 FORMAT_KEYS = {"history", "functions", "margin", *PROMPT_COLUMN_KEYS}.union(*(spec.keys for spec in FORMATS.values()))

@@ -7,82 +7,40 @@ heuristics, so a dataset is judged on many rows (`is_frequent`), and the user ca
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.schema import MESSAGE_KEYS, ROLE_ALIASES, ROLES, RowProblem, format_as_text, parse_if_json
+from raylm.data.column_names import (
+    CHOSEN,
+    COMPLETION,
+    COMPLETION_PARTS,
+    CONTEXT,
+    LONG_METADATA,
+    OTHER,
+    PROMPT_PARTS,
+    REASONING,
+    REJECTED,
+    ColumnName,
+    has_metadata_prefix,
+    read_name,
+)
+from raylm.data.problems import RowProblem
+from raylm.data.schema import MESSAGE_KEYS, ROLE_ALIASES, ROLES, format_as_text, parse_if_json
 
-SYSTEM = "system"
-TOOLS = "tools"
-HISTORY = "history"
-CONTEXT = "context"
-PROMPT = "prompt"
-REASONING = "reasoning"
-COMPLETION = "completion"
-CHOSEN = "chosen"
-REJECTED = "rejected"
-OTHER = "other"
-"""The roles a column can play in a conversation. PROMPT is the last user turn."""
-PROMPT_PARTS = (SYSTEM, TOOLS, HISTORY, CONTEXT, PROMPT)
-COMPLETION_PARTS = (REASONING, COMPLETION, CHOSEN, REJECTED)
 LABEL_COLUMNS = ("label", "kto_tag")
 """Names of columns in which true and false mark good and bad completions."""
 
-_CLEAR_WORDS = {
-    REJECTED: "rejected dispreferred unpreferred",
-    CHOSEN: "chosen preferred",
-    SYSTEM: "system",
-    TOOLS: "tools functions",
-    HISTORY: "history",
-    CONTEXT: "context contexts passage passages input inputs choices options hint",
-    PROMPT: "question prompt query instruction instructions problem",
-    COMPLETION: "answer answers response responses reply output outputs completion solution summary translation",
-}
-"""Part of a conversation -> words with which the name of a column says that any text in it is this part."""
-_LIKELY_WORDS = {
-    REJECTED: "loser losing worse worst bad wrong incorrect negative",
-    CHOSEN: "winner winning better best good right correct accepted positive",
-    SYSTEM: "sys persona preamble",
-    CONTEXT: "document documents article background evidence schema table info page file paragraph story excerpt",
-    PROMPT: "q request inquiry message customer user human task source src",
-    REASONING: "reasoning thinking thought thoughts cot rationale explanation",
-    COMPLETION: "a target tgt label result expected reference gold truth resolution agent assistant bot gpt",
-}
-"""The same for columns that have content only if their value looks like it."""
-_METADATA = (
-    "id ids uid uuid idx index key hash sha checksum url urls uri link page path file filename name names author "
-    "authors annotator creator owner publisher company organization email date time timestamp at year version license "
-    "licence copyright citation attribution category categories class type kind genre domain tag tags keywords "
-    "language lang locale split subset dataset origin provenance model generator score scores rating ratings rank "
-    "reward quality difficulty level weight count length len tokens status style format meta metadata info"
-)
-"""Last words in the names of metadata."""
-_LONG_METADATA = (
-    "id ids url urls uri link name names author authors license licence copyright citation attribution category "
-    "categories tag tags keywords tokens score scores rating ratings meta metadata"
-)
-"""The `_METADATA` names that stay metadata even when their text is long."""
-_METADATA_PREFIXES = ("meta", "metadata", "num", "is", "has", "score", "rating", "judge", "annotator", "license")
-_SHORT_METADATA = "source sources title topic topics subject section note notes comment comments remark remarks"
-"""Last words in the names of columns that are metadata unless they have a long text."""
 _SENTENCE_WORDS = ("source", "note", "comment")
 """The `_SHORT_METADATA` names for which a sentence is content, such as a text to translate or to classify."""
 _HEADING_WORDS = ("title", "subject")
 """The `_SHORT_METADATA` names that count as content when they hold a question."""
-_SIDE_METADATA = "model generator source reward rank logp logps logprob logprobs length len id"
-"""Words that make `chosen` and `rejected` after them metadata, as in `model_chosen`."""
-_OTHER_SYSTEMS = (("source", "system"), ("target", "system"), ("operating", "system"))
 MEDIA_WORDS = frozenset(("video", "videos", "audio", "audios", "speech", "wav"))
 _MEDIA_FILE = re.compile(
     r"^data:(video|audio)/|\.(gif|jpe?g|png|mp4|avi|mov|mkv|webm|wav|mp3|flac|ogg|m4a)(\?|$)", re.I
 )
 _ROLE_NAMES = (*ROLES, *ROLE_ALIASES)
 _YEAR = re.compile(r"\b(19|20)\d\d\b")
-_FILLERS = ("text", "content", "message", "messages", "str", "a", "b", "j", "k")
-"""Words at the end of a name that do not say which part it is."""
-_NAME_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
 """Letters of scripts without spaces between words. Two of them count as a word."""
 _QUESTION_ENDS = tuple("?\uff1f\u061f")
@@ -96,58 +54,12 @@ _MAX_END_CHARACTERS = 32
 
 
 @dataclass(frozen=True, slots=True)
-class ColumnName:
-    """The meaning of a column's name.
-
-    Attributes:
-        part: A part of a conversation, or OTHER.
-        is_clear: Whether every text in the column is content.
-        is_metadata: Whether a short text is never content.
-        is_short_metadata: Whether a short text is content only in some layouts, like a title.
-        stem: The words without numbers and letters, as in `answer_1` and `answer_b`.
-    """
-
-    part: str
-    is_clear: bool
-    is_metadata: bool
-    is_short_metadata: bool
-    stem: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class UsedTexts:
     """The texts in a row that reach the model. A plain-text row (`is_plain`) appears in both lists."""
 
     prompt: Sequence[str]
     completions: Sequence[str]
     is_plain: bool = False
-
-
-@lru_cache(maxsize=4096)
-def read_name(name: str) -> ColumnName:
-    """Returns the meaning of a column's name."""
-    words = [word.lower() for word in _NAME_WORD.findall(name.replace("CoT", "Cot"))] or [name]
-    names_text = len(words) > 1 and words[-1] in ("text", "content")
-    while len(words) > 1 and words[-1] in _FILLERS:
-        words.pop()
-    if "preferred" in words and {"non", "not", "less"} & set(words):
-        words = ["rejected"]
-    if words == ["answer", "key"]:
-        words = ["answer"]
-    is_metadata = _is_metadata(words)
-    is_short_metadata = words[-1] in _SHORT_METADATA.split() and not names_text
-    if names_text and words[-1] not in _LONG_METADATA.split():  # `page_content`
-        is_metadata = _has_metadata_prefix(words)
-    clear_parts = [_find_part(word, _CLEAR_WORDS) for word in words]
-    parts = [part or _find_part(word, _LIKELY_WORDS) for word, part in zip(words, clear_parts, strict=True)]
-    # `system_prompt` is not the PROMPT, and `rejected_answer` is not the COMPLETION.
-    qualifiers = [part for part in (REJECTED, CHOSEN, SYSTEM) if part in parts]
-    part = next(filter(None, [*qualifiers, *reversed(parts)]), OTHER)
-    if words == ["model"]:  # Gemma's name of the assistant
-        part = COMPLETION
-    is_source_text = names_text and words == ["source"]
-    is_clear = (bool(clear_parts[-1]) or is_source_text or words == ["question", "title"]) and not is_metadata
-    return ColumnName(part, is_clear, is_metadata, is_short_metadata and not is_clear, tuple(words))
 
 
 def is_content(name: str, value: JsonValue) -> bool:
@@ -295,25 +207,8 @@ def _is_wrapped_text(item: dict[str, JsonValue]) -> bool:
     return is_content_part or item.keys() == {"text", "score"}
 
 
-def _find_part(word: str, words_of_parts: Mapping[str, str]) -> str:
-    return next((part for part, words in words_of_parts.items() if word in words.split()), "")
-
-
-def _is_metadata(words: Sequence[str]) -> bool:
-    """Whether the words of a name say that a column is metadata."""
-    if words[-1] in _METADATA.split() or tuple(words) in _OTHER_SYSTEMS:
-        return True
-    if words[-1] in (CHOSEN, REJECTED) and len(words) > 1 and words[-2] in _SIDE_METADATA.split():
-        return True
-    return _has_metadata_prefix(words)
-
-
-def _has_metadata_prefix(words: Sequence[str]) -> bool:
-    return len(words) > 1 and words[0] in _METADATA_PREFIXES
-
-
 def _is_content_of_metadata(meaning: ColumnName, text: str) -> bool:
-    if meaning.stem[-1] in _LONG_METADATA.split() or _has_metadata_prefix(meaning.stem):
+    if meaning.stem[-1] in LONG_METADATA.split() or has_metadata_prefix(meaning.stem):
         return False
     if meaning.stem == ("model",):  # Gemma's name of the assistant
         return _is_sentence(text) or _count_words(text) >= 10

@@ -10,10 +10,12 @@ from collections.abc import Collection, Sequence
 
 from pydantic import JsonValue
 
+from raylm.data.column_names import COMPLETION_PARTS, read_name
 from raylm.data.formats.columns import FORMAT_KEYS, Rows, collect_values, list_columns
-from raylm.data.formats.content import COMPLETION_PARTS, is_content, is_frequent, parse_container, read_name
-from raylm.data.formats.images import is_image, locate_image
+from raylm.data.formats.content import is_content, is_frequent, parse_container
+from raylm.data.formats.images import locate_image
 from raylm.data.formats.renaming import IMAGE_KEYS, fold_name
+from raylm.data.sources.files import is_image
 from raylm.storage.filesystem import WEB_SCHEMES, get_scheme
 
 _LINK_WORDS = frozenset(("image", "images", "img", "photo", "picture"))

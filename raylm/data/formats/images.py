@@ -13,7 +13,6 @@ import hashlib
 import io
 import os
 import posixpath
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -23,7 +22,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from pydantic import JsonValue
 
-from raylm.data.schema import IMAGE_MARK, Message, RowProblem, parse_image_reference
+from raylm.data.problems import RowProblem
+from raylm.data.schema import IMAGE_MARK, Message, parse_image_reference
+from raylm.data.sources.files import is_image
 from raylm.data.templates.segments import Segment
 from raylm.errors import ModelError, RaylmError, first_line, join_names
 from raylm.models.tokenizer import get_placeholder_token
@@ -45,18 +46,9 @@ IGNORE_IMAGES = "To use only the text, set 'columns.images=[]'."
 IMAGE_VALUES = "a path with its extension, a URL, or base64 that follows `data:image/png;base64,`"
 """What an image column may hold, for messages."""
 USE_IMAGE_FOLDER = "If a dataset's images are elsewhere, use 'data={path: FILE, image_folder: FOLDER}'."
-IMAGE_SUFFIX = re.compile(r"\.(jpe?g|jfif|jp2|png|gif|webp|bmp|tiff?|p[gp]m|heic|avif)\b", re.IGNORECASE)
-_IMAGE_FILE = re.compile(rf".+{IMAGE_SUFFIX.pattern}(\?\S+)?\Z", re.IGNORECASE)
-_EMBEDDED_IMAGE = re.compile(r"data:(image/|;base64,(iVBORw|/9j/|R0lGOD|Qk|SUkq|TU0AK|UklGR.{6}XRUJQ))")
-"""Binary cells have no media type, so this matches how PNG, JPEG, GIF, BMP, TIFF and WebP files start."""
 _EXIF_ORIENTATION = 0x0112
 _TRANSPOSED = (5, 6, 7, 8)
 """EXIF orientations that exchange width and height."""
-
-
-def is_image(text: str) -> bool:
-    """Returns whether a text is an embedded image, or a path or URL with an image's extension."""
-    return bool(_EMBEDDED_IMAGE.match(text) or _IMAGE_FILE.match(text))
 
 
 def place_images(messages: Sequence[Message], images: Sequence[JsonValue]) -> list[Message]:

@@ -51,21 +51,19 @@ from raylm.data.formats.renaming import (
 )
 from raylm.data.formats.tool_markup import parse_tool_markup
 from raylm.data.formats.transcripts import parse_chat
+from raylm.data.problems import LayoutProblem, RowProblem, as_utf8
 from raylm.data.schema import (
     MESSAGE_LISTS,
-    LayoutProblem,
     Message,
-    RowProblem,
-    as_utf8,
     build_conversation,
     check_text,
     describe_type,
     get_required_text,
+    starts_with_markup,
 )
-from raylm.data.templates.written_tokens import starts_with_markup
+from raylm.data.sources.readers import LINES
 from raylm.errors import DataError, suggest_name
 
-LINES = "lines"
 Parser = Callable[[Mapping[str, Any], RoleMap], "ParsedRow"]
 MayOmit = Callable[[str], bool]
 """For rows that are read as prompts: whether the prompt can do without a column."""
@@ -485,15 +483,3 @@ FORMATS: dict[str, FormatSpec] = {
 }
 """Formats in detection order, most specific first. The last two share their keys with `text2text`, and `detect_format`
 tells them apart."""
-
-LMFLOW_TYPES = {
-    "text_only": "text",
-    "text2text": "text2text",
-    "conversation": "conversation",
-    "paired_conversation": "preference",
-    "paired_text_to_text": "paired_text_to_text",
-    "text_to_textlist": "text_to_textlist",
-    "text_to_scored_textlist": "text_to_scored_textlist",
-    "image_text": "image_text",
-}
-"""`type` of an LMFlow file -> format of its instances."""

@@ -12,10 +12,10 @@ from itertools import cycle
 from typing import Any
 
 from raylm.config.objective import LABELED, PAIRS, SUPERVISED
-from raylm.data.drop_reason import DropReason
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preferences import mask_assistant_turns
-from raylm.data.schema import Message, RowProblem, UnusedRow
+from raylm.data.problems import DropReason, RowProblem, UnusedRow
+from raylm.data.schema import Message
 
 _PAIR_KINDS = ("preference", "ranked", "scored")
 

@@ -7,15 +7,12 @@ from typing import Any, TypeGuard
 
 from pydantic import JsonValue
 
-from raylm.data.drop_reason import DropReason
 from raylm.data.formats.content import format_completion, is_messages, parse_container
 from raylm.data.formats.renaming import COMPLETION_KEYS
 from raylm.data.formats.transcripts import parse_prompt_transcript, parse_transcript
+from raylm.data.problems import DropReason, LayoutProblem, RowProblem, UnusedRow
 from raylm.data.schema import (
-    LayoutProblem,
     Message,
-    RowProblem,
-    UnusedRow,
     WrongType,
     build_conversation,
     check_text,

@@ -3,7 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from raylm.data.schema import IGNORE_INDEX, RowProblem
+from raylm.data.problems import RowProblem
+from raylm.data.schema import IGNORE_INDEX
 
 
 def parse_tokens(instance: Mapping[str, Any], role_map: Mapping[str, str]) -> tuple[list[int], list[int]]:

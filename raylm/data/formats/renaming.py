@@ -7,16 +7,8 @@ from pydantic import JsonValue
 
 from raylm.data.formats.content import format_completion, has_value, is_messages, parse_container
 from raylm.data.formats.images import PLACEHOLDER
-from raylm.data.schema import (
-    MESSAGE_KEYS,
-    LayoutProblem,
-    RowProblem,
-    WrongType,
-    as_utf8,
-    describe_type,
-    format_as_text,
-    parse_if_json,
-)
+from raylm.data.problems import LayoutProblem, RowProblem, as_utf8
+from raylm.data.schema import MESSAGE_KEYS, WrongType, describe_type, format_as_text, parse_if_json
 
 Columns = Mapping[str, str | tuple[str, ...]]
 """Key in the format -> column in the data, or columns that are joined."""

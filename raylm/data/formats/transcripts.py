@@ -10,18 +10,9 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.drop_reason import DropReason
 from raylm.data.formats.tool_markup import parse_tool_turns, replace_system, split_glaive_system
-from raylm.data.schema import (
-    Conversation,
-    LayoutProblem,
-    Message,
-    UnusedRow,
-    build_conversation,
-    check_text,
-    get_messages,
-    parse_messages,
-)
+from raylm.data.problems import DropReason, LayoutProblem, UnusedRow
+from raylm.data.schema import Conversation, Message, build_conversation, check_text, get_messages, parse_messages
 
 _LABEL_STYLES = (
     re.compile(r"(?:\A|\n\n)(Human|Assistant):"),

@@ -12,11 +12,12 @@ from raylm.data.formats.content import is_frequent
 from raylm.data.formats.parse import FORMATS, MayOmit, ParsedRow, detect_format, find_content
 from raylm.data.formats.parse_prompts import detect_prompt_format
 from raylm.data.formats.renaming import rename_columns
-from raylm.data.schema import LayoutProblem, load_json
-from raylm.data.sources.files import get_suffix
+from raylm.data.problems import LayoutProblem
+from raylm.data.schema import load_json
 from raylm.data.sources.readers import RENAME_FILE, TEXT_SUFFIXES, RawRow, format_position
 from raylm.data.sources.resolve import SourceFile, read_sample
 from raylm.errors import DataError, join_names
+from raylm.storage.filesystem import get_suffix
 from raylm.utils.formatting import format_count
 
 COLUMN_SYNTAX = {

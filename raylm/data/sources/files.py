@@ -13,12 +13,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.cluster.ray_jobs import is_in_job_folder, suggest_upload
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.errors import DataError, join_names
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     BUFFER_BYTES,
+    COMPRESSIONS,
     WEB_SCHEMES,
     as_data_error,
     as_os_error,
@@ -26,6 +27,7 @@ from raylm.storage.filesystem import (
     format_path,
     get_object_key,
     get_scheme,
+    get_suffix,
     with_key,
 )
 from raylm.storage.hub_files import HUB_SCHEME, get_commit, list_hub_files, split_hub_url
@@ -33,12 +35,15 @@ from raylm.storage.remote_path import RemotePath
 from raylm.storage.streams import open_object, read_version
 
 README = "README.md"
-COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
 _ABOUT_DATASET = re.compile(r"(^|/)(readme([._-][^/]*)?|licen[cs]e)\.(md|txt)$", re.IGNORECASE)
 _HIDDEN = re.compile(r"(^|/)(\.|~\$|_[^./]*$)")
 """Also matches Excel's lock files, and markers such as _SUCCESS."""
 _SAMPLE_BYTES = 65536
 _DECOMPRESSED_BUFFER_BYTES = 2**20
+IMAGE_SUFFIX = re.compile(r"\.(jpe?g|jfif|jp2|png|gif|webp|bmp|tiff?|p[gp]m|heic|avif)\b", re.IGNORECASE)
+_IMAGE_FILE = re.compile(rf".+{IMAGE_SUFFIX.pattern}(\?\S+)?\Z", re.IGNORECASE)
+_EMBEDDED_IMAGE = re.compile(r"data:(image/|;base64,(iVBORw|/9j/|R0lGOD|Qk|SUkq|TU0AK|UklGR.{6}XRUJQ))")
+"""Binary cells have no media type, so this matches how PNG, JPEG, GIF, BMP, TIFF and WebP files start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,12 +71,6 @@ class Listing:
         if name not in self.paths:
             raise DataError(self.where, f"{name} is missing or has an unsupported type.", "Download or convert it.")
         return self.paths[name]
-
-
-def get_suffix(path: str) -> str:
-    """Returns the file extension, ignoring compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
-    suffixes = [suffix.lower() for suffix in Path(get_object_key(path)).suffixes]
-    return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
 
 
 def expand_path(path: str, suffixes: tuple[str, ...], setting: str, *, revision: str | None = None) -> Listing:
@@ -128,6 +127,11 @@ def match_names(pattern: str, names: Iterable[str]) -> list[str]:
     from fsspec.utils import glob_translate
 
     return list(filter(re.compile(glob_translate(pattern)).match, names))
+
+
+def is_image(text: str) -> bool:
+    """Returns whether a text is an embedded image, or a path or URL with an image's extension."""
+    return bool(_EMBEDDED_IMAGE.match(text) or _IMAGE_FILE.match(text))
 
 
 def _expand_local(path: str, suffixes: tuple[str, ...]) -> Listing:

@@ -20,8 +20,6 @@ import pyarrow as pa
 
 from raylm.cluster.connection import call_on_nodes, list_other_nodes
 from raylm.config.data import DataConfig
-from raylm.data.cache import Cache, compute_key, resolve_cache_root
-from raylm.data.sources.files import COMPRESSIONS, get_suffix
 from raylm.data.sources.parquet import ParquetSource, is_read_in_place
 from raylm.data.sources.pieces import (
     DataPiece,
@@ -33,14 +31,25 @@ from raylm.data.sources.pieces import (
     read_range,
     scan_range,
 )
-from raylm.data.sources.raw_tables import RAW_SCHEMA, make_row_keys, select_rows
+from raylm.data.sources.raw_tables import RAW_SCHEMA, select_rows
 from raylm.data.sources.readers import ReadOptions
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
+from raylm.data.tokenization.table import make_row_keys
 from raylm.errors import DataError
-from raylm.storage.filesystem import ARROW_SCHEMES, as_data_error, format_path, get_object_key, get_scheme
+from raylm.storage.cache import Cache, resolve_cache_root
+from raylm.storage.filesystem import (
+    ARROW_SCHEMES,
+    COMPRESSIONS,
+    as_data_error,
+    format_path,
+    get_object_key,
+    get_scheme,
+    get_suffix,
+)
 from raylm.storage.hub_files import download_files, find_hub_entry, get_commit, is_read_from_cache
 from raylm.storage.remote_path import parse_path, read_file_size
+from raylm.utils.keys import compute_key
 
 READ_THREADS = 8
 """Number of concurrent file or piece reads, to hide object storage latency."""
@@ -147,6 +156,10 @@ class PieceSource:
 
         with ThreadPoolExecutor(READ_THREADS) as threads:
             return pa.concat_tables([RAW_SCHEMA.empty_table(), *threads.map(read, group_reads(needed))])
+
+    def digest_source(self, pieces: Sequence[DataPiece], source: int) -> str:
+        """Returns a digest of one dataset's text, given the result of `list_pieces`."""
+        return compute_key([piece.digest for piece in pieces if self.files[piece.file].source == source])
 
     def is_local(self, pieces: Sequence[DataPiece]) -> bool:
         """Returns whether the pieces must be read on this node, because another one doesn't see their files."""

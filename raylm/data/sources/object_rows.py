@@ -17,9 +17,11 @@ from pydantic import JsonValue
 from raylm.config.data import find_object_type
 from raylm.data.formats.columns import FORMAT_KEYS
 from raylm.data.formats.image_columns import find_image_columns
-from raylm.data.formats.images import is_image, locate_image
+from raylm.data.formats.images import locate_image
 from raylm.data.formats.renaming import IMAGE_KEYS, Columns, fold_name, get_mapped_columns
-from raylm.data.schema import IMAGE_PART_KEYS, RowProblem, parse_if_json
+from raylm.data.problems import RowProblem
+from raylm.data.schema import IMAGE_PART_KEYS, parse_if_json
+from raylm.data.sources.files import is_image
 from raylm.data.sources.table_rows import (
     SLICE_ROWS,
     build_decoder,

@@ -22,14 +22,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raylm.config.data import DataConfig
-from raylm.data.cache import compute_key
-from raylm.data.sources.files import get_suffix
 from raylm.data.sources.pieces import DataPiece, encode_columns, make_change_error, open_in_place
 from raylm.data.sources.raw_tables import make_sample_generator
 from raylm.data.sources.readers import PARQUET_OPTIONS, read_record_batches, reject_lfs_pointer
 from raylm.data.sources.resolve import SourceFile
-from raylm.storage.filesystem import WEB_SCHEMES, format_path, get_scheme
+from raylm.storage.filesystem import WEB_SCHEMES, format_path, get_scheme, get_suffix
 from raylm.storage.hub_files import find_hub_entry, get_commit
+from raylm.utils.keys import compute_key
 
 _NUM_SAMPLES = 4
 _SAMPLE_BYTES = 512 * 2**10

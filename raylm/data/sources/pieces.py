@@ -16,11 +16,11 @@ from typing import BinaryIO, NamedTuple, cast
 import numpy as np
 import pyarrow as pa
 
-from raylm.data.cache import compute_key, decode_table, encode_table
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.sources.raw_tables import build_raw_table, set_file
 from raylm.data.sources.readers import RawRow, read_line, read_record_batches, reject_lfs_pointer, split_lines
 from raylm.errors import DataError
+from raylm.storage.arrow_tables import decode_table, encode_table
 from raylm.storage.filesystem import BUFFER_BYTES, as_os_error, describe_io_error, format_path
 from raylm.storage.streams import open_random_access
 
@@ -69,11 +69,6 @@ def group_reads(pieces: Iterable[DataPiece]) -> list[list[DataPiece]]:
     """Groups pieces, given in file order, into reads. Pieces that start in the same row group share a read."""
     groups = groupby(pieces, lambda piece: piece if piece.row_group is None else (piece.file, piece.row_group))
     return [list(group) for _, group in groups]
-
-
-def digest_pieces(pieces: Iterable[DataPiece]) -> str:
-    """Returns a digest of the text of pieces."""
-    return compute_key([piece.digest for piece in pieces])
 
 
 def is_small(pieces: Sequence[DataPiece], max_bytes: int) -> bool:

@@ -98,11 +98,6 @@ def make_sample_generator(config: DataConfig, file_index: int, first_index: int)
     return np.random.Generator(np.random.PCG64([config.split_seed, file_index]).advance(first_index))
 
 
-def make_row_keys(files: np.ndarray | Sequence[int], indices: np.ndarray | Sequence[int]) -> np.ndarray:
-    """Returns an int64 key for each row, combining its file index and row index."""
-    return (np.asarray(files, np.int64) << 32) | np.asarray(indices, np.int64)
-
-
 def build_raw_table(file: int, rows: Sequence[RawRow]) -> pa.Table:
     """Builds a RAW_SCHEMA table from the rows of the file at index `file`."""
     columns = {name: [getattr(row, name) for row in rows] for name in RAW_SCHEMA.names[1:]}

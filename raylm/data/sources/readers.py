@@ -19,15 +19,18 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from raylm.data.formats.documents import cut_blocks, hash_block
-from raylm.data.formats.parse import LINES, LMFLOW_TYPES
-from raylm.data.schema import DECODER, RowProblem, as_row_problem
-from raylm.data.sources.files import get_suffix, open_bytes
+from raylm.data.problems import RowProblem, as_row_problem
+from raylm.data.schema import (
+    DECODER,
+)
+from raylm.data.sources.files import Listing, expand_path, open_bytes
 from raylm.data.sources.spreadsheets import read_sheet
 from raylm.data.sources.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
 from raylm.data.sources.workbooks import export_sheet
 from raylm.errors import DataError, suggest_name
+from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
-from raylm.storage.filesystem import as_os_error, describe_io_error, format_path
+from raylm.storage.filesystem import as_os_error, describe_io_error, format_path, get_suffix
 from raylm.storage.streams import open_random_access
 
 if TYPE_CHECKING:
@@ -37,7 +40,6 @@ TEXT_SUFFIXES = (".txt", ".md")
 WORKBOOK_SUFFIXES = (".xlsx", ".xlsm", ".xls")
 SHEET_SUFFIXES = (".csv", ".tsv", *WORKBOOK_SUFFIXES)
 RENAME_FILE = "If it holds a table or JSON, rename it to end with .csv, .tsv, .json or .jsonl."
-PICKLES_PROBLEM = "has a column of pickled Python objects, and loading them can run code."
 MAX_ROW_BYTES = 64 * 2**20
 PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
 """With a buffer, Arrow reads one page at a time instead of a complete row group."""
@@ -59,6 +61,18 @@ _DOCUMENT_BLOCKS = 128
 """The most blocks that are held out together (about 1 MB), since a larger file is a corpus."""
 _INVALID_BYTE = re.compile(r"[\udc80-\udcff]")
 _GAP = re.compile(_SPACE)
+LINES = "lines"
+LMFLOW_TYPES = {
+    "text_only": "text",
+    "text2text": "text2text",
+    "conversation": "conversation",
+    "paired_conversation": "preference",
+    "paired_text_to_text": "paired_text_to_text",
+    "text_to_textlist": "text_to_textlist",
+    "text_to_scored_textlist": "text_to_scored_textlist",
+    "image_text": "image_text",
+}
+"""`type` of an LMFlow file -> format of its instances."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +106,11 @@ class ReadOptions:
     """Whether a text file has one row per line, instead of being a document."""
     image: str = ""
     """Name of the image next to a text file, if the file is its caption."""
+
+
+def find_readable_files(path: str, setting: str, *, revision: str | None = None) -> Listing:
+    """Returns the files at a path that have a reader. See `expand_path` for its arguments and errors."""
+    return expand_path(path, tuple(READERS), setting, revision=revision)
 
 
 def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
@@ -389,11 +408,6 @@ def read_record_batches(batches: Iterable["pa.RecordBatch"], first_index: int = 
         else:  # one at a time, so that a huge row never becomes a Python object
             for start in range(batch.num_rows):
                 yield from read_record_batches([batch.slice(start, 1)], next(indices))
-
-
-def has_pickles(schema: "pa.Schema") -> bool:
-    """Returns whether a column has Ray Data's type for Python objects, at any depth. Arrow would unpickle them."""
-    return b"ray.data.arrow_pickled_object" in schema.serialize().to_pybytes()
 
 
 def _reject_pickles(schema: "pa.Schema") -> None:

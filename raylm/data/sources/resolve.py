@@ -30,14 +30,13 @@ from raylm.data.formats.image_columns import (
 )
 from raylm.data.formats.images import (
     IGNORE_IMAGES,
-    IMAGE_SUFFIX,
     IMAGE_VALUES,
     PLACEHOLDER,
     USE_IMAGE_FOLDER,
     locate_folder,
     locate_message_images,
 )
-from raylm.data.formats.parse import LINES, ParsedRow, check_format
+from raylm.data.formats.parse import ParsedRow, check_format
 from raylm.data.formats.renaming import (
     IMAGE_KEYS,
     PROMPT_SOURCE_KEYS,
@@ -49,12 +48,11 @@ from raylm.data.formats.renaming import (
     respell_columns,
 )
 from raylm.data.schema import MESSAGE_LISTS, parse_if_json
-from raylm.data.sources.files import check_readable, fingerprint_file, get_suffix
-from raylm.data.sources.readers import READERS, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
+from raylm.data.sources.files import IMAGE_SUFFIX, check_readable, fingerprint_file
+from raylm.data.sources.readers import LINES, READERS, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.sources.selection import select_files
-from raylm.data.sources.snapshots import reject_incomplete_snapshot
 from raylm.errors import DataError, join_names, suggest_name
-from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.filesystem import format_path, get_scheme, get_suffix
 from raylm.storage.hub_files import HUB_SCHEME
 from raylm.utils.display import warn_once
 from raylm.utils.formatting import format_count, format_labeled
@@ -150,7 +148,6 @@ def list_files(
     files: list[SourceFile] = []
     accepts_images = cache(accepts_images) if accepts_images else None
     for number, source in enumerate(sources):
-        reject_incomplete_snapshot(source.path)
         if f".{source.format}" in READERS:
             problem = f"{source.format} is a file type, but `format` describes the rows."
             remedy = f"Remove `format`, and make sure that the file's name ends with .{source.format}."

@@ -5,10 +5,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.drop_reason import DropReason
 from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
 from raylm.data.formats.preference_pairs import classify_row
-from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
+from raylm.data.problems import DropReason, LayoutProblem, RowProblem, UnusedRow, as_row_problem
+from raylm.data.schema import load_json
 from raylm.data.sources.advice import COLUMN_SYNTAX, add_advice, check_content
 from raylm.data.sources.readers import RawRow, format_position, read_rows
 from raylm.data.sources.resolve import (

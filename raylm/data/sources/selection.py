@@ -11,12 +11,19 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 
 from raylm.config.data import EvalSourceConfig, SourceConfig
-from raylm.data.formats.images import is_image
-from raylm.data.formats.parse import LINES
-from raylm.data.sources.files import Listing, expand_path, fingerprint_file, get_suffix
-from raylm.data.sources.readers import READERS, TEXT_SUFFIXES, WORKBOOK_SUFFIXES, ReadOptions, count_rows
+from raylm.data.sources.files import Listing, fingerprint_file, is_image
+from raylm.data.sources.readers import (
+    LINES,
+    READERS,
+    TEXT_SUFFIXES,
+    WORKBOOK_SUFFIXES,
+    ReadOptions,
+    count_rows,
+    find_readable_files,
+)
 from raylm.data.sources.splits import SAVED_STATE, FolderLayout, guess_split, read_layout
 from raylm.errors import DataError, first_line, join_names
+from raylm.storage.filesystem import get_suffix
 from raylm.storage.hub_files import download_small_parquet, prepare_dataset
 from raylm.utils.display import warn_once
 
@@ -41,7 +48,7 @@ class Selection:
 
 def select_files(source: SourceConfig, setting: str, *, for_training: bool = True, by_line: bool = False) -> Selection:
     """Returns the parts of files that make up a dataset. Arguments and errors: see `list_files`."""
-    listing = expand_path(source.path, tuple(READERS), setting, revision=source.revision)
+    listing = find_readable_files(source.path, setting, revision=source.revision)
     if source.revision and not listing.is_on_hub:
         raise DataError(listing.where, "is not a Hub dataset, so it has no revisions.", "Remove `revision`.")
     if not listing.is_folder or SAVED_STATE in listing.paths:

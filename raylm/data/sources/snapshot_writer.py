@@ -24,7 +24,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raylm.cluster.ray_internals import copy_with_own_context
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.table_rows import JSON_COLUMN

@@ -15,10 +15,10 @@ from typing import Any
 
 import yaml
 
-from raylm.data.sources.files import README, Listing, get_suffix, match_names
+from raylm.data.sources.files import README, Listing, match_names
 from raylm.data.sources.readers import TEXT_SUFFIXES
 from raylm.errors import DataError, first_line, suggest_name
-from raylm.storage.filesystem import as_os_error
+from raylm.storage.filesystem import as_os_error, get_suffix
 from raylm.storage.streams import open_object
 
 SAVED_STATE = "state.json"

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from typing import TextIO
 
-from raylm.data.formats.content import read_name
-from raylm.data.schema import RowProblem
+from raylm.data.column_names import read_name
+from raylm.data.problems import RowProblem
 
 _SAMPLE_LINES = 50
 _SAMPLE_LINE_CHARS = 2**16

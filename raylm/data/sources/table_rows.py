@@ -25,7 +25,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from pydantic import JsonValue
 
-from raylm.data.schema import RowProblem, as_utf8, parse_if_json
+from raylm.data.problems import RowProblem, as_utf8
+from raylm.data.schema import parse_if_json
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -20,8 +20,8 @@ from itertools import accumulate, groupby
 import numpy as np
 
 from raylm.data.sources.pieces import DataPiece
-from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.table import make_row_keys
 
 READ_FACTOR = 4
 """A window reads about this many times `data.window_bytes`. Its neighbors use the other rows, from the cache."""

@@ -10,7 +10,7 @@ import io
 import sys
 from decimal import Decimal
 
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.errors import join_names, suggest_name
 
 _TRIAL_BYTES = 2**30

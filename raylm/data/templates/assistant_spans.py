@@ -16,7 +16,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from raylm.data.schema import Message, RowProblem, Tool
+from raylm.data.problems import RowProblem
+from raylm.data.schema import Message, Tool
 from raylm.data.templates.jinja import JinjaRenderer
 
 _MARK = "Vx5mark5xV"

@@ -8,25 +8,24 @@ from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from raylm.data.drop_reason import DropReason
-from raylm.data.schema import Message, RowProblem, Tool, UnusedRow
+from raylm.data.problems import DROPPED_THINKING, DropReason, RowProblem, UnusedRow
+from raylm.data.schema import Message, Tool
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer, list_variables
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
-from raylm.data.templates.special_tokens import list_control_tokens
 from raylm.models.template_defaults import (
     add_default_variable,
     remove_default_system,
     set_default_system,
     wraps_text2text,
 )
+from raylm.models.tokenizer import list_control_tokens
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-DROPPED_THINKING = "an assistant turn's thinking"
 _MARK = re.compile(r"Vx\d+([cra])5xV")
 _NAMES = {
     "system": "the system prompt",

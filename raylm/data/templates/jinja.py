@@ -5,7 +5,8 @@ from datetime import date
 from functools import lru_cache
 from typing import Any
 
-from raylm.data.schema import IMAGE_MARK, Message, RowProblem, Tool
+from raylm.data.problems import RowProblem
+from raylm.data.schema import IMAGE_MARK, Message, Tool
 from raylm.errors import ModelError, first_line
 from raylm.models.template_defaults import remove_default_system
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, Any
 
-from raylm.data.templates.special_tokens import list_control_tokens
+from raylm.models.tokenizer import list_control_tokens
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -10,13 +10,19 @@ from functools import cache, partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from raylm.data.schema import RowProblem
+from raylm.config.data import DataConfig
+from raylm.data.problems import RowProblem
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.presets import PRESETS, Preset, read_template
 from raylm.data.templates.reasoning import ReasoningMarkers
-from raylm.data.templates.special_tokens import list_control_tokens
+from raylm.data.templates.thinking_switch import (
+    find_switch,
+    find_switch_default,
+    render_trial_prompt,
+)
 from raylm.errors import ModelError, suggest_name
-from raylm.models.template_defaults import wraps_text2text
+from raylm.models.template_defaults import TemplateValue, wraps_text2text
+from raylm.models.tokenizer import list_control_tokens
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -33,6 +39,37 @@ _TOKEN = re.compile(r"<[|｜][^<>\s]+[|｜]>|<(?:start|end)_of_turn>")
 _NOT_SUGGESTED = ("gemma", "llama3_for_tool", "qwen2_for_tool")
 """These reproduce LMFlow, with a system prompt outside any turn, or tool calls without the tags that servers parse."""
 _PLAIN_CHAT = {"messages": [{"role": role, "content": "text"} for role in ("user", "assistant", "user")]}
+
+
+def template_thinks(
+    setting: str, tokenizer: "PreTrainedTokenizerBase", name: str, variables: Mapping[str, TemplateValue]
+) -> bool:
+    """Returns whether the chat template, with these variables, has the model think before it answers."""
+    markers = find_reasoning_markers(setting, tokenizer, name, variables)
+    if setting != AUTO:  # presets have no variables
+        return bool(markers)
+    template = get_default_template(tokenizer)
+    prompt = render_trial_prompt(template, variables).rstrip()
+    for each in markers:  # variables other than the switch can open or close the thinking: DeepSeek V3.1, Hunyuan 3
+        if each.opening and prompt.endswith((each.opening, each.closing)):
+            return not prompt.endswith(each.closing)
+    if switch := find_switch(template):
+        return bool(variables.get(switch.name, find_switch_default(template, switch)) != switch.off)
+    return bool(markers)
+
+
+def get_default_template(tokenizer: "PreTrainedTokenizerBase") -> str:
+    """Returns the tokenizer's Jinja template, or the default one if it has several. Empty if it has none."""
+    templates = tokenizer.chat_template or ""
+    return str(templates.get("default", "") if isinstance(templates, dict) else templates)
+
+
+def collect_end_token_ids(tokenizer: "PreTrainedTokenizerBase", name: str, config: DataConfig) -> list[int]:
+    """Returns the IDs of the control tokens that end an assistant turn when model `name` uses `data.template`."""
+    if config.template == PLAIN or (config.template == AUTO and not tokenizer.chat_template):
+        return []
+    template = load_chat_template(config.template, tokenizer, name, config.template_options)
+    return sorted({tokenizer.convert_tokens_to_ids(token) for token in template.get_end_tokens()})
 
 
 def _suggest_preset(tokenizer: "PreTrainedTokenizerBase", marked: str) -> str:

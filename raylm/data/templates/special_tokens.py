@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from raylm.data.templates.segments import Segment
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
+    pass
 
 _Value = TypeVar("_Value")
 
@@ -19,13 +19,6 @@ _PLACEHOLDER = "Qz{}zQ"
 _MARK = re.compile(r"Qz(\d+)zQ")
 _UNESCAPED_KEYS = ("role", "type", "train", "images")
 """Keys of messages whose values are not text for the model."""
-
-
-def list_control_tokens(tokenizer: "PreTrainedTokenizerBase") -> tuple[str, ...]:
-    """Returns a tokenizer's special tokens, longest first."""
-    names = {str(token) for token in tokenizer.added_tokens_decoder.values() if token.special}
-    named = {token for token in tokenizer.all_special_tokens if token}
-    return tuple(sorted(names | named, key=lambda token: (-len(token), token)))
 
 
 class ControlTokenEscaper:

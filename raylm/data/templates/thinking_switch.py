@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.templates.jinja import JinjaRenderer
 from raylm.errors import ModelError
 from raylm.models.template_defaults import TemplateValue

@@ -8,27 +8,13 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raylm.data.templates.special_tokens import list_control_tokens
+from raylm.data.schema import MARKUP
+from raylm.models.tokenizer import list_control_tokens
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _END_OF_TEXT = re.compile(r"end.?of.?(text|sentence|sequence)|\beos\b|</s>", re.IGNORECASE)
-_MARKUP = re.compile(
-    r"\A\s*<s>|</s>\s*\Z|\[/?INST\]|<(start|end)_of_turn>|<\uff5c[\w\u2581]+\uff5c>"
-    r"|<\|(im_start|im_end|start_header_id|eot_id|user|assistant|end|endoftext|end_of_text)\|>"
-)
-"""Control tokens of common models. `<s>` is also an HTML tag, so it counts only at the beginning of a text."""
-
-
-def strip_markup_ends(text: str) -> str:
-    """Strips common models' control tokens from the end of a text, for when there's no tokenizer to ask."""
-    return re.sub(rf"(\s*({_MARKUP.pattern}))+\s*\Z", "", text)
-
-
-def starts_with_markup(text: str) -> bool:
-    """Returns whether a common chat template seems to have been applied to a text."""
-    return bool(_MARKUP.match(text.removeprefix("<|begin_of_text|>").removeprefix("<bos>")))
 
 
 class WrittenTokens:
@@ -59,5 +45,5 @@ class WrittenTokens:
         """Returns the first control token that belongs to a different model, or "" if there is none."""
         if "<" not in text and "[" not in text:
             return ""
-        names = (match[0].strip() for match in _MARKUP.finditer(text))
+        names = (match[0].strip() for match in MARKUP.finditer(text))
         return next((name for name in names if name not in self._names), "")

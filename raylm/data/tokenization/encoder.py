@@ -15,37 +15,20 @@ import re
 import unicodedata
 from collections.abc import Callable, Sequence
 from copy import deepcopy
-from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from raylm.data.schema import RowProblem, as_row_problem
+from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.templates.segments import Segment
-from raylm.data.templates.special_tokens import list_control_tokens
+from raylm.data.tokenization.table import TokenSequence
+from raylm.models.tokenizer import list_control_tokens
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
     from transformers import PreTrainedTokenizerBase
-
-
-@dataclass(frozen=True, slots=True)
-class TokenSequence:
-    """A tokenized sequence.
-
-    Attributes:
-        input_ids: (n,) int32.
-        loss_mask: (n,) bool, True where the token is a target of the loss.
-        images: URIs of its images, in order (data/formats/images.py).
-        is_joined: Whether a completion shares a token with its prompt. That token carries no loss.
-    """
-
-    input_ids: np.ndarray
-    loss_mask: np.ndarray
-    images: tuple[str, ...] = ()
-    is_joined: bool = False
 
 
 class Encoder:

@@ -6,15 +6,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.config.objective import LABELED
-from raylm.data.cache import compute_key
 from raylm.data.dataset import FileDataset
-from raylm.data.drop_reason import DropReason
+from raylm.data.problems import DropReason
 from raylm.data.sources.pieces import parse_piece, parse_slice
 from raylm.data.sources.raw_tables import BATCH_ROWS
 from raylm.data.sources.windows import PieceSlice
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import load_template
+from raylm.utils.keys import compute_key
 
 TOKENS_VERSION = 48
 """Part of the cache key. Bump it whenever a change affects a row's tokens or columns."""

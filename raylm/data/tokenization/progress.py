@@ -2,14 +2,13 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from raylm.data.sources.pieces import DataPiece
 from raylm.data.sources.windows import PieceSlice
+from raylm.utils.display import ShowProgress
 from raylm.utils.formatting import format_duration
 
-ShowProgress = Callable[[str], None]
-"""Displays a text such as `20,000 of 180,000 rows, 1:12 left`."""
 INTERVAL_S = 5.0
 
 

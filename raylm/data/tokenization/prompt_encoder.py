@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.templates.segments import Segment
-from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
+from raylm.data.templates.special_tokens import ControlTokenEscaper, restore_tokens
 from raylm.data.tokenization.encoder import Encoder
-from raylm.data.tokenization.row_renderer import detect_added_bos
+from raylm.models.tokenizer import detect_added_bos, list_control_tokens
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

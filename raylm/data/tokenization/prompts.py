@@ -4,27 +4,24 @@ As in offline training, data is read in windows (data/tokenization/window_reader
 function arguments.
 """
 
-import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import PROMPTS
-from raylm.data.drop_reason import DropReason
-from raylm.data.formats.content import is_messages, parse_container
 from raylm.data.formats.hashes import SplitHashes, hash_conversation
 from raylm.data.formats.parse import describe_column
 from raylm.data.formats.renaming import fold_name
-from raylm.data.prompts import DatasetPrompt, PromptParser, PromptUse
-from raylm.data.schema import Message, RowProblem, UnusedRow, as_row_problem
+from raylm.data.problems import DropReason, RowProblem, UnusedRow, as_row_problem
+from raylm.data.prompts import DatasetPrompt, PromptOptions, PromptParser, serialize_reward_arguments
+from raylm.data.schema import Message
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, compute_row_digest
+from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource
+from raylm.data.tokenization.table import compute_row_digest
 from raylm.storage.filesystem import format_path
 
 if TYPE_CHECKING:
@@ -34,19 +31,6 @@ PROMPTS_SCHEMA = TOKENS_SCHEMA.append(pa.field("path", pa.string())).append(pa.f
 """`path`: the file, without credentials. `row`: JSON text with the arguments of reward functions, `prompt` and
 `columns`. If the model gets more than the prompt, such as a system prompt, `template_input` is the whole
 conversation."""
-
-
-@dataclass(frozen=True, slots=True)
-class PromptOptions:
-    """How rows are read as prompts.
-
-    Attributes:
-        max_tokens: The maximum prompt length.
-        use: Which columns the user's code receives.
-    """
-
-    max_tokens: int
-    use: PromptUse
 
 
 class PromptReader:
@@ -141,34 +125,3 @@ class PromptReader:
 
 def _list_messages(prompt: DatasetPrompt) -> list[Message]:
     return list(prompt.messages) if prompt.text is None else [{"role": "user", "content": prompt.text}]
-
-
-def serialize_reward_arguments(
-    row: Mapping[str, Any], messages: Sequence[Mapping[str, Any]], options: Mapping[str, Any]
-) -> str:
-    """Returns the arguments of reward functions as JSON text (PROMPTS_SCHEMA).
-
-    Args:
-        row: The dataset row.
-        messages: The input of the model.
-        options: `tools` and `chat_template_kwargs`.
-    """
-    folded = {fold_name(name): value for name, value in row.items()}
-    is_chat = not {"messages", "conversations"}.isdisjoint(folded)
-    if folded.get("prompt") is not None:
-        is_chat = isinstance(folded["prompt"], list) or is_messages(parse_container(folded["prompt"]))
-    prompt = messages if is_chat else messages[-1]["content"]
-    columns = {key: value for key, value in row.items() if fold_name(key) != "prompt"}
-    arguments = {"prompt": prompt, "columns": columns}
-    prompt_is_whole_input = not any(options.values()) and (is_chat or len(messages) == 1)
-    if not prompt_is_whole_input:
-        arguments["template_input"] = {"messages": messages, **options}
-    return json.dumps(arguments, ensure_ascii=False)
-
-
-def collect_end_token_ids(tokenizer: "PreTrainedTokenizerBase", name: str, config: DataConfig) -> list[int]:
-    """Returns the IDs of the control tokens that end an assistant turn when model `name` uses `data.template`."""
-    if config.template == PLAIN or (config.template == AUTO and not tokenizer.chat_template):
-        return []
-    template = load_chat_template(config.template, tokenizer, name, config.template_options)
-    return sorted({tokenizer.convert_tokens_to_ids(token) for token in template.get_end_tokens()})

@@ -9,24 +9,23 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig
-from raylm.data.drop_reason import DropReason
 from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations
 from raylm.data.formats.preferences import build_exchange
-from raylm.data.schema import RowProblem, UnusedRow
+from raylm.data.problems import BARE_ROWS, DropReason, RowProblem, UnusedRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.resolve import AUTO
 from raylm.data.templates.segments import Rendering, Segment
-from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
+from raylm.data.templates.special_tokens import ControlTokenEscaper, restore_tokens
 from raylm.data.templates.written_tokens import WrittenTokens
+from raylm.models.tokenizer import detect_added_bos, list_control_tokens
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"
-BARE_ROWS = "these rows are bare text: name their columns prompt and response, without a format"
 _FOREIGN_MARKUP = "Another model's control tokens, such as <s> or [INST], are kept as text. Check data.template."
 
 
@@ -235,14 +234,6 @@ class RowRenderer:
             sequence.insert(0, Segment(self._bos, False))
         messages = [{"role": "assistant"}] * (1 + max(segment.turn for segment in segments))
         return Rendering(_set_loss_flags([sequence], messages, self._config.loss_on))
-
-
-def detect_added_bos(tokenizer: "PreTrainedTokenizerBase") -> str:
-    """Returns what the tokenizer puts before plain text: its start token (BOS), GLM's two, or an empty string."""
-    encoded = tokenizer("a", return_special_tokens_mask=True)
-    is_added = encoded["special_tokens_mask"]
-    num_added = is_added.index(0) if 0 in is_added else 0
-    return "".join(tokenizer.convert_ids_to_tokens(encoded["input_ids"][:num_added]))
 
 
 def _set_loss_flags(

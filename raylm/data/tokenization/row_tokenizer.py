@@ -3,7 +3,6 @@
 Each row is parsed (data/formats/), rendered (row_renderer.py), encoded (encoder.py) and truncated.
 """
 
-import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
@@ -13,19 +12,20 @@ import pyarrow as pa
 
 from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.objective import LABELED, PAIRS
-from raylm.data.drop_reason import DropReason
 from raylm.data.formats.hashes import SplitHashes, hash_row
 from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
 from raylm.data.prefix_tree import count_tree_tokens
-from raylm.data.schema import IGNORE_INDEX, RowProblem, UnusedRow, as_row_problem, as_utf8
+from raylm.data.problems import OMITTED_TURNS, DropReason, RowProblem, UnusedRow, as_row_problem, as_utf8
+from raylm.data.schema import IGNORE_INDEX
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.segments import Rendering, Segment
-from raylm.data.tokenization.encoder import Encoder, TokenSequence
+from raylm.data.tokenization.encoder import Encoder
 from raylm.data.tokenization.row_renderer import RenderedRow, RowRenderer
 from raylm.data.tokenization.source import TokenizerSource, load_template
+from raylm.data.tokenization.table import TokenSequence, compute_row_digest
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -71,7 +71,6 @@ omitted: parts of the row that are not trained (phrases), and warnings about oth
 dropped_tokens: tokens lost by truncating or rejecting the row. Set only for the first sequence of a row.
 """
 
-OMITTED_TURNS = "assistant turns beyond data.max_seq_len"
 
 TOKENS_SCHEMA = pa.schema(
     [
@@ -172,6 +171,14 @@ class RowTokenizer:
             metadata += row_metadata
             sequences += tokenized.sequences
         return _build_table(metadata, sequences)
+
+    def encode(self, row: ParsedRow, file: int) -> list[int]:
+        """See `FileDataset.encode`."""
+        rendering = self.renderer.render(self.renderer.convert_text_pair(row), file)
+        (tokens,) = self._encoder.encode(rendering.sequences[-1:])
+        if isinstance(tokens, RowProblem):
+            raise tokens
+        return list(tokens.input_ids.tolist())
 
     def _parse(self, row: Mapping[str, Any]) -> ParsedRow | RowProblem:
         if row["text"] is None:
@@ -334,12 +341,6 @@ class RowTokenizer:
             if encoded and all(len(tokens.input_ids) <= self._max_seq_len for tokens in encoded):
                 return encoded
         return []
-
-
-def compute_row_digest(content: bytes, images: Sequence[str] = ()) -> int:
-    """Returns a 64-bit hash of a row's content and its images, given as in `TokenSequence.images`."""
-    content += "".join(image.partition(" ")[0] for image in images).encode()
-    return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
 
 
 def _build_metadata(

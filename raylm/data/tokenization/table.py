@@ -60,6 +60,11 @@ class TokenTable:
         weights = replace(self.weights, sources=self.weights.sources[indices])
         return TokenTable(**columns, weights=weights, stored=self.stored.take(indices))
 
+    @property
+    def row_keys(self) -> np.ndarray:
+        """(sequences,) int64: each sequence's row, as in `make_row_keys`."""
+        return make_row_keys(self.stored["file"], self.stored["index"])
+
     def compute_digest(self) -> str:
         """Returns a hash of the tokens and the images of all sequences, in order."""
         return hashlib.sha256(self.digests.tobytes()).hexdigest()
@@ -196,6 +201,34 @@ class _StoredViews(NamedTuple):
         for start, first_length, end in zip(*columns, strict=True):
             middle = start + first_length
             yield (slice(start, middle), slice(middle, end)) if first_length else (slice(start, end),)
+
+
+@dataclass(frozen=True, slots=True)
+class TokenSequence:
+    """A tokenized sequence.
+
+    Attributes:
+        input_ids: (n,) int32.
+        loss_mask: (n,) bool, True where the token is a target of the loss.
+        images: URIs of its images, in order (data/formats/images.py).
+        is_joined: Whether a completion shares a token with its prompt. That token carries no loss.
+    """
+
+    input_ids: np.ndarray
+    loss_mask: np.ndarray
+    images: tuple[str, ...] = ()
+    is_joined: bool = False
+
+
+def make_row_keys(files: np.ndarray | Sequence[int], indices: np.ndarray | Sequence[int]) -> np.ndarray:
+    """Returns an int64 key for each row, combining its file index and row index."""
+    return (np.asarray(files, np.int64) << 32) | np.asarray(indices, np.int64)
+
+
+def compute_row_digest(content: bytes, images: Sequence[str] = ()) -> int:
+    """Returns a 64-bit hash of a row's content and its images, given as in `TokenSequence.images`."""
+    content += "".join(image.partition(" ")[0] for image in images).encode()
+    return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
 
 
 def _combine_chunks(column: pa.ChunkedArray) -> pa.Array:

@@ -22,13 +22,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.cluster.connection import require_ray
-from raylm.data.cache import Cache, compute_key, decode_table, encode_table, resolve_cache_root
 from raylm.data.dataset import FileDataset
-from raylm.data.drop_reason import DropReason
 from raylm.data.pipeline import read_and_tokenize
+from raylm.data.problems import DropReason
 from raylm.data.sources.index import READ_THREADS, PieceSource
-from raylm.data.sources.pieces import DataPiece, digest_pieces, is_small
-from raylm.data.sources.raw_tables import make_row_keys, set_file
+from raylm.data.sources.pieces import DataPiece, is_small
+from raylm.data.sources.raw_tables import set_file
 from raylm.data.sources.windows import (
     PieceSlice,
     assign_windows,
@@ -39,10 +38,14 @@ from raylm.data.sources.windows import (
     select_small_datasets,
 )
 from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PieceTokens, compute_cache_keys
-from raylm.data.tokenization.progress import ShowProgress, TokenizingProgress
+from raylm.data.tokenization.progress import TokenizingProgress
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA
 from raylm.data.tokenization.table import TokenTable
+from raylm.storage.arrow_tables import decode_table, encode_table
+from raylm.storage.cache import Cache, resolve_cache_root
+from raylm.utils.display import ShowProgress
+from raylm.utils.keys import compute_key
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -87,8 +90,11 @@ class WindowedDataset:
 
     def digest_source(self, source: int) -> str:
         """Returns a digest of the text in the dataset `sources[source]`."""
-        files = self.base.files
-        return digest_pieces(piece for piece in self.pieces if files[piece.file].source == source)
+        return self.piece_source.digest_source(self.pieces, source)
+
+    def count_rows_before(self) -> np.ndarray:
+        """Returns (windows, datasets) int64: the rows of each dataset in all earlier windows."""
+        return count_rows_before(self.windows, self.base.files, len(self.base.sources))
 
     def estimate_scale(self, table: TokenTable, factors: Sequence[float] = ()) -> float:
         """Returns about how many times more examples an epoch has than `table`, the first window's training rows.
@@ -99,7 +105,7 @@ class WindowedDataset:
         is_example = table.example_lengths > 0
         if len(self.windows) == 1 or not is_example.any():
             return len(self.windows)
-        keys = make_row_keys(table.stored["file"], table.stored["index"])[is_example]
+        keys = table.row_keys[is_example]
         counts = estimate_examples(self.pieces, self.base.files, self.windows[0], keys)
         weights = table.weights.by_source * (factors or 1)
         num_examples = float(sum(weights[source] * count for source, count in counts.items()))
@@ -180,7 +186,7 @@ class WindowReader:
         self._dataset = dataset
         self._name = name
         self._is_background = is_background
-        self._rows_before = count_rows_before(dataset.windows, dataset.base.files, len(dataset.base.sources))
+        self._rows_before = dataset.count_rows_before()
         self._wrong_kinds = wrong_kinds or {}
         self._show_progress = show_progress
         self._has_warned = False

@@ -16,12 +16,13 @@ import torch
 from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch
-from raylm.data.cache import Cache, decode_table, encode_table
 from raylm.errors import last_line
 from raylm.objectives.base import compute_sequence_log_probs
 from raylm.objectives.dpo import PairObjective
 from raylm.objectives.kto import KtoObjective
 from raylm.runs.metrics import Phase
+from raylm.storage.arrow_tables import decode_table, encode_table
+from raylm.storage.cache import Cache
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.callbacks.evaluation import forward_all
 from raylm.utils.formatting import format_count

@@ -6,13 +6,13 @@ import torch
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.train import TrainConfig
-from raylm.data.cache import compute_key
 from raylm.errors import ConfigError, suggest_name
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question, load_tasks
 from raylm.training.callbacks.base import Run
 from raylm.training.callbacks.evaluation import Evaluation
+from raylm.utils.keys import compute_key
 
 
 class TaskScores(Evaluation):

@@ -14,8 +14,7 @@ from raylm.cluster.placement import (
 from raylm.config.base import Mark
 from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
-from raylm.data.sources.files import expand_path
-from raylm.data.sources.readers import READERS
+from raylm.data.sources.readers import find_readable_files
 from raylm.errors import ClusterError, RaylmError, join_names
 from raylm.runs.run_dir import RunDir, resolve_storage_uri
 from raylm.storage.filesystem import ARROW_SCHEMES, get_scheme
@@ -103,7 +102,7 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
                 probe.write_bytes(b"")
                 probe.delete()
             for url in urls:
-                expand_path(url, tuple(READERS), "data.train")
+                find_readable_files(url, "data.train")
         except RaylmError as error:
             missing = join_names([name for name in variables if name not in os.environ]) or "none"
             return f"{error.where}: {error.problem} Variables set only on the driver: {missing}."

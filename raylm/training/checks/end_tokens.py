@@ -17,8 +17,7 @@ from torch import Tensor
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.dataset import FileDataset
-from raylm.data.templates.resolve import applies_to_text2text, find_end_tokens
-from raylm.data.tokenization.prompts import collect_end_token_ids
+from raylm.data.templates.resolve import applies_to_text2text, collect_end_token_ids, find_end_tokens
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_json, resolve_model_folder
 from raylm.models.files.generation_config import GENERATION_FILE

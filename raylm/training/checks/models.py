@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.data.dataset import FileDataset
-from raylm.data.tokenization.prompts import collect_end_token_ids
+from raylm.data.templates.resolve import collect_end_token_ids
 from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.image_options import check_image_options

@@ -19,12 +19,8 @@ from raylm.config.objective import PAIRS, PROMPTS, ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
-from raylm.data.cache import Cache, compute_key, resolve_cache_root
 from raylm.data.convert import format_prompt_rows, format_standalone_rows
-from raylm.data.sources.raw_tables import make_row_keys
-from raylm.data.sources.windows import count_rows_before
-from raylm.data.tokenization.progress import ShowProgress
-from raylm.data.tokenization.prompts import PromptOptions
+from raylm.data.prompts import PromptOptions
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, split_into_windows, tokenize_all
@@ -41,12 +37,15 @@ from raylm.runs.run_dir import (
     SUMMARY_FILE,
     RunDir,
 )
+from raylm.storage.cache import Cache, resolve_cache_root
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import format_path
 from raylm.training.data.steps import Steps, build_order, choose_steps, estimate_order, plan_order
 from raylm.training.data.workload import Workload
 from raylm.training.resolve import ResolvedRun
+from raylm.utils.display import ShowProgress
 from raylm.utils.formatting import format_count, format_labeled
+from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)
 
@@ -135,8 +134,7 @@ class PreparedData:
         return estimate_order(self.steps, self.table, scale=self.scale, num_windows=len(self.dataset.windows))
 
     def _count_epoch(self, epoch: int) -> int:
-        dataset = self.dataset
-        rows_before = count_rows_before(dataset.windows, dataset.base.files, len(dataset.base.sources))
+        rows_before = self.dataset.count_rows_before()
         return sum(
             count_epoch_examples(counts, replace(self.table.weights, rows_before=before), epoch)
             for counts, before in zip(self.counts, rows_before, strict=True)
@@ -294,7 +292,7 @@ def _write_held_out(
 ) -> None:
     """Saves the evaluated rows as text, so that any model can be scored on them. If there are many, it keeps those
     with the lowest hashes."""
-    keys, first_sequences = np.unique(make_row_keys(table.stored["file"], table.stored["index"]), return_index=True)
+    keys, first_sequences = np.unique(table.row_keys, return_index=True)
     order = np.argsort(held_out.get_hashes(table)[first_sequences], kind="stable")
     source = data.dataset.piece_source
     rows = source.read_rows(data.dataset.pieces, keys[order[:_MAX_STORED_ROWS]])

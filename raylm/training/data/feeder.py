@@ -21,7 +21,7 @@ from raylm.cluster.connection import get_results, quiet_ray, require_ray, start_
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import FetchWindow
 from raylm.data.batching.split import HeldOutRows
-from raylm.data.drop_reason import DropReason
+from raylm.data.problems import DropReason
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset

@@ -13,7 +13,6 @@ from pathlib import Path
 from raylm.config.base import Mark
 from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
-from raylm.data.cache import compute_key
 from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.errors import StorageError
 from raylm.models.files.download import fetch_model
@@ -32,6 +31,7 @@ from raylm.runs.run_dir import PIECES_FILE, RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath
 from raylm.user_code.code_files import find_code_files
+from raylm.utils.keys import compute_key
 
 
 def fingerprint_inputs(config: TrainConfig) -> dict[str, str]:

@@ -10,12 +10,11 @@ import numpy as np
 
 from raylm.config.metrics import REWARD_SOURCE_METRIC
 from raylm.config.train import TrainConfig
-from raylm.data.cache import compute_key
-from raylm.data.tokenization.row_tokenizer import compute_row_digest
-from raylm.data.tokenization.table import TokenTable, gather_sequences
+from raylm.data.tokenization.table import TokenTable, compute_row_digest, gather_sequences
 from raylm.runs.metrics import EVAL_ROLLOUT_METRICS
 from raylm.training.data.datasets import PreparedData
 from raylm.training.resolve import ResolvedRun
+from raylm.utils.keys import compute_key
 
 _TASK_SCORE = re.compile("eval/(.+)/accuracy")
 

@@ -5,7 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylm.data.batching.packing import estimate_time, pack_best_fit, pack_rounds, sum_by_bin
+from raylm.data.batching.micro_batches import estimate_time
+from raylm.data.batching.packing import pack_best_fit, pack_rounds, sum_by_bin
 
 LENGTHS = st.lists(st.integers(1, 64), min_size=1, max_size=200).map(lambda values: np.array(values, np.int32))
 

@@ -7,11 +7,10 @@ import numpy as np
 import pytest
 
 from raylm.config.data import DataConfig
-from raylm.data.duplicates.datasets import open_texts
+from raylm.data.duplicates.search import open_texts
 from raylm.data.duplicates.words import find_shared_text
-from raylm.data.sources.resolve import list_files
 from tests.data.duplicates.support import Writer
-from tests.data.support import chat, write_rows
+from tests.data.support import chat, open_train, write_rows
 
 
 @pytest.mark.slow
@@ -23,7 +22,7 @@ def test_ray_data_gives_the_signatures_of_this_process(ray_cluster: Any, tmp_pat
     results = []
     for options, num_pieces in (({}, range(1, 2)), ({"piece_bytes": 256, "window_bytes": 256}, range(17, 33))):
         config = DataConfig.model_validate({"train": str(file), "cache": False, **options})
-        with open_texts(list_files(config.train), config) as texts:
+        with open_texts(open_train(config, "none")) as texts:
             assert len(texts.pieces) in num_pieces
             results.append(texts.sign(find_shared_text(texts.read_samples())))
             assert [row.text.prompt for row in texts.read_rows(np.array([30]))] == [rows[29]["messages"][0]["content"]]

@@ -22,7 +22,7 @@ from raylm.data.convert import convert_dataset
 from raylm.data.formats.image_columns import find_image_columns
 from raylm.data.formats.images import load_message_images
 from raylm.data.preview import check_dataset
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files

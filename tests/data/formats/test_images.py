@@ -17,7 +17,8 @@ from raylm.data.dataset import FileDataset
 from raylm.data.formats.images import inspect_image, load_image
 from raylm.data.formats.parse import parse_row
 from raylm.data.preview import preview_rows
-from raylm.data.schema import IMAGE_MARK, RowProblem
+from raylm.data.problems import RowProblem
+from raylm.data.schema import IMAGE_MARK
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource

@@ -3,8 +3,10 @@ from typing import Any
 
 import pytest
 
-from raylm.data.formats.parse import FORMATS, LMFLOW_TYPES, ParsedRow, parse_row
-from raylm.data.schema import IMAGE_MARK, RowProblem
+from raylm.data.formats.parse import FORMATS, ParsedRow, parse_row
+from raylm.data.problems import RowProblem
+from raylm.data.schema import IMAGE_MARK
+from raylm.data.sources.readers import LMFLOW_TYPES
 from tests.data.support import bot, call, chat, user
 
 HI = chat("hi", "yes")

@@ -16,8 +16,8 @@ from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
 from raylm.data.formats.parse import parse_row
 from raylm.data.formats.renaming import Columns
+from raylm.data.problems import RowProblem
 from raylm.data.prompts import NO_REWARDS, PromptParser, PromptUse
-from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows, check_unused_content, parse_text
 from raylm.errors import DataError

@@ -13,13 +13,13 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.convert import format_prompt_rows, format_standalone_rows
 from raylm.data.dataset import FileDataset
-from raylm.data.prompts import NO_REWARDS, PromptUse
+from raylm.data.prompts import NO_REWARDS, PromptOptions, PromptUse
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import load_with_objects
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import NUM_FIRST_ROWS, SourceFile, list_files, log_layouts
 from raylm.data.tokenization.piece_tokenizer import compute_cache_keys
-from raylm.data.tokenization.prompts import PromptOptions, PromptReader
+from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, DataError
 from tests.data.advice_support import ANSWER, CONTEXT, QUESTION, Row, name_of, train_on, write

@@ -13,8 +13,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.convert import convert_dataset, format_prompt_rows
-from raylm.data.duplicates.datasets import open_texts
-from raylm.data.duplicates.search import DuplicateSearch
+from raylm.data.duplicates.search import DuplicateSearch, open_texts
 from raylm.data.duplicates.texts import ComparedRow, RowText
 from raylm.data.estimate import estimate_dataset
 from raylm.data.formats.documents import cut_blocks, hash_blocks
@@ -191,7 +190,7 @@ def test_one_trained_block_marks_a_row_unless_it_is_boilerplate(tmp_path: Path) 
     config = DataConfig(train=rows, cache=False)
     texts = [notice + blocks[6], blocks[6] + blocks[0], notice, blocks[6] + blocks[7]]
     evaluated = [ComparedRow(number, "", RowText(text, is_plain_text=True)) for number, text in enumerate(texts)]
-    with open_texts(list_files(config.train), config) as trained:
+    with open_texts(open_train(config, "none")) as trained:
         assert DuplicateSearch(trained).find(evaluated).exact_ids == [1, 2]
 
 

@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from raylm.data.sources.pieces import group_reads, parse_piece
-from raylm.data.sources.raw_tables import make_row_keys
+from raylm.data.tokenization.table import make_row_keys
 from raylm.errors import DataError
 from tests.data.support import fill_cache, make_piece_source, open_windows
 

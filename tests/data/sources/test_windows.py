@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.sources.pieces import DataPiece
-from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.windows import PieceSlice, assign_windows, estimate_examples
+from raylm.data.tokenization.table import make_row_keys
 from tests.data.remote_support import put
 from tests.data.support import make_length_table, make_piece_source, make_texts, write_rows
 

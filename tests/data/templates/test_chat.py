@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.jinja import JinjaRenderer
 from raylm.data.templates.resolve import load_chat_template

@@ -11,12 +11,13 @@ from typing import Any
 import pytest
 from jinja2 import TemplateError
 
-from raylm.data.schema import RowProblem, parse_conversation
+from raylm.data.problems import RowProblem
+from raylm.data.schema import parse_conversation
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
-from raylm.data.templates.special_tokens import list_control_tokens
 from raylm.exporting.save import encode_sample_chat
+from raylm.models.tokenizer import list_control_tokens
 from tests.data.support import bot, user
 from tests.data.templates.support import (
     CALL,

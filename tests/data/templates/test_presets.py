@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raylm.data.schema import RowProblem
+from raylm.data.problems import RowProblem
 from raylm.data.templates.presets import PRESETS, get_preset, read_template
 from raylm.data.templates.resolve import load_chat_template
 from raylm.errors import ModelError, RaylmError

@@ -7,9 +7,8 @@ import pytest
 from raylm.cli import main
 from raylm.config.data import DataConfig
 from raylm.data.dataset import FileDataset
-from raylm.data.prompts import NO_REWARDS, PromptUse
+from raylm.data.prompts import NO_REWARDS, PromptOptions, PromptUse
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.source import TokenizerSource
 from tests.data.support import table_of
 from tests.support.tiny_model import build_tokenizer

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from raylm.config.data import SourceConfig
-from raylm.data.drop_reason import DropReason
+from raylm.data.problems import DropReason
 from raylm.data.sources.raw_tables import build_raw_table, set_file
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile

@@ -14,17 +14,16 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image
 
-from raylm.data.cache import decode_table
-from raylm.data.prompts import NO_REWARDS
+from raylm.data.prompts import NO_REWARDS, PromptOptions
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.windows import PieceSlice
 from raylm.data.tokenization.piece_tokenizer import PieceTokenizer
-from raylm.data.tokenization.prompts import PromptOptions
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable, gather_sequences
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, tokenize_all
 from raylm.errors import DataError
+from raylm.storage.arrow_tables import decode_table
 from tests.data.remote_support import FORMATS, put
 from tests.data.support import (
     chat,

@@ -13,7 +13,8 @@ from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
 from raylm.data.templates.segments import Segment
-from raylm.data.tokenization.encoder import Encoder, TokenSequence
+from raylm.data.tokenization.encoder import Encoder
+from raylm.data.tokenization.table import TokenSequence
 from raylm.errors import DataError, ModelError
 from raylm.exporting.vocabulary.tokenizer import VocabularyExtension, _train_merges
 from raylm.models.tokenizer import load_tokenizer

@@ -5,16 +5,12 @@ no manifest, so several runs can write at once. raylm can rebuild anything in th
 """
 
 import hashlib
-import json
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import pyarrow as pa
-
 from raylm.cluster.ray_jobs import exclude_from_uploads
-from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import DataError
 from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import as_os_error, format_path, get_scheme
@@ -99,33 +95,6 @@ def resolve_cache_root(setting: bool | str) -> str | None:
         return None
     root = setting if isinstance(setting, str) else str(get_user_cache("data"))
     return root if get_scheme(root) else str(Path(root).expanduser().resolve())
-
-
-def compute_key(*parts: object) -> str:
-    """Returns a file name derived from `parts`, which must be JSON values or have a stable `str`."""
-    return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:40]
-
-
-def encode_table(table: pa.Table) -> bytes:
-    """Returns a table in Arrow's streaming format, compressed."""
-    sink = pa.BufferOutputStream()
-    options = pa.ipc.IpcWriteOptions(compression="zstd", use_threads=False)
-    with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
-        writer.write_table(table)
-    return bytes(sink.getvalue())
-
-
-def decode_table(content: bytes) -> pa.Table:
-    """Returns the table of `encode_table`.
-
-    Raises:
-        DataError: Reading its values would unpickle them, since someone else's run can name its own cache.
-    """
-    table = pa.ipc.open_stream(content, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
-    if has_pickles(table.schema):
-        remedy = "raylm didn't write that file. Set data.cache to another folder, or to false."
-        raise DataError("data.cache", f"contains a file that {PICKLES_PROBLEM}", remedy)
-    return table
 
 
 def _compute_checksum(name: str, content: bytes) -> bytes:

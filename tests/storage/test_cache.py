@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raylm.data.cache import Cache, resolve_cache_root
 from raylm.errors import DataError
+from raylm.storage.cache import Cache, resolve_cache_root
 from raylm.storage.remote_path import AnyPath, to_location
 from tests.data.remote_support import SECRET
 from tests.data.support import at_once
