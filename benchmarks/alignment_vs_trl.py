@@ -134,9 +134,9 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
     from raylm.config.train import TrainConfig
     from raylm.data.batching.batch import collate
     from raylm.data.dataset import FileDataset
-    from raylm.data.sources.raw_tables import build_raw_table
-    from raylm.data.sources.readers import RawRow
-    from raylm.data.sources.resolve import SourceFile
+    from raylm.data.detection.resolve import SourceFile
+    from raylm.data.files.readers import RawRow
+    from raylm.data.tokenization.raw_tables import build_raw_table
     from raylm.data.tokenization.source import TokenizerSource
     from raylm.models.load import load_model
     from raylm.objectives.base import compute_sequence_log_probs

@@ -218,8 +218,8 @@ def compare_start(model: Path, chat_counts: Sequence[float]) -> dict[str, object
 def cache_piece(file: Path, lines: Sequence[str], model: Path, *, max_seq_len: int) -> CachedPiece:
     """Writes as many lines as fit into one piece, and tokenizes them."""
     from raylm.data.dataset import Use, open_dataset
+    from raylm.data.streaming.window_reader import tokenize_all
     from raylm.data.tokenization.source import TokenizerSource
-    from raylm.data.tokenization.window_reader import tokenize_all
 
     cache = file.with_name("cache")
     config = DataConfig.model_validate({"train": str(file), "max_seq_len": max_seq_len, "cache": str(cache)})

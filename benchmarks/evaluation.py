@@ -28,7 +28,7 @@ import raylm
 from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
 from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.data.sources.resolve import list_files
+from raylm.data.detection.resolve import list_files
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question, read_questions
 from raylm.utils.device import has_usable_gpu

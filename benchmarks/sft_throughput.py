@@ -183,7 +183,7 @@ def count_tokens(model: Path, workload: Workload) -> dict[str, float]:
 def run_raylm(setup: Setup) -> None:
     """Trains the way `raylm train` does."""
     from raylm.config.train import TrainConfig
-    from raylm.data.sources.objects import load_with_objects
+    from raylm.data.snapshots.objects import load_with_objects
     from raylm.training.run import run_training
 
     clock = EpochClock(setup)

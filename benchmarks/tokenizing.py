@@ -183,8 +183,8 @@ def tokenize_with_raylm(file: Path, tokenizer_folder: Path) -> int:
     """Reads all windows of a file with an empty cache, as a run with `training.num_epochs` does. Returns the number of
     tokens."""
     from raylm.data.dataset import Use, open_dataset
+    from raylm.data.streaming.window_reader import WindowReader, split_into_windows
     from raylm.data.tokenization.source import TokenizerSource
-    from raylm.data.tokenization.window_reader import WindowReader, split_into_windows
 
     with tempfile.TemporaryDirectory() as scratch:
         config = DataConfig.model_validate({"train": str(file), "cache": scratch})

@@ -19,7 +19,7 @@ from raylm.utils.silence import log_when_silent
 if TYPE_CHECKING:
     from raylm.config.train import TrainConfig
     from raylm.data.dataset import FileDataset
-    from raylm.data.preview import PreviewRow
+    from raylm.data.inspection.preview import PreviewRow
 
 _EXAMPLE = "Qwen/Qwen3-0.6B data=chats.jsonl"
 
@@ -72,7 +72,7 @@ def _open_data(options: Namespace) -> "tuple[TrainConfig, FileDataset]":
 
 @log_when_silent()
 def _preview(options: Namespace) -> None:
-    from raylm.data.preview import check_dataset, preview_rows
+    from raylm.data.inspection.preview import check_dataset, preview_rows
 
     config, dataset = _open_data(options)
     rows = list(preview_rows(dataset, count=options.rows))
@@ -84,7 +84,7 @@ def _preview(options: Namespace) -> None:
 
 
 def _print_rows(rows: "list[PreviewRow]", max_seq_len: int) -> None:
-    from raylm.data.preview import mark_trained
+    from raylm.data.inspection.preview import mark_trained
 
     previous_problem = ""
     for row in rows:
@@ -104,7 +104,7 @@ def _print_rows(rows: "list[PreviewRow]", max_seq_len: int) -> None:
 
 def _show_stats(options: Namespace) -> None:
     from raylm.cluster.connection import connect_when_needed
-    from raylm.data.stats import compute_data_stats, format_data_stats
+    from raylm.data.inspection.stats import compute_data_stats, format_data_stats
     from raylm.evaluation.training_rows import read_task_rows
     from raylm.runs.progress import show_phases
 
@@ -120,7 +120,7 @@ def _show_stats(options: Namespace) -> None:
 def _convert(options: Namespace) -> None:
     from raylm.config.data import DataConfig
     from raylm.config.load import load_config
-    from raylm.data.convert import convert_dataset
+    from raylm.data.inspection.convert import convert_dataset
 
     check_outlasts_job(options.target, "target")
     columns = dict(item.split("=", 1) for item in options.columns if "=" in item)

@@ -89,7 +89,7 @@ def _exit_cleanly() -> Iterator[None]:
 
 
 def _train(options: Namespace) -> int:
-    from raylm.data.sources.objects import load_with_objects
+    from raylm.data.snapshots.objects import load_with_objects
 
     loaded = load_with_objects(TrainConfig, options.config, options.overrides)
     with _exit_cleanly(), set_default_variables(WORKER_ENVIRONMENT), log_when_silent():

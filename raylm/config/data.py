@@ -105,7 +105,7 @@ def find_object_type(value: object) -> str | None:
 
 
 def is_data_object(value: object) -> bool:
-    """Returns whether a value is a dataset object rather than a path (data/sources/objects.py).
+    """Returns whether a value is a dataset object rather than a path (data/snapshots/objects.py).
 
     The first item of a list decides whether it is a list of rows or of datasets.
     """

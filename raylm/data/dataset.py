@@ -13,12 +13,8 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.formats.parse import ParsedRow
-from raylm.data.prompts import PromptOptions, check_prompt_content
-from raylm.data.sources.raw_tables import RAW_SCHEMA, build_raw_table, read_files, read_searched_rows
-from raylm.data.sources.readers import RawRow, read_rows
-from raylm.data.sources.resolve import SourceFile, list_files, log_layouts
-from raylm.data.sources.rows import (
+from raylm.data.detection.resolve import SourceFile, list_files, log_layouts
+from raylm.data.detection.rows import (
     FileRow,
     check_first_rows,
     iterate_file,
@@ -26,8 +22,12 @@ from raylm.data.sources.rows import (
     read_first_rows,
     read_selected_rows,
 )
-from raylm.data.sources.snapshots import reject_incomplete_snapshot
-from raylm.data.tokenization.prompts import PromptReader
+from raylm.data.files.readers import RawRow, read_rows
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.prompts import PromptOptions, check_prompt_content
+from raylm.data.snapshots.folders import reject_incomplete_snapshot
+from raylm.data.tokenization.prompt_reader import PromptReader
+from raylm.data.tokenization.raw_tables import RAW_SCHEMA, build_raw_table, read_files, read_searched_rows
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource
 

@@ -14,6 +14,10 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.data.column_names import COMPLETION_PARTS, CONTEXT, PROMPT_PARTS, SYSTEM, read_name
+from raylm.data.detection.advice import add_advice, check_content
+from raylm.data.detection.resolve import SourceFile, select_sampled_files
+from raylm.data.detection.rows import parse_text
+from raylm.data.files.readers import LINES, RawRow
 from raylm.data.formats.content import MEDIA_WORDS, format_completion, is_messages, parse_container
 from raylm.data.formats.images import IGNORE_IMAGES
 from raylm.data.formats.parse import ParsedRow
@@ -38,10 +42,6 @@ from raylm.data.formats.renaming import (
 )
 from raylm.data.problems import LayoutProblem, RowProblem
 from raylm.data.schema import Message, Tool, format_as_text, load_json, starts_with_markup
-from raylm.data.sources.advice import add_advice, check_content
-from raylm.data.sources.readers import LINES, RawRow
-from raylm.data.sources.resolve import SourceFile, select_sampled_files
-from raylm.data.sources.rows import parse_text
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import DataError
 

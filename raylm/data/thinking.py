@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
 from raylm.data.dataset import FileDataset
+from raylm.data.detection.resolve import NUM_FIRST_ROWS
+from raylm.data.detection.rows import parse_raw_row
+from raylm.data.files.readers import RawRow, format_position
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
-from raylm.data.sources.readers import RawRow, format_position
-from raylm.data.sources.resolve import NUM_FIRST_ROWS
-from raylm.data.sources.rows import parse_raw_row
+from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.jinja import list_variables
-from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.resolve import AUTO, find_reasoning_markers, get_default_template
 from raylm.data.templates.thinking_switch import (
     SWITCHES,

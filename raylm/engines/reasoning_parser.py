@@ -7,7 +7,7 @@ vLLM doesn't pass to parsers. A streamed completion arrives as a single chunk.
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from raylm.data.templates.reasoning import ParsedCompletion
+from raylm.data.formats.reasoning import ParsedCompletion
 
 if TYPE_CHECKING:
     from pydantic import BaseModel

@@ -19,8 +19,8 @@ from raylm.config.evaluation import WHOLE_ANSWER, EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig
 from raylm.config.names import map_marked
 from raylm.config.rollout import RolloutConfig, name_reward_sources
+from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.schema import strip_markup_ends
-from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.evaluation import HARNESS, TaskConfig
 from raylm.data.dataset import Use, open_dataset
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.detection.resolve import SourceFile
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_extra, suggest_name
 from raylm.evaluation.tasks import Question, read_questions
 from raylm.utils.formatting import format_count

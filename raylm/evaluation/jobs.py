@@ -11,12 +11,12 @@ from raylm.config.evaluation import ANSWER_METRICS, EvaluateConfig, TaskConfig
 from raylm.config.objective import LABELED, PAIRS
 from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.dataset import FileDataset, Use, open_dataset
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.detection.rows import FileRow
 from raylm.data.duplicates.texts import read_row_text
+from raylm.data.files.readers import format_position
 from raylm.data.problems import BARE_ROWS, ERROR_REASONS
 from raylm.data.prompts import PromptUse, is_trained_bare, warn_about_unused_content
-from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.rows import FileRow
 from raylm.data.templates.resolve import AUTO, PLAIN, applies_to_text2text
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.tool_parsers import lacks_chat_template, read_own_template

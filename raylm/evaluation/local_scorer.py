@@ -14,7 +14,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.micro_batches import MicroBatch
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.tokenization.table import TokenSequence
 from raylm.engines.precision import choose_inference_precision
 from raylm.errors import ModelError, explain_non_finite

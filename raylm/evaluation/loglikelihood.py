@@ -15,8 +15,8 @@ from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.batching.micro_batches import MicroBatch, PackingOptions, plan_micro_batches
 from raylm.data.dataset import FileDataset
-from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.reasoning import CompletionReader, close_reasoning
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.formats.reasoning import CompletionReader, close_reasoning
 from raylm.data.tokenization.table import Example, TokenSequence
 from raylm.evaluation.results import RowResult
 from raylm.evaluation.tasks import Question, SourceRow, build_messages

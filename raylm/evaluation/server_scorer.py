@@ -16,8 +16,8 @@ import numpy as np
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.batching.micro_batches import MicroBatch
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.schema import Message
-from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.table import TokenSequence
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer

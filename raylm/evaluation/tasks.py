@@ -15,12 +15,12 @@ from typing import Any
 from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskConfig, TaskFile
 from raylm.config.load import load_config
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.formats.images import PLACEHOLDER, describe_image, inspect_image, locate_image
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import PromptParser, PromptUse, format_answer, serialize_reward_arguments
 from raylm.data.schema import IMAGE_MARK, Message, load_json, starts_with_markup
-from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
-from raylm.data.sources.resolve import SourceFile
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_name
 from raylm.inference.backends.protocol import add_system_prompt
 from raylm.storage.filesystem import format_path, get_scheme, get_suffix

@@ -12,9 +12,9 @@ import numpy as np
 
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.data.dataset import Use, open_dataset
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates, open_texts
 from raylm.data.duplicates.texts import ComparedRow, RowText, join_user_messages, read_compared_row
-from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import make_row_keys
 from raylm.errors import DataError, RaylmError, RunDirError

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import pyarrow as pa
 
 from raylm import errors
-from raylm.data.sources.readers import RawRow, read_rows
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.readers import RawRow, read_rows
 from raylm.inference.result_log import ResultLog
 from raylm.storage.filesystem import format_path
 

@@ -14,7 +14,7 @@ from pydantic import JsonValue
 from raylm.config.base import BaseConfig
 from raylm.config.engine import ENGINE_CAPACITY_KEYS
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.detection.resolve import SourceFile
 from raylm.inference.backends.server_backend import select_body_options
 from raylm.runs.changes import list_changes
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_template

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any
 from raylm.cluster.connection import connect_to_ray
 from raylm.config.generate import GenerateConfig
 from raylm.data.dataset import Use, open_dataset
+from raylm.data.detection.resolve import SourceFile, check_files_exist
+from raylm.data.files.readers import RawRow, read_rows
 from raylm.data.prompts import NO_REWARDS, warn_about_unused_content
-from raylm.data.sources.readers import RawRow, read_rows
-from raylm.data.sources.resolve import SourceFile, check_files_exist
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.vllm_engine import (
     load_rope_overrides,

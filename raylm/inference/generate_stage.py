@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.convert import choose_output_name
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.readers import RawRow, format_position
 from raylm.data.formats.images import as_content_parts, locate_message_images
+from raylm.data.formats.reasoning import build_completion_fields
+from raylm.data.inspection.convert import choose_output_name
 from raylm.data.problems import DropReason, as_row_problem
 from raylm.data.prompts import NO_REWARDS, DatasetPrompt, PromptParser, get_row_id
 from raylm.data.schema import Message
-from raylm.data.sources.readers import RawRow, format_position
-from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.reasoning import build_completion_fields
 from raylm.errors import RaylmError
 from raylm.inference.answers import AnswerReader, Line, ResultBatch
 from raylm.inference.backends.protocol import Completion, Engine, Refusal, Request, TokenLogprob, make_row_sampling

@@ -8,11 +8,11 @@ from raylm.config.data import SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.score import ScoreConfig
+from raylm.data.detection.layouts import apply_closest_layout, apply_complete_layout, has_own_layout, has_own_prompt
+from raylm.data.detection.resolve import SourceFile, list_files, read_first_raw_rows
+from raylm.data.files.readers import LINES
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.layouts import apply_closest_layout, apply_complete_layout, has_own_layout, has_own_prompt
 from raylm.data.prompts import PromptParser, is_trained_bare
-from raylm.data.sources.readers import LINES
-from raylm.data.sources.resolve import SourceFile, list_files, read_first_raw_rows
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import ConfigError
 from raylm.models.files.export_record import ExportRecord

@@ -21,13 +21,13 @@ from raylm.config.data import DataConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.dataset import Use, open_dataset
+from raylm.data.detection.resolve import SourceFile, check_files_exist
+from raylm.data.files.readers import RawRow
 from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.reasoning import get_final_answer
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import parse_completions
 from raylm.data.schema import build_conversation, load_json, parse_messages
-from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile, check_files_exist
-from raylm.data.templates.reasoning import get_final_answer
 from raylm.errors import ModelError
 from raylm.inference.answers import ResultBatch
 from raylm.inference.batches import (

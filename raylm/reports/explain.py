@@ -17,9 +17,9 @@ import numpy as np
 from raylm.config.objective import PAIRS
 from raylm.config.train import TrainConfig
 from raylm.data.dataset import Use, open_dataset
-from raylm.data.preview import Span, decode_tokens, format_spans, join_spans
-from raylm.data.sources.resolve import name_files
-from raylm.data.sources.snapshots import find_digest
+from raylm.data.detection.resolve import name_files
+from raylm.data.inspection.preview import Span, decode_tokens, format_spans, join_spans
+from raylm.data.snapshots.folders import find_digest
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError, RunDirError
 from raylm.models.files.folder import resolve_model_folder

@@ -11,7 +11,7 @@ from typing import Any
 from raylm.config.base import flatten
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.sources.snapshots import find_digest
+from raylm.data.snapshots.folders import find_digest
 from raylm.errors import ConfigError, ModelError, RunDirError, join_names
 from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import derive_model_name

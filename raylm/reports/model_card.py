@@ -14,7 +14,7 @@ from raylm.config.base import flatten_settings, list_object_names
 from raylm.config.deepspeed import find_overridden_settings
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
-from raylm.data.sources.snapshots import find_digest
+from raylm.data.snapshots.folders import find_digest
 from raylm.models.files.folder import locate_model, sign_card
 from raylm.runs.attempts import Attempt, DatasetRecord, describe_code_changes
 from raylm.runs.checkpoints.layout import CheckpointMeta

@@ -59,7 +59,7 @@ def check_reward_arguments(config: RolloutConfig, row: str, unavailable: Mapping
     default value.
 
     Args:
-        row: The first prompt as JSON (data/tokenization/prompts.py).
+        row: The first prompt as JSON (data/tokenization/prompt_reader.py).
         unavailable: Arguments that training provides but this caller can't -> the reason.
     """
     columns = json.loads(row)["columns"]

@@ -17,8 +17,8 @@ from raylm.cluster.placement import GpuAddress
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
-from raylm.data.sources.readers import format_position
-from raylm.data.templates.reasoning import CompletionReader
+from raylm.data.files.readers import format_position
+from raylm.data.formats.reasoning import CompletionReader
 from raylm.data.templates.resolve import collect_end_token_ids, find_reasoning_markers
 from raylm.engines.defaults import ROLLOUT_GPU_SHARE, fit_gpu_share
 from raylm.engines.footprint import read_footprint
@@ -69,7 +69,7 @@ class Prompt(NamedTuple):
 
     ids: list[int]
     row: str
-    """The prompt and its columns as JSON, for reward functions and agents (data/tokenization/prompts.py)."""
+    """The prompt and its columns as JSON, for reward functions and agents (data/tokenization/prompt_reader.py)."""
     path: str = ""
     """Its file, without credentials. For `row_index` and `line`, see RawRow."""
     row_index: int = 0

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
+from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
 from raylm.rollouts.agents.protocol import AgentOutcome
 
 Completions = Sequence[str | list[dict[str, Any]]]
@@ -16,7 +16,7 @@ class RolloutGroup:
     """The rollouts of one prompt."""
 
     row: str
-    """The prompt and its columns as JSON (data/tokenization/prompts.py)."""
+    """The prompt and its columns as JSON (data/tokenization/prompt_reader.py)."""
     completions: Completions
     token_ids: Sequence[list[int]] | None = None
     """The sampled tokens of each rollout. None if they are unknown."""

@@ -9,10 +9,10 @@ import torch
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.reasoning import ReasoningMarkers
 from raylm.data.problems import RowProblem
-from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.objectives.reward_scoring import RewardModel
 from raylm.objectives.roles import make_reward_model_use
 from raylm.rollouts.groups import RolloutGroup, TrainerState, remove_reasoning, to_turns

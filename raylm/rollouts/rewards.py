@@ -27,7 +27,7 @@ from queue import SimpleQueue
 from typing import IO, TYPE_CHECKING, Any
 
 from raylm.config.rollout import RewardConfig, RolloutConfig
-from raylm.data.templates.reasoning import ReasoningMarkers
+from raylm.data.formats.reasoning import ReasoningMarkers
 from raylm.errors import RaylmError, first_line
 from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.groups import RolloutGroup, TrainerState, remove_reasoning, to_turns
@@ -268,7 +268,7 @@ class CombinedRewards:
         """Creates a scorer pool for each reward source.
 
         Args:
-            markers: The policy's thinking markers (see data/templates/reasoning.py).
+            markers: The policy's thinking markers (see data/formats/reasoning.py).
             run_dir: The run directory where warnings are logged.
         """
         self._config = config

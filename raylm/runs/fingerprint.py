@@ -18,7 +18,7 @@ from raylm.config.base import flatten
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import LoraConfig
-from raylm.data.sources.resolve import SourceFile, fingerprint_rows
+from raylm.data.detection.resolve import SourceFile, fingerprint_rows
 from raylm.models.files.download import fetch_adapter, fetch_model, read_model_version
 from raylm.models.files.folder import digest_file, list_code_files, list_model_files, locate_model, read_json
 from raylm.models.files.generation_config import GENERATION_FILE

@@ -22,7 +22,7 @@ from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, ma
 from raylm.config.data import EvalSourceConfig, SourceConfig
 from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig
-from raylm.data.sources.snapshots import SNAPSHOTS_FOLDER, SnapshotFolder, find_digest
+from raylm.data.snapshots.folders import SNAPSHOTS_FOLDER, SnapshotFolder, find_digest
 from raylm.errors import RunDirError
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.folder import derive_model_name, list_model_files

@@ -78,8 +78,8 @@ def tokenize(
     """
     from raylm.config.data import find_object_type
     from raylm.config.train import TrainConfig
-    from raylm.data.sources.objects import load_with_objects
-    from raylm.data.tokenize_step import add_tokenize_step, save_first_rows, search_rows
+    from raylm.data.snapshots.objects import load_with_objects
+    from raylm.data.streaming.tokenize_step import add_tokenize_step, save_first_rows, search_rows
     from raylm.training.resolve import resolve_data
 
     if find_object_type(dataset) != "ray.data.Dataset":

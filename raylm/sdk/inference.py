@@ -79,8 +79,8 @@ def generate(
         raylm.generate("runs/mine", data=frame, output="completions.jsonl").to_dataset().show(3)
     """
     from raylm.config.generate import GenerateConfig
-    from raylm.data.sources.objects import load_with_objects
-    from raylm.data.sources.snapshots import snapshot_for_results
+    from raylm.data.snapshots.folders import snapshot_for_results
+    from raylm.data.snapshots.objects import load_with_objects
 
     _refuse_overrides_as_prompts(prompts)
     keywords = drop_defaults(
@@ -153,8 +153,8 @@ def score(
         result.to_dataset().show(3)
     """
     from raylm.config.score import ScoreConfig
-    from raylm.data.sources.objects import load_with_objects
-    from raylm.data.sources.snapshots import snapshot_for_results
+    from raylm.data.snapshots.folders import snapshot_for_results
+    from raylm.data.snapshots.objects import load_with_objects
 
     keywords = drop_defaults(
         model=model,
@@ -231,8 +231,8 @@ def evaluate(
         print(result.verdict, result.rows_dataframe)
     """
     from raylm.config.evaluation import EvaluateConfig
-    from raylm.data.sources.objects import load_with_objects
-    from raylm.data.sources.snapshots import snapshot_for_results
+    from raylm.data.snapshots.folders import snapshot_for_results
+    from raylm.data.snapshots.objects import load_with_objects
 
     keywords = drop_defaults(
         model=model,

@@ -102,7 +102,7 @@ def train(
         print(run.export_dir, run.metrics["train/loss"])
     """
     from raylm.config.train import TrainConfig
-    from raylm.data.sources.objects import load_with_objects
+    from raylm.data.snapshots.objects import load_with_objects
     from raylm.training.callbacks.load import add_callbacks
 
     keywords = drop_defaults(
@@ -172,8 +172,8 @@ def plan(
         print(plan.steps, plan.fits)
     """
     from raylm.config.train import TrainConfig
-    from raylm.data.sources.objects import load_with_objects
-    from raylm.data.sources.snapshots import count_needed_rows, snapshot_temporarily
+    from raylm.data.snapshots.folders import count_needed_rows, snapshot_temporarily
+    from raylm.data.snapshots.objects import load_with_objects
 
     keywords = drop_defaults(
         model=model, data=data, method=method, max_seq_len=max_seq_len, num_workers=num_workers, **settings
@@ -277,7 +277,7 @@ def start_or_resume_sweep(
     from raylm.config.base import read_resume
     from raylm.config.load import is_yaml_file
     from raylm.config.sweep import SweepConfig
-    from raylm.data.sources.objects import load_with_objects
+    from raylm.data.snapshots.objects import load_with_objects
     from raylm.errors import ConfigError
 
     check_launcher()

@@ -132,8 +132,8 @@ def extend_vocabulary(
         raylm.extend_vocabulary("openai-community/gpt2", tokens=["raylm"], output="extended")
     """
     from raylm.config.vocabulary import VocabularyConfig
-    from raylm.data.sources.objects import load_with_objects
-    from raylm.data.sources.snapshots import snapshot_temporarily
+    from raylm.data.snapshots.folders import snapshot_temporarily
+    from raylm.data.snapshots.objects import load_with_objects
 
     keywords = drop_defaults(
         model=model, output=output, tokens=tokens, special=special, corpus=corpus, size=size, **settings

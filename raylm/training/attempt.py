@@ -15,8 +15,8 @@ from pathlib import Path
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder
-from raylm.data.sources.objects import DataObject
-from raylm.data.sources.resolve import name_files
+from raylm.data.detection.resolve import name_files
+from raylm.data.snapshots.objects import DataObject
 from raylm.data.templates.resolve import log_fallback_template
 from raylm.errors import CheckpointError
 from raylm.models.resolved import Ancestor

@@ -21,9 +21,9 @@ from raylm.config.names import map_marked, read_marked
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
 from raylm.data.dataset import FileDataset
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.readers import RawRow
 from raylm.data.prompts import PromptOptions, PromptUse
-from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.thinking_switch import SWITCHES
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, suggest_name

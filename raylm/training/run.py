@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from raylm.cluster.launchers import check_launcher
 from raylm.config.train import TrainConfig
-from raylm.data.sources.objects import LoadedConfig
+from raylm.data.snapshots.objects import LoadedConfig
 from raylm.runs.control import stop_on_signals
 from raylm.runs.metrics import EventsWriter, Phase
 from raylm.runs.naming import claim_output

@@ -15,8 +15,8 @@ from raylm.cluster.placement import list_nodes
 from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, make_job_paths_relative
 from raylm.config.load import Overrides, load_config, to_yaml
 from raylm.config.sweep import SweepConfig
-from raylm.data.sources.objects import DataObject, LoadedConfig, load_with_objects
-from raylm.data.sources.snapshots import SNAPSHOTS_FOLDER, SnapshotFolder, count_needed_rows
+from raylm.data.snapshots.folders import SNAPSHOTS_FOLDER, SnapshotFolder, count_needed_rows
+from raylm.data.snapshots.objects import DataObject, LoadedConfig, load_with_objects
 from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.progress import show_progress

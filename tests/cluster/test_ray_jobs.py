@@ -16,7 +16,7 @@ from raylm.cluster.ray_jobs import (
     make_job_paths_relative,
     warn_about_job_files,
 )
-from raylm.data.sources.files import fingerprint_file
+from raylm.data.files.listing import fingerprint_file
 from raylm.errors import RunDirError
 from raylm.exporting.save import check_output_folder
 from raylm.runs.attempts import Attempt

@@ -21,7 +21,7 @@ from raylm.config.rollout import RewardConfig, RolloutConfig
 from raylm.config.serving import ServeConfig
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
-from raylm.data.sources.objects import load_with_objects
+from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import ConfigError
 from raylm.training.callbacks.load import load_callback
 from raylm.training.resolve import make_paths_absolute

@@ -11,11 +11,11 @@ import pytest
 
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
+from raylm.data.detection.resolve import list_files
+from raylm.data.detection.rows import check_unused_content
 from raylm.data.prompts import PromptOptions, PromptUse, check_prompt_content
-from raylm.data.sources.raw_tables import read_files
-from raylm.data.sources.resolve import list_files
-from raylm.data.sources.rows import check_unused_content
-from raylm.data.tokenization.prompts import PromptReader
+from raylm.data.tokenization.prompt_reader import PromptReader
+from raylm.data.tokenization.raw_tables import read_files
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.errors import DataError

@@ -12,8 +12,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from raylm.config.data import DataConfig, SourceConfig
-from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import list_files
+from raylm.data.detection.resolve import list_files
+from raylm.data.files.readers import read_rows
 from raylm.errors import DataError
 
 ROWS = [{"question": f"wie {number}?", "answer": "ja " * (1 + number % 3)} for number in range(20)]

@@ -14,18 +14,18 @@ import pytest
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.dataset import FileDataset, Use, open_dataset
+from raylm.data.detection.resolve import SourceFile, list_files
+from raylm.data.detection.rows import FileRow
+from raylm.data.files.readers import RawRow
 from raylm.data.prompts import PromptOptions
 from raylm.data.schema import load_json
-from raylm.data.sources.index import PieceSource
-from raylm.data.sources.raw_tables import build_raw_table
-from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.sources.rows import FileRow
-from raylm.data.sources.windows import PieceSlice
+from raylm.data.streaming.index import PieceSource
+from raylm.data.streaming.window_reader import WindowedDataset, WindowReader, split_into_windows
+from raylm.data.streaming.windows import PieceSlice
+from raylm.data.tokenization.raw_tables import build_raw_table
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable
-from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, split_into_windows
 from tests.support.worker_data import build_table
 
 TEXT_SOURCE = TokenizerSource("m", "m", text_only=True)
@@ -165,4 +165,4 @@ def break_parser(monkeypatch: pytest.MonkeyPatch) -> None:
         row = load_json(text)
         return row.missing if row == BUG_ROW else row
 
-    monkeypatch.setattr("raylm.data.sources.rows.load_json", load_with_bug)
+    monkeypatch.setattr("raylm.data.detection.rows.load_json", load_with_bug)

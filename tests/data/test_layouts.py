@@ -11,10 +11,10 @@ import pytest
 import yaml
 
 from raylm.config.data import SourceConfig
+from raylm.data.detection.resolve import list_files
+from raylm.data.detection.rows import read_first_rows
 from raylm.data.formats.parse import find_content, parse_row
 from raylm.data.prompts import PromptParser
-from raylm.data.sources.resolve import list_files
-from raylm.data.sources.rows import read_first_rows
 from raylm.data.templates.presets import PRESETS
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.engines.tool_parsers import detect_tool_parser

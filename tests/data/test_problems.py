@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raylm.data.problems import DropReason
-from raylm.data.tokenization.window_reader import WindowReader
+from raylm.data.streaming.window_reader import WindowReader
 from raylm.errors import DataError
 from tests.data.support import BUG_ROW, break_parser, make_texts, open_windows, write_rows
 

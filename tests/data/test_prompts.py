@@ -11,12 +11,12 @@ import pyarrow as pa
 import pytest
 
 from raylm.config.data import SourceConfig
+from raylm.data.detection.resolve import list_files
+from raylm.data.files import readers
+from raylm.data.files.readers import RawRow
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import DatasetPrompt, PromptParser
 from raylm.data.schema import IMAGE_MARK
-from raylm.data.sources import readers
-from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import list_files
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import make_sampling_params

@@ -13,7 +13,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.data import thinking
-from raylm.data.preview import mark_trained, preview_rows
+from raylm.data.inspection.preview import mark_trained, preview_rows
 from raylm.errors import DataError
 from raylm.inference.generate import check_generation
 from raylm.runs.attempts import read_attempts
@@ -114,7 +114,7 @@ def test_all_trials_get_the_choice_and_it_is_logged_once(
 def test_reasoning_beyond_the_search_stops_the_run(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raylm.data.sources.raw_tables.MAX_SEARCHED_CHARS", 100)
+    monkeypatch.setattr("raylm.data.tokenization.raw_tables.MAX_SEARCHED_CHARS", 100)
     data = write_rows(tmp_path / "rows.jsonl", [*[PLAIN] * 20, REASONED])
     with pytest.raises(DataError, match=r"line 21.*has thinking.*\{enable_thinking: true\}"):
         in_process.train(make_config(model, tmp_path / "run", f"data.train={data}"))

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.data.duplicates.search import NearDuplicates
-from raylm.data.templates.reasoning import split_reasoning
+from raylm.data.formats.reasoning import split_reasoning
 from raylm.evaluation.duplicates import DUPLICATES_FILE
 from raylm.inference.backends.protocol import Completion
 from raylm.runs.run_dir import MARKER

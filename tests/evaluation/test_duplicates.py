@@ -12,9 +12,9 @@ import pytest
 import raylm
 from raylm.config.data import DataConfig
 from raylm.data.dataset import FileDataset
+from raylm.data.detection.resolve import list_files
 from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates, open_texts
-from raylm.data.sources.pieces import read_range
-from raylm.data.sources.resolve import list_files
+from raylm.data.streaming.pieces import read_range
 from raylm.evaluation.duplicates import DUPLICATES_FILE
 from raylm.evaluation.page import read_evaluation_report
 from raylm.evaluation.tasks import read_source_rows
@@ -164,7 +164,7 @@ def test_only_the_data_that_was_trained_on_is_read(
     files = list_files(DataConfig(train=str(tmp_path / "in")).train)
     tasks = {"all": convert_rows(read_source_rows(files, None), files, {})}
     reads = Mock(wraps=read_range)
-    monkeypatch.setattr("raylm.data.sources.index.read_range", reads)
+    monkeypatch.setattr("raylm.data.streaming.index.read_range", reads)
     found = search_training_rows(Ancestor(str(run.path), started=0), tasks, None)
     assert found["all"].exact_ids == sorted(3 * trained["file"] + trained["index"])
     assert {call.args[1] for call in reads.call_args_list} == {str(paths[file]) for file in trained["file"]}

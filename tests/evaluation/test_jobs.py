@@ -15,9 +15,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import raylm
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.data.detection.resolve import list_files
 from raylm.data.problems import BARE_ROWS
-from raylm.data.sources.raw_tables import build_raw_table
-from raylm.data.sources.resolve import list_files
+from raylm.data.tokenization.raw_tables import build_raw_table
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError

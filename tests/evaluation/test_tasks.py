@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raylm.config.evaluation import TaskConfig
-from raylm.data.sources.resolve import list_files
+from raylm.data.detection.resolve import list_files
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.tasks import Question, load_tasks, read_questions
 from tests.evaluation.task_rows import ROWS

@@ -415,7 +415,7 @@ def test_a_rank_of_64_gathers_a_large_vocabulary_only_when_it_is_needed(process:
 def losses_of_rows(rank: int, world_size: int, model: Path, data: Path) -> list[list[float]]:
     """Returns the losses that `raylm evaluate` measures on the CPU and on the pretended GPU."""
     from raylm.config.evaluation import EvaluateConfig
-    from raylm.data.sources.resolve import list_files
+    from raylm.data.detection.resolve import list_files
     from raylm.evaluation.local_scorer import LocalScorer
     from raylm.evaluation.tasks import read_source_rows
     from tests.gpu.pretended import pretended_gpu

@@ -11,11 +11,11 @@ from PIL import Image
 import raylm
 from raylm.cli import main
 from raylm.config.generate import GenerateConfig
+from raylm.data.detection.resolve import list_files
+from raylm.data.detection.rows import iterate_rows
+from raylm.data.files.readers import read_rows
 from raylm.data.formats.images import load_message_images
 from raylm.data.schema import IMAGE_MARK
-from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import list_files
-from raylm.data.sources.rows import iterate_rows
 from raylm.errors import DataError
 from raylm.inference.backends.protocol import Request
 from raylm.inference.backends.vllm_backend import VllmBackend

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import list_files
+from raylm.data.detection.resolve import list_files
+from raylm.data.files.readers import read_rows
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ConfigError, RaylmError

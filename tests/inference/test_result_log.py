@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.sources.readers import RawRow
+from raylm.data.files.readers import RawRow
 from raylm.errors import DataError, RunDirError
 from raylm.inference.batches import split_into_batches
 from raylm.inference.fingerprint import describe_fingerprint_changes, fingerprint_inference

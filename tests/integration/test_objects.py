@@ -12,9 +12,9 @@ import pandas as pd
 import pytest
 
 import raylm
-from raylm.data.sources import snapshot_writer
-from raylm.data.sources.objects import DataObject
-from raylm.data.sources.snapshots import SnapshotFolder
+from raylm.data.snapshots import writer as snapshot_writer
+from raylm.data.snapshots.folders import SnapshotFolder
+from raylm.data.snapshots.objects import DataObject
 from raylm.errors import CheckpointError, ConfigError, DataError
 from raylm.runs.metrics import read_metrics
 from raylm.storage.remote_path import parse_path

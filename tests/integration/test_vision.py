@@ -14,9 +14,9 @@ from raylm.data.batching.micro_batches import MicroBatch, PackingOptions, plan_m
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.batching.reader import StepReader, StepRows
 from raylm.data.batching.sampler import BatchOrder
+from raylm.data.streaming.window_reader import tokenize_all
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import gather_examples, gather_sequences
-from raylm.data.tokenization.window_reader import tokenize_all
 from raylm.errors import DataError
 from raylm.training.checks.run import check_run
 from tests.data.support import open_train

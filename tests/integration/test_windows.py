@@ -13,8 +13,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
-from raylm.data.sources.windows import READ_FACTOR
-from raylm.data.tokenization.window_reader import WindowedDataset
+from raylm.data.streaming.window_reader import WindowedDataset
+from raylm.data.streaming.windows import READ_FACTOR
 from raylm.errors import CheckpointError, DataError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from raylm.config.shared import ModelConfig
-from raylm.data.templates.reasoning import CompletionReader
+from raylm.data.formats.reasoning import CompletionReader
 from raylm.models.greedy import MAX_TOKENS, build_samples, generate_greedy_tokens, split_last_turn
 from raylm.models.load import load_model
 from raylm.models.tokenizer import load_tokenizer

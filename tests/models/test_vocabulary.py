@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import raylm
 from raylm.cli import main
 from raylm.config.data import DataConfig
+from raylm.data.streaming.window_reader import tokenize_all
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.data.tokenization.window_reader import tokenize_all
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError
 from raylm.models.vision import PROCESSOR_FILES
 from raylm.models.vocabulary import extend_embeddings, get_new_token_ids

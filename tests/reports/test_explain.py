@@ -18,7 +18,7 @@ from transformers import AutoModelForCausalLM
 import raylm
 from raylm.cli.entry import main
 from raylm.config.ui import UiConfig
-from raylm.data.preview import preview_rows
+from raylm.data.inspection.preview import preview_rows
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError, RunDirError, TrainingError
 from raylm.runs.row_log import find_outlier_rows, read_trained_rows

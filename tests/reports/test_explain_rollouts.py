@@ -8,9 +8,9 @@ from pyarrow import feather
 
 from raylm.config.data import DataConfig
 from raylm.data.dataset import FileDataset
+from raylm.data.detection.resolve import list_files
 from raylm.data.prompts import NO_REWARDS, PromptOptions
-from raylm.data.sources.raw_tables import read_files
-from raylm.data.sources.resolve import list_files
+from raylm.data.tokenization.raw_tables import read_files
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.reports.explain import _read_rollouts

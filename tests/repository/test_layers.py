@@ -33,6 +33,23 @@ LAYERS = [
     ("cli",),
 ]
 LAYER = {package: layer for layer, packages in enumerate(LAYERS) for package in packages}
+DATA_STAGES = [
+    ("__init__", "problems", "schema", "column_names", "stages"),
+    ("files",),
+    ("formats",),
+    ("detection",),
+    ("templates",),
+    ("prompts",),
+    ("snapshots",),
+    ("tokenization",),
+    ("dataset",),
+    ("thinking",),
+    ("streaming",),
+    ("batching",),
+    ("duplicates",),
+    ("inspection",),
+]
+DATA_STAGE = {name: stage for stage, names in enumerate(DATA_STAGES) for name in names}
 
 
 @functools.cache
@@ -51,12 +68,17 @@ def find_imported_files(source: str) -> set[Path]:
 
 
 def find_violations(path: Path, source: str) -> list[str]:
-    """Returns the files that a file imports from another package that is not in a lower layer."""
+    """Returns the files that a file imports from another package that isn't in a lower layer, or from a later stage of
+    data/."""
     package = Path(path.parts[1]).stem
     violations = []
     for imported in sorted(find_imported_files(source)):
         other = Path(imported.parts[1]).stem
-        if other != package and LAYER[other] >= LAYER[package]:
+        if other == package == "data":
+            points_up = DATA_STAGE[Path(imported.parts[2]).stem] > DATA_STAGE[Path(path.parts[2]).stem]
+        else:
+            points_up = other != package and LAYER[other] >= LAYER[package]
+        if points_up:
             violations.append(imported.as_posix())
     return violations
 
@@ -78,6 +100,11 @@ def test_imports_point_down() -> None:
 )
 def test_imports_in_functions_and_strings_count(source: str, expected: list[str]) -> None:
     assert find_violations(Path("raylm/serving/plan.py"), source) == expected
+
+
+def test_a_stage_of_data_imports_only_earlier_ones() -> None:
+    source = "import raylm.data.files.readers, raylm.data.formats.images, raylm.data.detection.rows"
+    assert find_violations(Path("raylm/data/formats/parse.py"), source) == ["raylm/data/detection/rows.py"]
 
 
 def test_modules_in_strings_exist() -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from raylm.config.rollout import RewardConfig
-from raylm.data.templates.reasoning import ReasoningMarkers
+from raylm.data.formats.reasoning import ReasoningMarkers
 from raylm.rollouts.groups import RolloutGroup, TrainerState
 from raylm.rollouts.rewards import FunctionScorer
 from raylm.rollouts.scores import Score

@@ -21,8 +21,8 @@ from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
 from raylm.data.prompts import NO_REWARDS, PromptOptions
+from raylm.data.streaming.window_reader import tokenize_all
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.data.tokenization.window_reader import tokenize_all
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.agents.server import AgentServer, RolloutSequence

@@ -12,7 +12,7 @@ from transformers import AutoConfig, AutoModelForSequenceClassification
 from raylm.config.data import DataConfig
 from raylm.config.rollout import RewardConfig
 from raylm.config.score import ScoreConfig
-from raylm.data.sources.readers import RawRow
+from raylm.data.files.readers import RawRow
 from raylm.inference.score import ScoreStage, _check_model
 from raylm.objectives.reward_scoring import RewardModel
 from raylm.objectives.roles import make_reward_model_use

@@ -18,10 +18,10 @@ from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig, RolloutConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.dataset import FileDataset
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.formats.reasoning import ReasoningMarkers
 from raylm.data.prompts import NO_REWARDS, PromptOptions
-from raylm.data.sources.raw_tables import RAW_SCHEMA
-from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.reasoning import ReasoningMarkers
+from raylm.data.tokenization.raw_tables import RAW_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.models.load import load_model

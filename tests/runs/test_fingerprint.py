@@ -22,8 +22,8 @@ from raylm.config.names import find_section_class
 from raylm.config.reference import COMMAND_CONFIGS
 from raylm.config.serving import ServeConfig
 from raylm.config.train import TrainConfig
-from raylm.data.sources.readers import ReadOptions
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.readers import ReadOptions
 from raylm.errors import RunDirError
 from raylm.evaluation.cache import CacheEntry
 from raylm.inference.answers import AnswerReader

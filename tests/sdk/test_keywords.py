@@ -13,7 +13,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.names import find_field, qualify_name
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
-from raylm.data.sources import objects
+from raylm.data.snapshots import objects
 from raylm.sdk.keywords import DEFAULT
 from raylm.training.resolve import make_inputs_absolute
 from raylm.training.result import TrainResult

@@ -8,7 +8,7 @@ import pytest
 
 import raylm
 from raylm.config.load import load_config
-from raylm.data.tokenization.window_reader import tokenize_all
+from raylm.data.streaming.window_reader import tokenize_all
 from raylm.errors import ConfigError, DataError
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.data.support import bot, call, chat, result, user, write_rows

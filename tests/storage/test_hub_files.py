@@ -11,9 +11,9 @@ import pyarrow.parquet as pq
 import pytest
 from huggingface_hub import constants, snapshot_download
 
-from raylm.data.sources import selection
-from raylm.data.sources.pieces import parse_piece
-from raylm.data.sources.readers import read_rows
+from raylm.data.files import selection
+from raylm.data.files.readers import read_rows
+from raylm.data.streaming.pieces import parse_piece
 from raylm.errors import DataError
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.tasks import load_tasks

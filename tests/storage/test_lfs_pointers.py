@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from raylm.data.files.readers import READERS, read_rows
 from raylm.data.formats.images import inspect_image
 from raylm.data.problems import RowProblem
-from raylm.data.sources.readers import READERS, read_rows
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
 from raylm.models.files.folder import locate_model

@@ -9,8 +9,8 @@ import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.sources.objects import DataObject
-from raylm.data.sources.snapshots import SnapshotFolder, is_complete
+from raylm.data.snapshots.folders import SnapshotFolder, is_complete
+from raylm.data.snapshots.objects import DataObject
 from raylm.errors import ConfigError, StorageError
 from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, read_meta
 from raylm.runs.checkpoints.reader import SavedState

@@ -5,7 +5,7 @@ import pytest
 import raylm
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
-from raylm.data.sources.resolve import list_files
+from raylm.data.detection.resolve import list_files
 from raylm.errors import ConfigError, DataError, ServingError
 from raylm.storage.urls import has_hidden_part, hide_arguments, hide_secrets
 

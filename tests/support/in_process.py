@@ -10,7 +10,7 @@ from typing import Any
 
 from raylm.config.load import Overrides
 from raylm.config.train import TrainConfig
-from raylm.data.sources.objects import load_with_objects
+from raylm.data.snapshots.objects import load_with_objects
 from raylm.training.callbacks import Callback
 from raylm.training.callbacks.load import add_callbacks
 from raylm.training.result import TrainResult

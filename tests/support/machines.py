@@ -15,7 +15,7 @@ from raylm.config.data import SourceConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.micro_batches import PackingOptions, count_computed_tokens, plan_micro_batches
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
 from raylm.data.tokenization.table import TokenTable, gather_examples

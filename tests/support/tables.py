@@ -11,10 +11,10 @@ from typing import Any
 import pyarrow as pa
 
 from raylm.config.data import SourceConfig
-from raylm.data.sources.objects import DataObject
-from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import list_files
-from raylm.data.sources.snapshots import SnapshotFolder
+from raylm.data.detection.resolve import list_files
+from raylm.data.files.readers import read_rows
+from raylm.data.snapshots.folders import SnapshotFolder
+from raylm.data.snapshots.objects import DataObject
 
 _EVENING = datetime.datetime(2026, 12, 24, 18)
 _MESSAGES = [

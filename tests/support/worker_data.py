@@ -9,7 +9,7 @@ import torch
 from raylm.config.data import SourceConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.data.batching.sampler import BatchOrder
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
 from raylm.data.tokenization.table import TokenTable

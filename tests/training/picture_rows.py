@@ -14,8 +14,8 @@ from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.dataset import FileDataset
-from raylm.data.sources.raw_tables import read_files
-from raylm.data.sources.resolve import list_files
+from raylm.data.detection.resolve import list_files
+from raylm.data.tokenization.raw_tables import read_files
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
 from tests.support.worker_data import build_table

@@ -14,7 +14,7 @@ import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.tokenization.window_reader import WindowReader
+from raylm.data.streaming.window_reader import WindowReader
 from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import CheckpointMeta

@@ -17,8 +17,8 @@ from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import append_sequences, collate
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.dataset import FileDataset
-from raylm.data.sources.raw_tables import read_files
-from raylm.data.sources.resolve import list_files
+from raylm.data.detection.resolve import list_files
+from raylm.data.tokenization.raw_tables import read_files
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError

@@ -17,7 +17,7 @@ from ray.tune.search.optuna import OptunaSearch
 import raylm
 from raylm.config.load import load_config, to_yaml
 from raylm.config.sweep import SweepConfig
-from raylm.data.sources.objects import load_with_objects
+from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import ConfigError
 from raylm.tuning.run import MARKER, SWEEP_FILE
 from raylm.tuning.space import sample_point

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from raylm.data.batching.micro_batches import MIN_SAVING
-from raylm.data.prefix_tree import PrefixTree, build_prefix_tree
 from raylm.data.schema import IGNORE_INDEX
+from raylm.data.tokenization.prefix_tree import PrefixTree, build_prefix_tree
 from raylm.data.tokenization.table import ROW_ORIGIN
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from raylm.data.batching.packing import pack_rounds, sum_by_bin
-from raylm.data.prefix_tree import count_common_prefix, count_tree_tokens, sort_by_prefix
+from raylm.data.tokenization.prefix_tree import count_common_prefix, count_tree_tokens, sort_by_prefix
 from raylm.data.tokenization.table import Example
 
 MIN_SAVING = 0.1

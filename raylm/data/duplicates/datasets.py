@@ -10,14 +10,14 @@ from itertools import chain, compress, groupby
 import numpy as np
 import pyarrow as pa
 
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.duplicates.minhash import SIGNATURE_BYTES, compute_signatures
 from raylm.data.duplicates.texts import ComparedRow, RowText, read_compared_row, read_row_text
 from raylm.data.duplicates.words import SAMPLE_ROWS, SharedText, draw_sample
-from raylm.data.sources.index import PieceSource
-from raylm.data.sources.pieces import DataPiece, PieceContent, group_reads, is_small, parse_piece
-from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.files.readers import RawRow
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
+from raylm.data.streaming.index import PieceSource
+from raylm.data.streaming.pieces import DataPiece, PieceContent, group_reads, is_small, parse_piece
 from raylm.data.tokenization.table import make_row_keys
 
 _SIGNED = np.dtype([("key", "<i8"), ("digest", "<u8"), ("signature", "u1", SIGNATURE_BYTES)])

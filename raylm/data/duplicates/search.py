@@ -15,8 +15,8 @@ from raylm.data.duplicates.datasets import DatasetTexts, SignedRows
 from raylm.data.duplicates.minhash import NO_MATCH, compute_signatures, find_matches
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.duplicates.words import RowHashes, find_frequent, find_shared_text, remove_shared_start
-from raylm.data.sources.index import PieceSource
-from raylm.data.sources.raw_tables import BATCH_ROWS
+from raylm.data.streaming.index import PieceSource
+from raylm.data.tokenization.raw_tables import BATCH_ROWS
 from raylm.errors import RaylmError
 from raylm.utils.formatting import format_count
 

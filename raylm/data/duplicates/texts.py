@@ -9,15 +9,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raylm.data.formats.documents import hash_block, hash_blocks
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.documents import hash_block, hash_blocks
+from raylm.data.files.readers import RawRow, format_position
 from raylm.data.formats.images import locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
 from raylm.data.formats.renaming import rename_columns
 from raylm.data.problems import RowProblem
 from raylm.data.schema import IGNORE_INDEX, load_json
-from raylm.data.sources.readers import RawRow, format_position
-from raylm.data.sources.resolve import SourceFile
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
-from raylm.data.formats.documents import hash_block, hash_blocks
+from raylm.data.files.documents import hash_block, hash_blocks
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preferences import build_exchange
 from raylm.data.formats.transcripts import parse_transcript

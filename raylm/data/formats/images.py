@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from pydantic import JsonValue
 
+from raylm.data.files.listing import is_image
+from raylm.data.formats.segments import Segment
 from raylm.data.problems import RowProblem
 from raylm.data.schema import IMAGE_MARK, Message, parse_image_reference
-from raylm.data.sources.files import is_image
-from raylm.data.templates.segments import Segment
 from raylm.errors import ModelError, RaylmError, first_line, join_names
 from raylm.models.tokenizer import get_placeholder_token
 from raylm.storage.files import LFS_POINTER, is_lfs_pointer

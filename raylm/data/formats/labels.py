@@ -11,10 +11,10 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.data.column_names import read_name
+from raylm.data.files.listing import IMAGE_SUFFIX, is_image
 from raylm.data.formats.content import has_value, is_content
 from raylm.data.formats.renaming import fold_name
 from raylm.data.schema import parse_if_json
-from raylm.data.sources.files import IMAGE_SUFFIX, is_image
 
 _CLEAR_LABELS = ("label", "labels", "intent", "sentiment")
 """Names of columns that hold labels even next to metadata."""

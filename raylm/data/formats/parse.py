@@ -11,6 +11,7 @@ from typing import Any, cast
 
 from pydantic import JsonValue
 
+from raylm.data.files.readers import LINES
 from raylm.data.formats.content import (
     LABEL_COLUMNS,
     UsedTexts,
@@ -61,7 +62,6 @@ from raylm.data.schema import (
     get_required_text,
     starts_with_markup,
 )
-from raylm.data.sources.readers import LINES
 from raylm.errors import DataError, suggest_name
 
 Parser = Callable[[Mapping[str, Any], RoleMap], "ParsedRow"]

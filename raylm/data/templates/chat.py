@@ -8,13 +8,13 @@ from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
+from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
+from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import DROPPED_THINKING, DropReason, RowProblem, UnusedRow
 from raylm.data.schema import Message, Tool
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer, list_variables
-from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
-from raylm.data.templates.segments import Rendering, Segment
 from raylm.models.template_defaults import (
     add_default_variable,
     remove_default_system,

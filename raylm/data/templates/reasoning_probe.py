@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from raylm.data.formats.reasoning import APRIEL_MARKERS, ReasoningMarkers
 from raylm.data.problems import RowProblem
 from raylm.data.schema import Message, Tool
 from raylm.data.templates.assistant_spans import PROBE_TOOL, measure_common_prefix
 from raylm.data.templates.jinja import JinjaRenderer
-from raylm.data.templates.reasoning import APRIEL_MARKERS, ReasoningMarkers
 
 _USER_TEXT = "Vx0q5xV"
 _THINKING = "Vx1r5xV"

@@ -11,10 +11,10 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig
+from raylm.data.formats.reasoning import ReasoningMarkers
 from raylm.data.problems import RowProblem
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.presets import PRESETS, Preset, read_template
-from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.data.templates.thinking_switch import (
     find_switch,
     find_switch_default,

@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raylm.data.templates.segments import Segment
+from raylm.data.formats.segments import Segment
 
 if TYPE_CHECKING:
     pass

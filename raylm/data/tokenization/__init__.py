@@ -1,1 +1,1 @@
-"""Converts rows to token ids and loss masks, in Ray Data."""
+"""Converts rows to token IDs and loss masks."""

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from raylm.data.formats.segments import Segment
 from raylm.data.problems import RowProblem, as_row_problem
-from raylm.data.templates.segments import Segment
 from raylm.data.tokenization.table import TokenSequence
 from raylm.models.tokenizer import list_control_tokens
 

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
+from raylm.data.formats.segments import Segment
 from raylm.data.problems import RowProblem
 from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
-from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import ControlTokenEscaper, restore_tokens
 from raylm.data.tokenization.encoder import Encoder
 from raylm.models.tokenizer import detect_added_bos, list_control_tokens

@@ -19,9 +19,9 @@ import pyarrow.compute as pc
 
 from raylm.config.data import OnBadRow, SourceConfig
 from raylm.config.objective import ObjectiveConfig
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.readers import format_position, name_row
 from raylm.data.problems import ERROR_REASONS, DropReason
-from raylm.data.sources.readers import format_position, name_row
-from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError, join_names

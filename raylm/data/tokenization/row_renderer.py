@@ -9,15 +9,15 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations
 from raylm.data.formats.preferences import build_exchange
+from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import BARE_ROWS, DropReason, RowProblem, UnusedRow
-from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.resolve import AUTO
-from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import ControlTokenEscaper, restore_tokens
 from raylm.data.templates.written_tokens import WrittenTokens
 from raylm.models.tokenizer import detect_added_bos, list_control_tokens

@@ -12,17 +12,17 @@ import pyarrow as pa
 
 from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.objective import LABELED, PAIRS
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.detection.rows import parse_text
 from raylm.data.formats.hashes import SplitHashes, hash_row
 from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
-from raylm.data.prefix_tree import count_tree_tokens
+from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import OMITTED_TURNS, DropReason, RowProblem, UnusedRow, as_row_problem, as_utf8
 from raylm.data.schema import IGNORE_INDEX
-from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.rows import parse_text
-from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.tokenization.encoder import Encoder
+from raylm.data.tokenization.prefix_tree import count_tree_tokens
 from raylm.data.tokenization.row_renderer import RenderedRow, RowRenderer
 from raylm.data.tokenization.source import TokenizerSource, load_template
 from raylm.data.tokenization.table import TokenSequence, compute_row_digest

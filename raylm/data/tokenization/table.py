@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 ROW_ORIGIN = np.dtype([("file", "<u4"), ("index", "<u4"), ("line", "<u4"), ("digest", "<u4")])
-"""Where a stored row comes from: index of the file, index and line (data/sources/readers.py), and the last 32 bits of
+"""Where a stored row comes from: index of the file, index and line (data/files/readers.py), and the last 32 bits of
 its digest."""
 
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
 from raylm.data.formats.images import load_message_images
+from raylm.data.formats.reasoning import CompletionReader
 from raylm.data.problems import RowProblem
 from raylm.data.schema import IMAGE_MARK
-from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import load_engine_tokenizer

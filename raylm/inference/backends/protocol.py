@@ -11,8 +11,8 @@ from typing import Literal, Protocol
 from pydantic import JsonValue
 
 from raylm.config.inference import BatchSamplingConfig, SamplingConfig
+from raylm.data.formats.reasoning import ParsedCompletion
 from raylm.data.schema import Message, Tool
-from raylm.data.templates.reasoning import ParsedCompletion
 from raylm.utils.seeds import derive_seed
 
 

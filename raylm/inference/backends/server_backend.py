@@ -8,11 +8,11 @@ from dataclasses import replace
 
 from raylm.config.engine import check_no_secrets
 from raylm.config.inference import InferenceConfig
-from raylm.data.convert import to_openai_format
 from raylm.data.formats.images import as_content_parts, as_data_url, locate_image
+from raylm.data.formats.reasoning import ParsedCompletion, parse_server_completion
+from raylm.data.inspection.convert import to_openai_format
 from raylm.data.problems import RowProblem
 from raylm.data.schema import Message
-from raylm.data.templates.reasoning import ParsedCompletion, parse_server_completion
 from raylm.errors import ConfigError, DataError, ServingError
 from raylm.inference.backends.client import CLIENT_OPTIONS, TOKENIZE, ApiClient, JsonObject, RequestFailed
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, TokenLogprob, add_system_prompt

@@ -1,4 +1,4 @@
-"""Attention over the branches of a prefix tree (data/prefix_tree.py).
+"""Attention over the branches of a prefix tree (data/tokenization/prefix_tree.py).
 
 Each branch gets a copy of the keys and values on its path from the root. It then has more keys than queries, and its
 queries belong to the last keys, which is how `segments` and the flash-attention kernels align causal masks and windows.

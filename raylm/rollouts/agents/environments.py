@@ -13,7 +13,7 @@ from openai import BadRequestError, DefaultHttpxClient, OpenAI
 from openai.types.chat import ChatCompletion
 
 from raylm.config.rollout import RolloutConfig
-from raylm.data.convert import to_openai_format
+from raylm.data.inspection.convert import to_openai_format
 from raylm.errors import ConfigError, first_line
 from raylm.rollouts.agents.context import AgentContext
 from raylm.rollouts.agents.protocol import CONTEXT_IS_FULL, Assignment, ToolSchemas

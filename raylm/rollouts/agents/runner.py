@@ -62,7 +62,7 @@ class AgentRunner:
         """Runs a conversation, and kills any processes that it leaves. Waiting for an actor doesn't count as its time.
 
         Args:
-            row: The prompt and its columns as JSON (data/tokenization/prompts.py).
+            row: The prompt and its columns as JSON (data/tokenization/prompt_reader.py).
             base_url: URL of an OpenAI-compatible server.
         """
         from ray.exceptions import RayError, RayTaskError

@@ -16,7 +16,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylm.config.data import DataConfig
-from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion
+from raylm.data.formats.reasoning import CompletionReader, ParsedCompletion
 from raylm.data.templates.resolve import load_chat_template
 from raylm.engines.engine_hooks import Generate, get_reasoning_parser, wrap_generate
 from raylm.engines.openai_app import build_openai_app, make_default_server_args, remove_unsafe_routes

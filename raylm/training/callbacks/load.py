@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.sources.objects import LoadedConfig
+from raylm.data.snapshots.objects import LoadedConfig
 from raylm.errors import ConfigError
 from raylm.training.callbacks.base import Callback
 from raylm.user_code.imports import ObjectName, is_object_name, load_function

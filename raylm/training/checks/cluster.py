@@ -14,7 +14,7 @@ from raylm.cluster.placement import (
 from raylm.config.base import Mark
 from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
-from raylm.data.sources.readers import find_readable_files
+from raylm.data.files.readers import find_readable_files
 from raylm.errors import ClusterError, RaylmError, join_names
 from raylm.runs.run_dir import RunDir, resolve_storage_uri
 from raylm.storage.filesystem import ARROW_SCHEMES, get_scheme

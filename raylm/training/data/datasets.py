@@ -19,11 +19,11 @@ from raylm.config.objective import PAIRS, PROMPTS, ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
-from raylm.data.convert import format_prompt_rows, format_standalone_rows
+from raylm.data.inspection.convert import format_prompt_rows, format_standalone_rows
 from raylm.data.prompts import PromptOptions
+from raylm.data.streaming.window_reader import WindowedDataset, WindowReader, split_into_windows, tokenize_all
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
-from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, split_into_windows, tokenize_all
 from raylm.errors import DataError
 from raylm.models.files.folder import read_json
 from raylm.runs.fingerprint import Model, fingerprint_adapter, fingerprint_content
@@ -144,7 +144,7 @@ class PreparedData:
 def prepare_data(
     resolved: ResolvedRun, folder: Path, scratch: Path, *, run: RunDir | None = None, always_on_ray: bool = False
 ) -> PreparedData:
-    """Tokenizes the data that a run needs to start, with Ray Data (data/pipeline.py).
+    """Tokenizes the data that a run needs to start, with Ray Data (data/streaming/pipeline.py).
 
     Args:
         folder: For the rejected rows and other reports.

@@ -1,6 +1,6 @@
 """Streams data to the workers: an actor on the driver's node prepares every window after the first during training.
 
-When a worker starts a window, it requests the next. The feeder reads (data/tokenization/window_reader.py) and checks
+When a worker starts a window, it requests the next. The feeder reads (data/streaming/window_reader.py) and checks
 it once for all workers, and keeps it in its own node's object store, so losing a worker node loses no data. A window
 depends only on its number, so the feeder can restart safely.
 """
@@ -22,9 +22,9 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import FetchWindow
 from raylm.data.batching.split import HeldOutRows
 from raylm.data.problems import DropReason
+from raylm.data.streaming.window_reader import WindowedDataset
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
-from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.errors import DataError
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import COUNTS_FILE, REJECTED_FILE, RunDir

@@ -9,7 +9,7 @@ from dataclasses import replace
 import torch
 
 from raylm.config.train import TrainConfig
-from raylm.data.estimate import estimate_dataset
+from raylm.data.inspection.estimate import estimate_dataset
 from raylm.errors import ConfigError
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements

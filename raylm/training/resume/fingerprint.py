@@ -13,7 +13,7 @@ from pathlib import Path
 from raylm.config.base import Mark
 from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
-from raylm.data.tokenization.window_reader import WindowedDataset
+from raylm.data.streaming.window_reader import WindowedDataset
 from raylm.errors import StorageError
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_json, resolve_model_folder

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
-from raylm.data.sources.objects import DataObject, LoadedConfig
-from raylm.data.sources.snapshots import Snapshot, count_needed_rows, find_digest, has_same_rows, is_complete
+from raylm.data.snapshots.folders import Snapshot, count_needed_rows, find_digest, has_same_rows, is_complete
+from raylm.data.snapshots.objects import DataObject, LoadedConfig
 from raylm.errors import CheckpointError
 from raylm.runs.run_dir import RunDir, open_run_dir
 from raylm.storage.filesystem import format_path, get_basename

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from raylm.config.train import TrainConfig
 
 if TYPE_CHECKING:
-    from raylm.data.preview import PreviewRow
+    from raylm.data.inspection.preview import PreviewRow
     from raylm.data.tokenization.report import DataReport
 
 _NUM_PREVIEW_ROWS = 3
@@ -45,7 +45,7 @@ def check_rows(config: TrainConfig) -> CheckedRows:
 def _check_cached(config_json: str) -> CheckedRows:
     config = TrainConfig.model_validate_json(config_json)
     with IMPORT_LOCK, tempfile.TemporaryDirectory(prefix="raylm-check-") as empty_run_dir:
-        from raylm.data.preview import check_dataset, preview_rows
+        from raylm.data.inspection.preview import check_dataset, preview_rows
         from raylm.training.checks.run import check_planned_run
 
         run = config.run.model_copy(update={"output": empty_run_dir})

@@ -56,7 +56,7 @@ class UploadStore:
         if num_bytes > max_mib * 2**20:
             raise DataError(filename, f"is larger than max_upload_mib={max_mib:g}.", "Upload a smaller file.")
         if upload.stored_name.endswith(".xlsx"):
-            from raylm.data.sources.readers import check_workbook
+            from raylm.data.files.readers import check_workbook
 
             content.seek(0)
             check_workbook(filename, content.read(), max_mib)

@@ -52,9 +52,9 @@ def read_upload_start(path: Path) -> FirstRows:
     Raises:
         DataError: The file has too many columns.
     """
-    from raylm.data.layouts import ColumnSurvey
+    from raylm.data.detection.layouts import ColumnSurvey
+    from raylm.data.detection.resolve import SourceFile, read_first_raw_rows
     from raylm.data.schema import parse_if_json
-    from raylm.data.sources.resolve import SourceFile, read_first_raw_rows
 
     values = (parse_if_json(raw.text) for raw in read_first_raw_rows(SourceFile(str(path))))
     rows = [value for value in values if isinstance(value, dict)]

@@ -72,7 +72,7 @@ def create_router(config: UiConfig) -> APIRouter:
 
     @router.post("/preview")
     def show_preview(request: JobRequest) -> str:
-        from raylm.data.preview import join_spans
+        from raylm.data.inspection.preview import join_spans
 
         checked = check_job(config, request)
         rows = []

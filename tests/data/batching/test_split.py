@@ -13,9 +13,9 @@ from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.split import select_held_out
-from raylm.data.estimate import estimate_dataset
+from raylm.data.inspection.estimate import estimate_dataset
+from raylm.data.streaming.window_reader import tokenize_all
 from raylm.data.tokenization.table import SourceWeights, TokenTable
-from raylm.data.tokenization.window_reader import tokenize_all
 from raylm.training.data.datasets import open_reader, prepare_data, select_training_rows
 from raylm.training.resolve import resolve
 from tests.data.support import bot, chat, open_train, user, write_rows

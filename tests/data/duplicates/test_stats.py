@@ -8,8 +8,8 @@ import pytest
 from raylm.cli import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.stats import compute_data_stats, format_data_stats
-from raylm.data.tokenization.window_reader import WindowReader
+from raylm.data.inspection.stats import compute_data_stats, format_data_stats
+from raylm.data.streaming.window_reader import WindowReader
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve
 from tests.data.duplicates.support import Writer

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.duplicates.texts import RowText, read_row_text
-from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.files.readers import RawRow
 from tests.data.support import bot, call, chat, result, user
 
 

@@ -12,15 +12,15 @@ from PIL import Image
 
 from examples.vision.tiny import draw_question, write_data
 from raylm.config.data import DataConfig
-from raylm.data.convert import convert_dataset
 from raylm.data.dataset import FileDataset
+from raylm.data.detection.resolve import list_files
 from raylm.data.formats.images import inspect_image, load_image
 from raylm.data.formats.parse import parse_row
-from raylm.data.preview import preview_rows
+from raylm.data.inspection.convert import convert_dataset
+from raylm.data.inspection.preview import preview_rows
 from raylm.data.problems import RowProblem
 from raylm.data.schema import IMAGE_MARK
-from raylm.data.sources.raw_tables import read_files
-from raylm.data.sources.resolve import list_files
+from raylm.data.tokenization.raw_tables import read_files
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
 from tests.data.support import open_train

@@ -3,10 +3,10 @@ from typing import Any
 
 import pytest
 
+from raylm.data.files.readers import LMFLOW_TYPES
 from raylm.data.formats.parse import FORMATS, ParsedRow, parse_row
 from raylm.data.problems import RowProblem
 from raylm.data.schema import IMAGE_MARK
-from raylm.data.sources.readers import LMFLOW_TYPES
 from tests.data.support import bot, call, chat, user
 
 HI = chat("hi", "yes")

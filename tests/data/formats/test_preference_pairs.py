@@ -8,7 +8,7 @@ import pytest
 
 from raylm.config.data import SourceConfig
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.tokenization.report import make_table
 from raylm.errors import DataError
 from tests.data.support import bot, chat, rows_of, table_of, user

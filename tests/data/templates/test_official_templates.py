@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from jinja2 import TemplateError
 
+from raylm.data.formats.reasoning import CompletionReader
+from raylm.data.formats.segments import Segment
 from raylm.data.problems import RowProblem
 from raylm.data.schema import parse_conversation
-from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import load_chat_template
-from raylm.data.templates.segments import Segment
 from raylm.exporting.save import encode_sample_chat
 from raylm.models.tokenizer import list_control_tokens
 from tests.data.support import bot, user

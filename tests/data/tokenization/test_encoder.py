@@ -12,10 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raylm.config.data import DataConfig, SourceConfig
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.formats.segments import Segment
 from raylm.data.problems import RowProblem
-from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.resolve import load_chat_template
-from raylm.data.templates.segments import Segment
 from raylm.data.tokenization.encoder import Encoder
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.table import TokenSequence

@@ -9,10 +9,10 @@ import pyarrow as pa
 import pytest
 
 from raylm.config.data import SourceConfig
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.readers import RawRow
 from raylm.data.problems import DropReason
-from raylm.data.sources.raw_tables import build_raw_table, set_file
-from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.raw_tables import build_raw_table, set_file
 from raylm.data.tokenization.report import DataReport, RejectedRow, SourceReport, make_table
 from raylm.errors import DataError
 from tests.data.support import chat, rows_of, table_of

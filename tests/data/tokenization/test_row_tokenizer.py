@@ -12,8 +12,8 @@ from transformers.utils import chat_template_utils
 
 from raylm.config.data import DataConfig
 from raylm.data.dataset import FileDataset
-from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.rows import parse_text
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.detection.rows import parse_text
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource
 from tests.data.support import (

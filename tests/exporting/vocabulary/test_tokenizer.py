@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
-from raylm.data.templates.segments import Segment
+from raylm.data.formats.segments import Segment
 from raylm.data.tokenization.encoder import Encoder
 from raylm.data.tokenization.table import TokenSequence
 from raylm.errors import DataError, ModelError

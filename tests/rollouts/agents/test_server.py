@@ -10,7 +10,7 @@ from vllm.logprobs import Logprob
 from vllm.outputs import CompletionOutput, WeightVersionSpan
 from vllm.sampling_params import RequestOutputKind, SamplingParams
 
-from raylm.data.templates.reasoning import CompletionReader
+from raylm.data.formats.reasoning import CompletionReader
 from raylm.rollouts.agents.server import ConversationRecorder, RolloutSequence
 
 PARTIAL = SamplingParams(output_kind=RequestOutputKind.DELTA)

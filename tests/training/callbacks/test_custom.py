@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raylm.config.train import TrainConfig
-from raylm.data.sources.objects import load_with_objects
+from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import ConfigError
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.training.callbacks import Callback

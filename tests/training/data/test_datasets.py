@@ -13,9 +13,9 @@ from raylm.cli.entry import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
-from raylm.data.tokenization.piece_tokenizer import PieceTokenizer
+from raylm.data.streaming.piece_tokenizer import PieceTokenizer
+from raylm.data.streaming.window_reader import WindowReader
 from raylm.data.tokenization.table import gather_sequences
-from raylm.data.tokenization.window_reader import WindowReader
 from raylm.errors import DataError
 from raylm.runs.progress import RunProgress
 from raylm.runs.run_dir import HELD_OUT_FILE, REJECTED_EVAL_FILE, REJECTED_FILE, RunDir
@@ -149,7 +149,7 @@ def test_a_default_run_reads_one_window_and_shows_its_progress(
 ) -> None:
     file = write_rows(tmp_path / "rows.jsonl", make_texts(range(1500)))
     settings = [f"model.path={tiny_model_dir}", f"data={file}", f"output={tmp_path}", "window_bytes=9000"]
-    monkeypatch.setattr("raylm.data.tokenization.progress.INTERVAL_S", 0)
+    monkeypatch.setattr("raylm.data.streaming.progress.INTERVAL_S", 0)
     progress = RunProgress(tmp_path)
     data = prepare(load_config(TrainConfig, {}, settings), tmp_path)
     assert data.report.rows < 200

@@ -100,7 +100,7 @@ def test_unused_content_of_a_later_window_is_reported_once(
 ) -> None:
     """Other `columns` could not continue the run."""
     row = {"prompt": "q", "completion": "a", "context": "This is a text that the model should see first."}
-    monkeypatch.setattr("raylm.data.sources.resolve.NUM_FIRST_ROWS", 40)
+    monkeypatch.setattr("raylm.data.detection.resolve.NUM_FIRST_ROWS", 40)
     _, checker = start(dict.fromkeys(range(121, 201), row), "data.piece_bytes=4800")
     assert [len(checker.prepare(number).lengths) > 0 for number in range(1, 5)] == [True] * 4
     assert caplog.text.count("not used for training: the column context") == 1

@@ -13,7 +13,7 @@ import pytest
 import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.sources.objects import load_with_objects
+from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import CheckpointError, DataError, RunDirError
 from raylm.runs.attempts import Attempt, append_attempt, read_attempts
 from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta

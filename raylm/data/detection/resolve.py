@@ -1,0 +1,403 @@
+"""Resolves the configured datasets into files and their read settings."""
+
+import logging
+import shlex
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from difflib import get_close_matches
+from functools import cache, lru_cache
+from itertools import groupby, islice, pairwise
+from typing import Any
+
+from raylm.config.data import SourceConfig
+from raylm.data.detection.columns import (
+    Rows,
+    collect_values,
+    drop_columns,
+    guess_caption,
+    guess_response,
+    guess_roles,
+    list_columns,
+    match_spelling,
+)
+from raylm.data.detection.image_columns import (
+    find_image_columns,
+    find_suspected_columns,
+    holds_links,
+    is_named_like_images,
+    select_nearest_images,
+)
+from raylm.data.files.listing import IMAGE_SUFFIX, check_readable, fingerprint_file
+from raylm.data.files.readers import LINES, READERS, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
+from raylm.data.files.selection import select_files
+from raylm.data.formats.images import (
+    IGNORE_IMAGES,
+    IMAGE_VALUES,
+    PLACEHOLDER,
+    USE_IMAGE_FOLDER,
+    locate_folder,
+    locate_message_images,
+)
+from raylm.data.formats.parse import ParsedRow, check_format
+from raylm.data.formats.renaming import (
+    IMAGE_KEYS,
+    PROMPT_SOURCE_KEYS,
+    Aliases,
+    Columns,
+    fold_name,
+    get_mapped_columns,
+    name_columns,
+    respell_columns,
+)
+from raylm.data.schema import MESSAGE_LISTS, parse_if_json
+from raylm.errors import DataError, join_names, suggest_name
+from raylm.storage.filesystem import format_path, get_scheme, get_suffix
+from raylm.storage.hub_files import HUB_SCHEME
+from raylm.utils.display import warn_once
+from raylm.utils.formatting import format_count, format_labeled
+
+logger = logging.getLogger(__name__)
+
+NEUTRAL_KEYS = frozenset((*IMAGE_KEYS, "id"))
+"""Keys of `columns` that say nothing about the format of the texts."""
+NUM_FIRST_ROWS = 200
+"""Number of rows per file from which its columns are decided."""
+_MAX_SAMPLE_CHARS = 2**22
+_MAX_REMOTE_SAMPLES = 8
+"""Number of a dataset's remote files that are sampled. Any further shards are read like the last of them."""
+_MAX_SEARCHED_ROWS = 20_000
+"""Number of rows of a dataset in which a column of `columns` is searched."""
+
+
+@dataclass(frozen=True, slots=True)
+class SourceFile:
+    """One file in a dataset.
+
+    Attributes:
+        source: Index of the dataset in the configuration.
+        format: The dataset's `format` setting.
+        columns: Its `columns` setting, plus the image column that `decide_columns` has found.
+        weight: Its `weight` setting.
+        column_syntax: The `columns` syntax that errors show, if the objective or command has its own.
+        aliases: The columns that `decide_columns` has mapped.
+        image_folder: Its `image_folder` setting, made absolute and ending with a slash, or empty.
+    """
+
+    path: str
+    source: int = 0
+    format: str = "auto"
+    columns: Columns = field(default_factory=dict)
+    weight: float = 1.0
+    options: ReadOptions = field(default_factory=ReadOptions)
+    column_syntax: str = field(default="", compare=False)
+    aliases: Aliases = field(default_factory=dict)
+    image_folder: str = ""
+
+    def apply_image_folder(self, row: ParsedRow) -> ParsedRow:
+        """Returns a row whose image paths lead to `image_folder`."""
+        if not (self.image_folder and row.has_images):
+            return row
+        fields = dict(row.fields)
+        for key in fields.keys() & MESSAGE_LISTS:
+            fields[key] = [locate_message_images(message, self.image_folder) for message in fields[key]]
+        return replace(row, value=fields)
+
+    @property
+    def may_find_images(self) -> bool:
+        """Whether the user has neither chosen the images nor asked for plain text."""
+        return self.format not in ("text", LINES) and self.columns.keys().isdisjoint(IMAGE_KEYS)
+
+    def is_guessed(self, declared_format: str) -> bool:
+        """Returns whether the format of the rows is a guess: neither the user nor the file itself names it."""
+        return self.format == "auto" and not declared_format and self.columns.keys() <= NEUTRAL_KEYS
+
+    def get_row_settings(self) -> dict[str, Any]:
+        """Returns the values that determine the rows of the file, for fingerprints."""
+        settings = asdict(replace(self, weight=1.0))
+        del settings["column_syntax"]
+        return settings
+
+
+def list_files(
+    sources: Sequence[SourceConfig],
+    setting: str = "data.train and data.eval",
+    *,
+    for_training: bool = True,
+    by_line: bool = False,
+    accepts_images: Callable[[], bool] | None = None,
+    knows_model: bool = True,
+    skips_links: bool = False,
+) -> list[SourceFile]:
+    """Returns the files of all datasets, in order, with their columns decided.
+
+    Args:
+        setting: Name of the setting, for messages.
+        for_training: False accepts a folder that holds only a test or validation split without an explicit `split`.
+        by_line: Whether text files have one row per line, as prompts do, instead of being documents.
+        accepts_images: Whether the model does. It's only called for data with images, since it may need a download.
+            Without it, nothing looks for images.
+        knows_model: False if `accepts_images` is only an assumption, as for a server. A column that's merely named like
+            images is then no error.
+        skips_links: Whether to leave out linked images that the rows may not need, instead of asking the user.
+
+    Raises:
+        DataError: For files that are missing, unreadable or listed twice, for a setting that would have no effect, and
+            for a column in a list of `columns` that no row has.
+    """
+    files: list[SourceFile] = []
+    accepts_images = cache(accepts_images) if accepts_images else None
+    for number, source in enumerate(sources):
+        if f".{source.format}" in READERS:
+            problem = f"{source.format} is a file type, but `format` describes the rows."
+            remedy = f"Remove `format`, and make sure that the file's name ends with .{source.format}."
+            raise DataError(format_path(source.path), problem, remedy)
+        check_format(source.format, format_path(source.path))
+        selection = select_files(source, setting, for_training=for_training, by_line=by_line)
+        image_folder = locate_folder(source.image_folder) if source.image_folder else ""
+        template = SourceFile("", number, source.format, source.columns, source.weight, image_folder=image_folder)
+        has_captions = selection.captions and template.may_find_images and accepts_images and accepts_images()
+        for position, (path, options) in enumerate(selection.parts):
+            if position == 0 or get_scheme(path) != HUB_SCHEME:  # the Hub grants access to a whole repository
+                check_readable(path)
+            image = selection.captions.get(path, "") if has_captions else ""
+            file = replace(template, path=path, options=replace(options, image=image))
+            if _is_sampled(file, position):
+                files.append(decide_columns(file, accepts_images, knows_model=knows_model, skips_links=skips_links))
+            else:
+                files.append(replace(files[-1], path=path, options=file.options))
+        if accepts_images and selection.images and template.may_find_images and not has_captions:
+            _warn_of_unnamed_images(source, files[-len(selection.parts)], selection.images)
+    _check_no_overlap(files)
+    for number, source in enumerate(sources):
+        _check_listed_columns(source, [file for file in files if file.source == number])
+    return files
+
+
+def check_files_exist(sources: Sequence[SourceConfig]) -> None:
+    """Raises DataError for a missing dataset, so that a typo doesn't wait for the model's record to download."""
+    for source in sources:
+        select_files(source, "the data setting", for_training=False, by_line=True)
+
+
+def decide_columns(
+    file: SourceFile,
+    accepts_images: Callable[[], bool] | None = None,
+    *,
+    knows_model: bool = True,
+    skips_links: bool = False,
+) -> SourceFile:
+    """Returns a file with its column mapping, which depends only on its settings, its first rows and the kind of model.
+
+    Every command therefore reads a file the same way, and so does a resumed run.
+
+    Raises:
+        DataError: The file can't be read, it's unclear which images to use, or the model can't see them.
+    """
+    sample = read_sample(file)
+    rows = [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
+    columns = respell_columns(file.columns, set(list_columns(rows)))
+    unmapped = drop_columns(rows, get_mapped_columns(columns))
+    images = find_image_columns(unmapped, file.image_folder or file.path)
+    has_image_key = any(collect_values(key, unmapped) for key in IMAGE_KEYS)
+    if accepts_images and file.may_find_images and set(images).difference(IMAGE_KEYS):
+        nearest = select_nearest_images(images, rows)
+        if len(nearest) > 1 and set(nearest).difference(IMAGE_KEYS) and accepts_images():
+            remedy = f"Choose one with columns.images={nearest[0]}, or all with columns.images={','.join(nearest)}."
+            raise DataError(format_path(file.path), "has several columns with images.", f"{remedy} {IGNORE_IMAGES}")
+        if not has_image_key:
+            keys = _find_text_keys(drop_columns(unmapped, images), columns)
+            if not accepts_images():
+                _report_unseen_images(images, rows, file.path, has_prompts=bool(keys - {"text"}))
+            elif not (keys and _is_optional_link(nearest[0], rows)):
+                columns = {**columns, "images": (nearest[0],)}
+            else:
+                _report_links(nearest[0], file.path, skips_links=skips_links)
+    chosen = {key: columns[key] for key in IMAGE_KEYS if key in columns}
+    has_images = any(chosen.values()) if chosen else has_image_key
+    texts = drop_columns(rows, {*images, *get_mapped_columns(chosen), *IMAGE_KEYS})
+    spelling = match_spelling(texts if chosen else rows, columns)
+    roles: Aliases = {}
+    if rows and file.is_guessed(sample[0].format):
+        roles = guess_roles(texts)
+        if has_images and not roles:
+            roles = guess_caption(texts)
+    if file.format == "auto" and columns.keys() - NEUTRAL_KEYS == {"prompt"}:
+        roles = {**spelling, **guess_response(texts, columns)}
+    aliases = roles or spelling
+    if accepts_images and knows_model and file.may_find_images and not images:
+        suspected = find_suspected_columns(rows, {*get_mapped_columns(columns), *aliases})
+        if suspected and accepts_images():
+            raise _explain_suspected_column(suspected[0], rows, file.path)
+    return replace(file, columns=columns, aliases=aliases)
+
+
+def _explain_suspected_column(name: str, rows: Rows, path: str) -> DataError:
+    """Returns the error for a vision model that would get no images, although a column is named like them."""
+    setting = shlex.quote(f"columns.images=[{name}]")  # with a list, rows may lack the column
+    if collect_values(name, rows):
+        problem = f"the values in the column {name} aren't recognized as images, so the model would see none."
+        remedy = f"To use them, make each value {IMAGE_VALUES} and set {setting}. {USE_IMAGE_FOLDER}"
+    else:
+        problem = f"the column {name} is empty in the first {format_count(len(rows), 'row')}, so it wouldn't be used."
+        remedy = f"If later rows have images there, set {setting}."
+    return DataError(format_path(path), problem, f"{remedy} {IGNORE_IMAGES}")
+
+
+def _find_text_keys(rows: Rows, columns: Columns) -> set[str]:
+    """Returns the keys under which rows have a prompt or plain text. A lone caption has none."""
+    keys = {*columns, *map(fold_name, list_columns(rows)), *guess_roles(rows).values()}
+    return keys.intersection((*PROMPT_SOURCE_KEYS, "chosen", "chosen_messages"))
+
+
+def _is_optional_link(name: str, rows: Rows) -> bool:
+    return holds_links(name, rows) and fold_name(name) not in IMAGE_KEYS and PLACEHOLDER not in str(rows)
+
+
+def _report_links(name: str, path: str, *, skips_links: bool) -> None:
+    if not skips_links:
+        problem = f"links to images in {name}, but its rows are complete without them."
+        raise DataError(format_path(path), problem, f"To use them, set columns.images={name}. {IGNORE_IMAGES}")
+    warn_once(logger, f"{format_path(path)}: leaving out the image links in {name}.")
+
+
+def _report_unseen_images(names: Sequence[str], rows: Rows, path: str, *, has_prompts: bool) -> None:
+    """Raises DataError if prompts are likely to ask about the images. Otherwise, it warns."""
+    problem = f"has images in {join_names(names)}, but the model accepts only text."
+    if has_prompts and any(is_named_like_images(name) or not holds_links(name, rows) for name in names):
+        raise DataError(format_path(path), problem, f"Use a vision model. {IGNORE_IMAGES}")
+    warn_once(logger, f"{format_path(path)} {problem}")
+
+
+def _warn_of_unnamed_images(source: SourceConfig, first: SourceFile, images: Sequence[str]) -> None:
+    if not any(IMAGE_SUFFIX.search(raw.text or "") for raw in read_sample(first)):
+        warn_once(logger, f"{format_path(source.path)}: these images aren't used: {join_names(images)}.")
+
+
+def read_sample(file: SourceFile) -> list[RawRow]:
+    """Returns a file's first rows, whichever slice of it is used. Raises DataError if the disk or network fails."""
+    if get_suffix(file.path) in TEXT_SUFFIXES:  # it has no columns to decide
+        return []
+    return read_first_raw_rows(replace(file, options=ReadOptions(sheet=file.options.sheet)))
+
+
+def read_first_raw_rows(file: SourceFile) -> list[RawRow]:
+    """Returns the first NUM_FIRST_ROWS rows of a file's slice, or fewer if they're very long.
+
+    Checks share this cached result, since opening a `.json` file or a workbook means reading all of it.
+
+    Raises:
+        DataError: The disk or network fails.
+    """
+    options = file.options
+    version = fingerprint_file(file.path)
+    read = _read_start if version else _read_start.__wrapped__
+    rows = read(file.path, replace(options, stop=None), version)
+    return rows[: None if options.stop is None else options.stop - options.start]
+
+
+@lru_cache(maxsize=2 * _MAX_REMOTE_SAMPLES)
+def _read_start(path: str, options: ReadOptions, version: str) -> list[RawRow]:
+    sample = []
+    num_chars = 0
+    for raw in islice(read_rows(path, options), NUM_FIRST_ROWS):
+        if raw.unread:
+            raise DataError(format_path(path), raw.problem)
+        sample.append(raw)
+        num_chars += len(raw.text or "")
+        if num_chars > _MAX_SAMPLE_CHARS:
+            break
+    return sample
+
+
+def select_sampled_files(files: Sequence[SourceFile]) -> list[SourceFile]:
+    """Returns the files whose columns were decided from their own rows."""
+    datasets = groupby(files, lambda file: file.source)
+    return [file for _, group in datasets for position, file in enumerate(group) if _is_sampled(file, position)]
+
+
+def _is_sampled(file: SourceFile, position: int) -> bool:
+    if get_scheme(file.path) == HUB_SCHEME:  # a split's shards share their columns, and reading one downloads it
+        return position == 0
+    return position < _MAX_REMOTE_SAMPLES or not get_scheme(file.path)
+
+
+def log_layouts(files: Sequence[SourceFile]) -> None:
+    """Logs the header lines with the column mappings that raylm has chosen, and with how it reads text files."""
+    for mapping in filter(None, dict.fromkeys(map(_describe_mapping, files))):
+        logger.info("%s", format_labeled([("columns", mapping)]))
+    texts = [file.options for file in files if get_suffix(file.path) in TEXT_SUFFIXES]
+    if count := sum(not (options.by_line or options.image) for options in texts):
+        text = f"{format_count(count, 'document')}, cut into blocks if long. For one example per line, use"
+        logger.info("%s", format_labeled([("text", text), ("", "'data={path: FILE, format: lines}'")]))
+
+
+def _describe_mapping(file: SourceFile) -> str:
+    if file.options.image:
+        return "images: the image next to each text file"
+    images = [f"images: {name_columns('images', file.columns)}"] if file.columns.get("images") else []
+    return ", ".join([*images, *(f"{key}: {name.strip()}" for name, key in file.aliases.items())])
+
+
+def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
+    """Returns the first local file of each dataset."""
+    first_files: dict[int, SourceFile] = {}
+    for file in files:
+        if not get_scheme(file.path):
+            first_files.setdefault(file.source, file)
+    return list(first_files.values())
+
+
+def name_files(files: Sequence[SourceFile]) -> list[str]:
+    """Returns a unique name for each file: its path without secrets, plus a number if the path repeats, as with two
+    slices of a split."""
+    counts = Counter[str]()
+    names = []
+    for path in (format_path(file.path) for file in files):
+        counts[path] += 1
+        names.append(path if counts[path] == 1 else f"{path}#{counts[path]}")
+    return names
+
+
+def fingerprint_rows(file: SourceFile) -> str:
+    """Returns a string that changes when the rows of a file change; empty if changes cannot be detected."""
+    return fingerprint_file(file.path)
+
+
+def _check_no_overlap(files: Sequence[SourceFile]) -> None:
+    for first, second in pairwise(
+        sorted(files, key=lambda file: (file.path, file.options.sheet or "", file.options.start))
+    ):
+        stop = first.options.stop
+        is_same = first.path == second.path and first.options.sheet == second.options.sheet
+        if is_same and (stop is None or second.options.start < stop):
+            remedy = "List each file once, or use slices that don't overlap. To repeat rows, set a weight above 1."
+            raise DataError(format_path(first.path), "is listed twice.", remedy)
+
+
+def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> None:
+    """Raises DataError for a wrong name in a list of `columns`. A single row does not show it, because it may lack
+    these columns. If the dataset is too large to search, and no column has a similar name, it only warns."""
+    listed = [
+        name for file in files[:1] for names in file.columns.values() if not isinstance(names, str) for name in names
+    ]
+    if not listed:
+        return
+    first_rows = (parse_if_json(raw.text) for raw in read_first_raw_rows(files[0]))
+    present = {name for row in first_rows if isinstance(row, dict) for name in row}
+    if present.issuperset(listed):
+        return
+    raw_rows = (raw for file in files for raw in read_rows(file.path, file.options))
+    for raw in islice(raw_rows, _MAX_SEARCHED_ROWS):
+        row = parse_if_json(raw.text)
+        if isinstance(row, dict):
+            present.update(row)
+        if present.issuperset(listed):
+            return
+    if not present:  # the problems of the rows are reported later
+        return
+    name = next(name for name in listed if name not in present)
+    if next(raw_rows, None) is None or get_close_matches(name, present - get_mapped_columns(source.columns)):
+        problem = f"no row has the column {name!r}, which is set in columns."
+        raise DataError(format_path(source.path), problem, suggest_name(name, sorted(present)))
+    logger.warning("%s: the first %d rows have no column %r", format_path(source.path), _MAX_SEARCHED_ROWS, name)

@@ -1,0 +1,183 @@
+"""Reads dataset rows one by one, without Ray: for previews, conversions, counts and prompts."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from raylm.config.objective import ObjectiveConfig
+from raylm.data.detection.advice import COLUMN_SYNTAX, add_advice, check_content
+from raylm.data.detection.resolve import (
+    SourceFile,
+    read_first_raw_rows,
+    select_first_local_files,
+    select_sampled_files,
+)
+from raylm.data.files.readers import RawRow, format_position, read_rows
+from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
+from raylm.data.formats.preference_pairs import classify_row
+from raylm.data.formats.reasoning import split_reasoning
+from raylm.data.problems import DropReason, LayoutProblem, RowProblem, UnusedRow, as_row_problem
+from raylm.data.schema import load_json
+from raylm.errors import DataError
+
+
+@dataclass(frozen=True, slots=True)
+class FileRow:
+    """A parsed row, or the reason it can't be used.
+
+    Attributes:
+        index: See RawRow.
+        line: See RawRow.
+        row: None if the row has a problem.
+        has_wrong_layout: Whether the problem is a LayoutProblem.
+    """
+
+    file: SourceFile
+    index: int
+    line: int
+    row: ParsedRow | None
+    problem: str = ""
+    reason: DropReason | None = None
+    has_wrong_layout: bool = False
+
+    @property
+    def where(self) -> str:
+        """File and position, for messages."""
+        return format_position(self.file.path, self.index, self.line)
+
+    @property
+    def row_kind(self) -> str | None:
+        """What the row can train, as a key of ROW_KINDS. None if it has a problem."""
+        return classify_row(self.row) if self.row else None
+
+
+def check_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str]) -> None:
+    """Raises DataError if a file's detected format leaves content in its first rows unused."""
+    for file in select_sampled_files(files):
+        check_content(file, lambda raw, file: parse_raw_row(raw, file, role_map).row)
+
+
+def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
+    """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
+    check_unused_content([file], role_map)
+    return [parse_raw_row(raw, file, role_map) for raw in read_first_raw_rows(file)]
+
+
+def read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:
+    """Returns the rows of a file with these indices. Stops reading after the last one."""
+    if not indices:
+        return []
+    remaining = set(indices)
+    rows = []
+    for row in read_rows(file.path, file.options):
+        if row.index in remaining:
+            rows.append(row)
+            remaining.remove(row.index)
+        if not remaining:
+            break
+    return rows
+
+
+def iterate_file(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]:
+    """Yields a file's rows in order, including those with problems."""
+    return (parse_raw_row(raw, file, role_map) for raw in read_rows(file.path, file.options))
+
+
+def parse_raw_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> FileRow:
+    """Returns a parsed row, or the reason it can't be used."""
+    if raw.text is None:
+        return FileRow(file, raw.index, raw.line, None, raw.problem, DropReason.MALFORMED)
+    try:
+        return FileRow(file, raw.index, raw.line, parse_text(raw.text, raw.format, file, role_map))
+    except Exception as error:
+        problem = as_row_problem(error)
+        has_wrong_layout = isinstance(problem, LayoutProblem)
+        return FileRow(file, raw.index, raw.line, None, str(problem), problem.reason, has_wrong_layout)
+
+
+def check_first_rows(
+    files: Sequence[SourceFile], role_map: Mapping[str, str], objective: ObjectiveConfig, *, on_bad_row: str
+) -> None:
+    """Checks the start of each dataset's files, to catch unknown formats, unused content and rows meant for
+    a different objective before the run starts.
+
+    Raises:
+        DataError: The data can't be read or used.
+    """
+    files = [replace(file, column_syntax=COLUMN_SYNTAX[objective.spec.row_kind]) for file in files]
+    check_unused_content(files, role_map)
+    for file in select_first_local_files(files):
+        raw_rows = read_first_raw_rows(file)
+        if not raw_rows:
+            continue
+        first = parse_raw_row(raw_rows[0], file, role_map)
+        if first.row_kind:
+            problem = objective.describe_kind_mismatch(first.row_kind)
+            if problem:
+                raise DataError(first.where, *problem)
+        if first.reason == DropReason.MALFORMED and on_bad_row != "quarantine":
+            is_general = first.index < 0 or first.has_wrong_layout  # concerns all rows
+            remedy = "" if is_general else "Fix the row, or set data.on_bad_row=quarantine."
+            raise DataError(first.where, first.problem, remedy)
+
+
+def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapping[str, str]) -> ParsedRow:
+    """Parses the JSON text of a row. See `as_row_problem` for its errors.
+
+    Args:
+        declared_format: Format according to the file itself.
+    """
+    format_name = choose_format(file.format, declared_format, file.columns)
+    instance = load_json(text)
+    if format_name == "auto" and not file.columns and isinstance(instance, dict):
+        instance = _convert_generated_row(instance)
+    try:
+        return file.apply_image_folder(parse_row(instance, format_name, role_map, file.columns, file.aliases))
+    except LayoutProblem as problem:
+        raise add_advice(problem, instance, file) from None
+
+
+def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
+    """Returns a row of `raylm generate` as a conversation, or as a text with its continuation. Other rows are returned
+    unchanged.
+
+    Raises:
+        UnusedRow: It has no finished completion.
+        RowProblem: It has several.
+    """
+    if "error_kind" in row and row.get("completion", "") is None:
+        raise UnusedRow(DropReason.NO_COMPLETION, f"has no completion: {row.get('error')}")
+    if "label" in row:  # a KTO dataset, whose label a conversation would lose
+        return row
+    # A prompt-completion dataset can have `prompt_tokens` too.
+    is_single = {"completion", "finish_reason", "completion_tokens"} <= row.keys()
+    if "prompt_tokens" not in row or not (is_single or "completions" in row):
+        return row
+    if "completions" in row:
+        raise RowProblem("has several completions, but training needs one.", "Generate them with n=1.")
+    if row.get("finish_reason") == "length":
+        problem = "has a completion that was truncated at max_tokens. Regenerate it with a higher limit."
+        raise UnusedRow(DropReason.CUT, problem)
+    if "messages" not in row:
+        return {"type": "text2text", "prompt": row.get("prompt"), "completion": row["completion"]}
+    return {"messages": [*row["messages"], _build_assistant_turn(row)], "tools": row.get("tools")}
+
+
+def _build_assistant_turn(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the completion in a row of `raylm generate` as a message.
+
+    Thinking in <think> tags stays in the text, as in other datasets, so that templates without thinking can train it.
+    Other markers belong to one family of models, and the template writes its own.
+
+    Raises:
+        UnusedRow: It has only thinking.
+    """
+    if not isinstance(row.get("final_answer"), str):
+        return {"role": "assistant", "content": row["completion"]}
+    if not row["final_answer"].strip():
+        raise UnusedRow(DropReason.NO_COMPLETION, "has thinking, but no final answer after it.")
+    text = row.get("full_completion") or row["completion"]
+    reasoning = split_reasoning(text).reasoning
+    if reasoning is None or text.lstrip().startswith("<think>"):
+        return {"role": "assistant", "content": text}
+    return {"role": "assistant", "content": row["final_answer"], "reasoning": reasoning}

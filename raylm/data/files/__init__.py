@@ -1,0 +1,1 @@
+"""Finds a dataset's files, and reads each row as JSON text."""

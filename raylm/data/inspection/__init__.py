@@ -1,0 +1,1 @@
+"""`raylm data` and the data estimate in `raylm plan`."""

@@ -1,0 +1,132 @@
+"""Estimates a dataset's sequence count and lengths before a run, without Ray.
+
+Rows are counted with training's own index, which a run then finds in the cache. Their lengths come from a
+sample, unless the dataset is small or its tokens are cached. Only a very large one isn't counted in full.
+"""
+
+import logging
+import math
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from itertools import groupby
+from pathlib import Path
+from typing import Literal
+
+import numpy as np
+
+from raylm.data.batching.split import select_held_out, select_part
+from raylm.data.dataset import FileDataset
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.streaming.index import READ_THREADS, find_stored_size
+from raylm.data.streaming.parquet import is_read_in_place
+from raylm.data.streaming.window_reader import WindowReader, split_into_windows
+from raylm.data.streaming.windows import sample_rows
+from raylm.data.tokenization.report import DataReport
+from raylm.data.tokenization.table import TokenTable
+from raylm.storage.filesystem import get_scheme
+from raylm.utils.formatting import format_count
+
+logger = logging.getLogger(__name__)
+
+SAMPLE_ROWS = 2048
+MAX_COUNTED_BYTES = 2**29
+"""How much of each dataset is read to count its rows, unless a single file is larger."""
+_QUICK_BYTES = 2**24
+_REMOTE_FOOTER_BYTES = 2**23
+
+
+@dataclass(frozen=True, slots=True)
+class DatasetEstimate:
+    """The sequences of a dataset, exact or estimated.
+
+    Attributes:
+        table: The sequences that were read.
+        report: Counts of the rows that were read.
+        source: `cache` or `tokenized` (exact), `sample` (all rows were counted, and some tokenized), or `files` (only
+            some of the files were counted).
+        scale: Number of sequences that each entry of the table represents.
+    """
+
+    table: TokenTable
+    report: DataReport
+    source: Literal["cache", "tokenized", "sample", "files"]
+    scale: float = 1.0
+
+    @property
+    def num_sequences(self) -> int:
+        """Estimated number of sequences."""
+        return round(len(self.table.lengths) * self.scale)
+
+    @property
+    def num_examples(self) -> int:
+        """Estimated number of sequences, counting a conversation's turns as one."""
+        return round(int(np.count_nonzero(self.table.example_lengths)) * self.scale)
+
+    @property
+    def exact(self) -> bool:
+        """Whether these are exactly the sequences of the run."""
+        return self.source in ("cache", "tokenized")
+
+    @property
+    def loss_token_ratio(self) -> float:
+        """Fraction of tokens that carry loss."""
+        return self.report.loss_tokens / max(1, self.report.tokens)
+
+
+def estimate_dataset(dataset: FileDataset, *, is_validation: bool = False) -> DatasetEstimate:
+    """Estimates the sequences that a run gets from a dataset, and rejects the same rows.
+
+    Raises:
+        DataError: The data can't be read or used.
+        ModelError: The tokenizer or its template can't be used.
+    """
+    config = dataset.config
+    files, factors = _select_counted_files(dataset)
+    with tempfile.TemporaryDirectory(prefix="raylm-rows-") as folder:
+        counted = dataset.copy_with(files=tuple(files))
+        windowed = split_into_windows(counted, Path(folder), in_one_window=is_validation, uses_ray="never")
+        has_all_files = len(files) == len(dataset.files)
+        is_whole = has_all_files and len(windowed.windows) == 1 and WindowReader(windowed, "raylm-plan").is_quick(0)
+        if windowed.pieces and not is_whole:
+            sample = sample_rows(windowed.pieces, files, factors, max_rows=SAMPLE_ROWS, max_bytes=config.piece_bytes)
+            windowed = replace(windowed, windows=[sample, []], cache=None)
+        reader = WindowReader(windowed, "raylm-plan")
+        table, report = reader.read(0)
+    max_bad_ratio = config.max_bad_ratio if is_whole else 1
+    report.check(dataset.setting, on_bad_row=config.on_bad_row, max_bad_ratio=max_bad_ratio, is_partial=not is_whole)
+    if config.eval_ratio:
+        table = table.take(~select_held_out(table, config.eval_ratio)[0].find(table))
+    if config.train_ratio < 1 and not is_validation:
+        table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
+    if is_whole:
+        return DatasetEstimate(table, report, "tokenized" if reader.num_tokenized else "cache")
+    scale = windowed.estimate_scale(table, factors)
+    return DatasetEstimate(table, report, "sample" if has_all_files else "files", scale)
+
+
+def _select_counted_files(dataset: FileDataset) -> tuple[list[SourceFile], list[float]]:
+    """Returns evenly spaced files of each dataset, or all of them, and how many times larger each dataset is."""
+    if dataset.config.max_rows:  # which limits what's read
+        return list(dataset.files), [1.0] * len(dataset.sources)
+    counted: list[SourceFile] = []
+    factors = []
+    for _, group in groupby(dataset.files, lambda file: file.source):
+        files = list(group)
+        with ThreadPoolExecutor(READ_THREADS) as threads:
+            sizes = [size or 1 for size in threads.map(find_stored_size, files)]
+        cost = sum(map(_estimate_cost, files, sizes))
+        step = min(len(files), math.ceil(cost / MAX_COUNTED_BYTES))
+        chosen = slice(step // 2, None, step)
+        counted += files[chosen]
+        factors.append(sum(sizes) / sum(sizes[chosen]))
+        if cost > _QUICK_BYTES:
+            logger.info("%s: counting the rows in %s", dataset.setting, format_count(len(files[chosen]), "file"))
+    return counted, factors
+
+
+def _estimate_cost(file: SourceFile, size: int) -> int:
+    """Returns how many bytes could be read in the time it takes to count a file's rows. Parquet has a footer."""
+    if not is_read_in_place(file.path):
+        return size
+    return min(size, _REMOTE_FOOTER_BYTES) if get_scheme(file.path) else 1

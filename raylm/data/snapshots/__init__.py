@@ -1,0 +1,1 @@
+"""Saves Python objects as files, so that every later stage only reads files."""

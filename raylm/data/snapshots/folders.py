@@ -1,0 +1,257 @@
+"""Saves datasets passed as Python objects to Parquet folders, which are kept with a command's results.
+
+A snapshot's name ends with the digest of its rows, as in `train-0-5d41402abc4b2a76`. So new rows never replace one
+that earlier results need, and equal rows keep their files. Object storage can't rename a folder, so a manifest, written
+last, marks a snapshot as complete.
+"""
+
+import fnmatch
+import hashlib
+import logging
+import math
+import os
+import re
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from raylm.config.base import ConfigT
+from raylm.data.snapshots.objects import DataObject, LoadedConfig
+from raylm.errors import DataError
+from raylm.storage.filesystem import as_data_error, format_path, get_basename, join_url
+from raylm.storage.locks import work_folder
+from raylm.storage.remote_path import delete_path, list_names, parse_path, write_file
+
+logger = logging.getLogger(__name__)
+
+SNAPSHOTS_FOLDER = "datasets"
+_SNAPSHOT_NAME = re.compile(r"[a-z]+-\d+-(?P<digest>[0-9a-f]{16})")
+_MANIFEST = "_MANIFEST"
+_WORK = "copying"
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """A complete snapshot of a dataset.
+
+    Attributes:
+        path: Its absolute path or URL.
+        is_new: Whether it was just created rather than reused.
+    """
+
+    path: str
+    is_new: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotFolder:
+    """A folder for snapshots. Any user files in it are left alone.
+
+    Attributes:
+        path: The local folder, absolute.
+        uri: The folder in object storage, if the snapshots belong there.
+    """
+
+    path: Path
+    uri: str | None = None
+
+    def locate(self, name: str) -> str:
+        """Returns the path or URL of an entry in the folder."""
+        return join_url(self.uri, name) if self.uri else str(self.path / name)
+
+    def save_object(self, data_object: DataObject, *, max_rows: int | None = None) -> Snapshot:
+        """Reads an object once and saves its first `max_rows` rows. On failure, raises DataError and leaves nothing."""
+        from raylm.data.snapshots.writer import SnapshotWriter, digest_chunks
+
+        logger.info("%s: saving its rows to %s", data_object.where, format_path(self._location))
+        with as_data_error(self._location, "written"), self._open_staging() as staging:
+            writer = SnapshotWriter(self._location, staging)
+            chunks = writer.stage_rows(data_object, max_rows)
+            name = f"{data_object.name}-{digest_chunks(chunks)}"
+            snapshot = Snapshot(self.locate(name), is_new=name not in _list_names(self._location))
+            try:
+                files = writer.write_files(data_object, chunks, name)
+                if not is_complete(snapshot.path):
+                    write_file(parse_path(snapshot.path) / _MANIFEST, "\n".join(files).encode())
+                if not is_complete(snapshot.path):
+                    problem = f"doesn't match the file list in its {_MANIFEST}."
+                    raise DataError(format_path(snapshot.path), problem, "Delete the folder, and try again.")
+            except BaseException:
+                if snapshot.is_new:
+                    self.delete(name)
+                raise
+        return snapshot
+
+    def delete_snapshots(self, *, unless_named_in: str = "") -> None:
+        """Deletes all snapshots except those named in a text, such as a configuration. Also cleans up files staged by
+        killed processes.
+
+        Raises:
+            DataError: The snapshots can't be deleted.
+        """
+        for name in _list_names(self._location):
+            if name.startswith(f".{_WORK}."):
+                with self._open_staging():
+                    pass
+            elif find_digest(name) and name not in unless_named_in:
+                self.delete(name)
+
+    def delete(self, name: str) -> None:
+        """Deletes a snapshot if it exists. Raises DataError if its files can't be removed."""
+        with as_data_error(self._location, "written"):
+            snapshot = parse_path(self._location) / name
+            if snapshot.is_dir():
+                delete_path(snapshot)
+
+    @property
+    def _location(self) -> str:
+        return self.uri or str(self.path)
+
+    @contextmanager
+    def _open_staging(self) -> Iterator[str]:
+        """Yields the name of a new subfolder for incomplete files. Deletes it, and any that killed processes left."""
+        with work_folder(self.path / _WORK) as work:
+            try:
+                yield work.name
+            finally:
+                if self.uri:  # it belongs to one run, so no other process is using them
+                    for name in fnmatch.filter(_list_names(self.uri), f".{_WORK}.*"):
+                        self.delete(name)
+
+
+def find_digest(path: str) -> str | None:
+    """Returns the digest in a snapshot's name, or None if the path or URL isn't a snapshot."""
+    match = _SNAPSHOT_NAME.fullmatch(get_basename(path))
+    return match["digest"] if match else None
+
+
+def reject_incomplete_snapshot(path: str) -> None:
+    """Raises DataError if a dataset's path names a snapshot that lacks files, for example after a kill."""
+    if find_digest(path) and not is_complete(os.path.expanduser(path)):
+        problem = "this snapshot of a Python object is missing or incomplete."
+        raise DataError(format_path(path), problem, "Restore the whole folder, or pass the object again.")
+
+
+def is_complete(snapshot: str) -> bool:
+    """Returns whether a snapshot exists and has exactly the files in its manifest.
+
+    Raises:
+        DataError: The folder or its manifest can't be read.
+    """
+    names = _list_names(snapshot)
+    if _MANIFEST not in names:
+        return False
+    with as_data_error(snapshot, "read"):
+        manifest = (parse_path(snapshot) / _MANIFEST).read_bytes()
+    return manifest == "\n".join(fnmatch.filter(names, "[!.]*.parquet")).encode()
+
+
+def count_needed_rows(max_rows: int | None, sample: float) -> int | None:
+    """Returns how many rows a training run can read, given `data.max_rows` and `data.sample`. None means all.
+
+    The sample is drawn first. A Chernoff bound puts the chance that it has fewer than `max_rows` rows below 1e-21.
+    """
+    if max_rows is None or sample == 1:
+        return max_rows
+    return math.ceil((2 * max_rows + 100) / sample)
+
+
+@contextmanager
+def snapshot_temporarily(loaded: LoadedConfig[ConfigT], *, max_rows: int | None = None) -> Iterator[ConfigT]:
+    """Yields a config that points to temporary snapshots of its in-memory datasets, and deletes them on exit.
+
+    Raises:
+        DataError: A dataset can't be read, or its snapshot can't be written.
+    """
+    if not loaded.objects:
+        yield loaded.config
+        return
+    with tempfile.TemporaryDirectory(prefix="raylm-datasets-") as path:
+        folder = SnapshotFolder(Path(path))
+        yield loaded.with_paths({item: folder.save_object(item, max_rows=max_rows).path for item in loaded.objects})
+
+
+@contextmanager
+def snapshot_for_results(
+    loaded: LoadedConfig[ConfigT],
+    output: str | Path,
+    *,
+    max_rows: int | None = None,
+    overwrite: bool = False,
+    is_shared: bool = False,
+) -> Iterator[ConfigT]:
+    """Yields the configuration with snapshots in a hidden folder next to `output`, for a command that resumes.
+
+    Each call reads the objects, because nothing else shows whether it is the same call. The command then compares the
+    snapshot with the one behind its stored results. If the block succeeds, other snapshots are deleted.
+
+    Args:
+        overwrite: Whether the command replaces finished results, so that their snapshot is no reason to keep an order.
+        is_shared: Whether calls with other data have the same output, so that their snapshots are kept.
+
+    Raises:
+        DataError: An object can't be saved.
+    """
+    if not loaded.objects:
+        yield loaded.config
+        return
+    path = Path(output).expanduser().absolute()
+    folder = SnapshotFolder(path.with_name(f".{path.name}.{SNAPSHOTS_FOLDER}"))
+    snapshots: dict[DataObject, Path] = {}
+    for data_object in loaded.objects:
+        saved = folder.save_object(data_object, max_rows=max_rows)
+        snapshots[data_object] = Path(saved.path)
+        may_reorder = saved.is_new or (overwrite and not _locate_marker(Path(saved.path)).exists())
+        if data_object.is_lazy and may_reorder and (earlier := _find_unfinished(Path(saved.path))):
+            logger.info("%s: continuing with the same rows in their earlier order, %s", data_object.where, earlier.name)
+            folder.delete(get_basename(saved.path))
+            snapshots[data_object] = earlier
+        _locate_marker(snapshots[data_object]).touch()
+    config = loaded.with_paths({data_object: str(file) for data_object, file in snapshots.items()})
+    yield config
+    markers = map(_locate_marker, snapshots.values()) if is_shared else folder.path.glob("*.unfinished")
+    for marker in list(markers):
+        marker.unlink(missing_ok=True)
+    if not is_shared:
+        folder.delete_snapshots(unless_named_in=repr(config))
+
+
+def _locate_marker(snapshot: Path) -> Path:
+    """Returns the file that exists until a call with this snapshot has ended without an error."""
+    return snapshot.with_suffix(".unfinished")
+
+
+def _find_unfinished(snapshot: Path) -> Path | None:
+    """Returns the snapshot of an unfinished call that has the same rows in another order. Ray Data does not promise an
+    order, even without `random_shuffle`."""
+    name = snapshot.name.rpartition("-")[0]
+    for marker in sorted(snapshot.parent.glob(f"{name}-*.unfinished")):
+        other = marker.with_suffix("")
+        if other != snapshot and is_complete(str(other)) and has_same_rows(str(other), str(snapshot)):
+            return other
+    return None
+
+
+def has_same_rows(snapshot: str, other: str) -> bool:
+    """Returns whether two complete snapshots have the same rows, in any order.
+
+    Raises:
+        DataError: A snapshot's folder can't be listed.
+    """
+    return find_digest(snapshot) == find_digest(other) or _sum_rows(snapshot) == _sum_rows(other)
+
+
+def _sum_rows(snapshot: str) -> int:
+    """Returns a digest of a snapshot's rows that doesn't depend on their order."""
+    from raylm.data.files.readers import read_rows
+
+    names = fnmatch.filter(_list_names(snapshot), "[!.]*.parquet")
+    texts = (row.text or row.problem for name in names for row in read_rows(join_url(snapshot, name)))
+    return sum(int.from_bytes(hashlib.sha256(text.encode()).digest()) for text in texts)
+
+
+def _list_names(folder: str) -> list[str]:
+    with as_data_error(folder, "read"):
+        return list_names(parse_path(folder))

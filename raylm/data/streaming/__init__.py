@@ -1,0 +1,1 @@
+"""Cuts files into pieces and windows, and tokenizes them with Ray Data."""

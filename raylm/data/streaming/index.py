@@ -1,0 +1,369 @@
+"""Indexes dataset files into pieces (pieces.py) with Ray Data, and reads the pieces back.
+
+The index identifies the data and gives each dataset's row count. It's cached by file version, so unchanged files aren't
+reread. Tasks send copied rows back for the driver to store, so no other node needs access to the cache.
+"""
+
+import json
+import math
+import os
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import asdict, astuple, dataclass, replace
+from itertools import chain, groupby
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+
+from raylm.cluster.connection import call_on_nodes, list_other_nodes
+from raylm.config.data import DataConfig
+from raylm.data.detection.resolve import SourceFile, fingerprint_rows
+from raylm.data.files.readers import ReadOptions
+from raylm.data.stages import as_stage, from_values, place_reads, stream_values
+from raylm.data.streaming.parquet import ParquetSource, is_read_in_place
+from raylm.data.streaming.pieces import (
+    DataPiece,
+    PieceContent,
+    copy_rows,
+    group_reads,
+    make_change_error,
+    parse_piece,
+    read_range,
+    scan_range,
+)
+from raylm.data.tokenization.raw_tables import RAW_SCHEMA, select_rows
+from raylm.data.tokenization.table import make_row_keys
+from raylm.errors import DataError
+from raylm.storage.cache import Cache, resolve_cache_root
+from raylm.storage.filesystem import (
+    ARROW_SCHEMES,
+    COMPRESSIONS,
+    as_data_error,
+    format_path,
+    get_object_key,
+    get_scheme,
+    get_suffix,
+)
+from raylm.storage.hub_files import download_files, find_hub_entry, get_commit, is_read_from_cache
+from raylm.storage.remote_path import parse_path, read_file_size
+from raylm.utils.keys import compute_key
+
+READ_THREADS = 8
+"""Number of concurrent file or piece reads, to hide object storage latency."""
+_VERSION = 11
+"""Part of the cache keys. Increase it with every change after which a file has other pieces."""
+_PIECES_PER_SCAN = 32
+"""Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""
+_LOCAL_FOOTER_COST = 1 / 512
+_REMOTE_FOOTER_COST = 1 / 8
+
+
+@dataclass(frozen=True, slots=True)
+class _IndexTask:
+    """A part of the work that finds the pieces.
+
+    Attributes:
+        files: Indices of the files. Only `data.max_rows` needs several, because it counts the rows of a dataset.
+        cost: Estimated time, where 1 is a task that is not worth the start of a process.
+        byte_range: The part of a file of JSON Lines. None for other files.
+    """
+
+    files: tuple[int, ...]
+    cost: float = math.inf
+    byte_range: tuple[int, int] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _GroupPlan:
+    """A file group's cache key and its cached pieces or, on a cache miss, the tasks that will find them."""
+
+    key: str
+    cached: list[DataPiece]
+    tasks: list[_IndexTask]
+
+
+@dataclass(frozen=True, slots=True)
+class PieceSource:
+    """A set of dataset files, and where their copied rows are stored.
+
+    Attributes:
+        scratch: Folder for the copies that are not cached. It must exist as long as pieces are read.
+    """
+
+    files: tuple[SourceFile, ...]
+    config: DataConfig
+    scratch: Path
+
+    def list_pieces(self, *, may_use_ray: bool = True) -> list[DataPiece]:
+        """Returns the pieces of all files, in order. Large files are read with Ray Data, if it may be used.
+
+        Raises:
+            DataError: A file can't be downloaded or read, or its rows can't be copied to the scratch folder.
+        """
+        if not self.config.max_rows:  # which may need only the first files
+            for _, files in groupby(self.files, lambda file: file.source):
+                download_files(file.path for file in files if is_read_from_cache(file.path))
+        groups = self._group_files()
+        with ThreadPoolExecutor(READ_THREADS) as threads:
+            plans = dict(zip(groups, threads.map(self._plan_group, groups), strict=True))
+        pieces = {group: plan.cached for group, plan in plans.items()}
+        tasks = [task for plan in plans.values() for task in plan.tasks]
+        by_task: list[list[DataPiece]] = [[] for _ in tasks]
+        for number, piece, content in self._run_tasks(tasks, on_ray=may_use_ray and _needs_ray(tasks)):
+            by_task[number].append(piece)
+            if content:
+                self._store_copy(piece, content, may_cache=bool(plans[tasks[number].files].key))
+        for group, results in groupby(zip(tasks, by_task, strict=True), lambda result: result[0].files):
+            joined = list(_join_ranges(task_pieces for _, task_pieces in results))
+            pieces[group] = joined
+            self._write_list(group, plans[group].key, joined)
+        return [piece for group in groups for piece in pieces[group]]
+
+    def read_pieces(self, pieces: Sequence[DataPiece]) -> Iterator[PieceContent]:
+        """Yields the contents of pieces, given in file order.
+
+        Raises:
+            DataError: A file can't be read or has changed.
+        """
+        for group in group_reads(pieces):
+            piece = group[0]
+            if piece.row_group is not None:
+                for position, content in enumerate(self._open_parquet(piece.file).read(group)):
+                    yield PieceContent(group[position], content)
+            elif piece.offset is not None:
+                yield PieceContent(piece, read_range(piece, self.files[piece.file].path))
+            else:
+                yield PieceContent(piece, self._read_copy(piece))
+
+    def read_rows(self, pieces: Sequence[DataPiece], keys: np.ndarray) -> pa.Table:
+        """Returns the rows with these keys (`make_row_keys`) as RAW_SCHEMA, in file order.
+
+        Args:
+            pieces: The result of `list_pieces`.
+
+        Raises:
+            DataError: The data can't be read or used.
+        """
+        starts = make_row_keys([piece.file for piece in pieces], [piece.first_index for piece in pieces])
+        needed = [pieces[index] for index in np.unique(np.searchsorted(starts, keys, side="right") - 1)]
+
+        def read(group: Sequence[DataPiece]) -> pa.Table:
+            indices = keys - make_row_keys([group[0].file], [0])
+            return pa.concat_tables(parse_piece(piece, content, indices) for piece, content in self.read_pieces(group))
+
+        with ThreadPoolExecutor(READ_THREADS) as threads:
+            return pa.concat_tables([RAW_SCHEMA.empty_table(), *threads.map(read, group_reads(needed))])
+
+    def digest_source(self, pieces: Sequence[DataPiece], source: int) -> str:
+        """Returns a digest of one dataset's text, given the result of `list_pieces`."""
+        return compute_key([piece.digest for piece in pieces if self.files[piece.file].source == source])
+
+    def is_local(self, pieces: Sequence[DataPiece]) -> bool:
+        """Returns whether the pieces must be read on this node, because another one doesn't see their files."""
+        import ray
+
+        if any(piece.is_copy or is_read_from_cache(self.files[piece.file].path) for piece in pieces):
+            return True
+        paths = [path for path in {self.files[piece.file].path for piece in pieces} if not get_scheme(path)]
+        # Tasks may have another working directory, and a cluster that has scaled to zero has no nodes to ask.
+        if not all(map(os.path.isabs, paths)) or (paths and "CPU" not in ray.cluster_resources()):
+            return True
+
+        def list_sizes() -> list[int | None]:
+            return [os.path.getsize(path) if os.access(path, os.R_OK) else None for path in paths]
+
+        nodes = [node["NodeID"] for node in list_other_nodes()] if paths else []
+        own_sizes = list_sizes()
+        return any(sizes != own_sizes for sizes in call_on_nodes(nodes, list_sizes).values())
+
+    def _read_copy(self, piece: DataPiece) -> bytes:
+        """Returns a piece's copy. If it's missing or damaged, its whole file is copied again."""
+        cache = self._find_cache("rows")
+        content = self._get_scratch().read(piece.digest) or (cache.read(piece.digest) if cache else None)
+        if content is None:
+            group = next(group for group in self._group_files() if piece.file in group)
+            may_cache = bool(self._compute_key(group))
+            for copied_piece, copy in self._cut(_IndexTask(group)):
+                self._store_copy(copied_piece, copy, may_cache=may_cache)
+                if copied_piece == piece:
+                    content = copy
+        if content is None:
+            raise make_change_error(piece, self.files[piece.file].path)
+        return content
+
+    def _open_parquet(self, index: int) -> ParquetSource:
+        file = self.files[index]
+        return ParquetSource(index, file, compute_key(_read_version(file)), self.config)
+
+    def _is_parquet(self, group: tuple[int, ...]) -> bool:
+        return all(is_read_in_place(self.files[index].path) for index in group)
+
+    def _group_files(self) -> list[tuple[int, ...]]:
+        """Returns the indices of the files that are read together."""
+        indices = range(len(self.files))
+        if self.config.max_rows:
+            return [tuple(group) for _, group in groupby(indices, lambda index: self.files[index].source)]
+        return [(index,) for index in indices]
+
+    def _plan_group(self, group: tuple[int, ...]) -> _GroupPlan:
+        key = self._compute_key(group)
+        cached = self._read_list(group, key)
+        if cached is None:
+            return _GroupPlan(key, [], self._plan_tasks(group))
+        return _GroupPlan(key, cached, [])
+
+    def _plan_tasks(self, group: tuple[int, ...]) -> list[_IndexTask]:
+        files = [self.files[index] for index in group]
+        if self._is_parquet(group):
+            is_remote = get_scheme(files[0].path) and not is_read_from_cache(files[0].path)
+            return [_IndexTask(group, _REMOTE_FOOTER_COST if is_remote else _LOCAL_FOOTER_COST)]
+        sizes = [find_stored_size(file) for file in files]
+        if None in sizes:
+            return [_IndexTask(group)]
+        size = sum(filter(None, sizes))
+        skips_rows = self.config.max_rows or self.config.sample < 1 or files[0].options != ReadOptions()
+        if skips_rows or not _is_plain_json_lines(files[0].path):
+            return [_IndexTask(group, size / self.config.piece_bytes)]
+        piece_bytes = self.config.max_piece_bytes
+        step = self.config.piece_bytes * _PIECES_PER_SCAN // piece_bytes * piece_bytes
+        ranges = [(start, min(size, start + step)) for start in range(0, size, step)]
+        return [_IndexTask(group, (stop - start) / step, (start, stop)) for start, stop in ranges]
+
+    def _run_tasks(self, tasks: Sequence[_IndexTask], *, on_ray: bool) -> Iterator[tuple[int, DataPiece, bytes]]:
+        """Yields the number of a task, a piece and its copy. The pieces of each task are in order."""
+
+        def index_pieces(number: int) -> Iterator[tuple[int, DataPiece, bytes]]:
+            return ((number, piece, content) for piece, content in self._cut(tasks[number]))
+
+        numbers = range(len(tasks))
+        if on_ray:
+            dataset = from_values(numbers, block_bytes=2**20)  # starts Ray, which `place_reads` needs
+            is_local = any(is_read_from_cache(self.files[index].path) for task in tasks for index in task.files)
+            placement = place_reads(is_local=True) if is_local else {}
+            return stream_values(dataset.flat_map(as_stage(index_pieces), **placement), name="raylm-index")
+        return chain.from_iterable(map(index_pieces, numbers))
+
+    def _cut(self, task: _IndexTask) -> Iterator[tuple[DataPiece, bytes]]:
+        """Yields the pieces of a task, each with its copy, which is empty if the piece is read in place."""
+        piece_bytes = self.config.max_piece_bytes
+        if task.byte_range:
+            (index,) = task.files
+            pieces = scan_range(index, self.files[index].path, *task.byte_range, piece_bytes)
+            yield from ((piece, b"") for piece in pieces)
+        elif self._is_parquet(task.files):
+            yield from ((piece, b"") for piece in self._list_parquet_pieces(task.files))
+        else:
+            for index, rows in select_rows(task.files, self.files, self.config):
+                yield from copy_rows(index, self.files[index].path, rows, piece_bytes)
+
+    def _list_parquet_pieces(self, group: tuple[int, ...]) -> Iterator[DataPiece]:
+        max_rows = self.config.max_rows or sys.maxsize
+        for index in group:
+            for piece in self._open_parquet(index).list_pieces(max_rows):
+                yield piece
+                max_rows -= piece.num_rows
+                if not max_rows:
+                    return
+
+    def _store_copy(self, piece: DataPiece, content: bytes, *, may_cache: bool) -> None:
+        """Stores the copy in the cache, or else in the scratch folder. Raises DataError if both fail."""
+        cache = self._find_cache("rows")
+        if cache and may_cache:
+            with suppress(OSError):  # the cache of tokens reports it
+                cache.write(piece.digest, content)
+                return
+        try:
+            self._get_scratch().write(piece.digest, content)
+        except OSError as error:
+            problem = f"its rows cannot be copied to {self.scratch}: {error}."
+            remedy = "Free up space, or set data.cache to a larger disk."
+            raise DataError(format_path(self.files[piece.file].path), problem, remedy) from None
+
+    def _compute_key(self, group: tuple[int, ...]) -> str:
+        """Returns the name of the cached list of the pieces of some files. Empty if the cache is off or their
+        changes cannot be detected."""
+        files = [self.files[index] for index in group]
+        if self.config.cache is False:
+            return ""
+        versions = [_read_version(file) for file in files]
+        if not all(versions):
+            return ""
+        sample = [self.config.sample, self.config.split_seed, group] if self.config.sample < 1 else None
+        names = [(file.path, asdict(file.options)) for file in files]
+        return compute_key(_VERSION, names, versions, self.config.max_piece_bytes, self.config.max_rows, sample)
+
+    def _read_list(self, group: tuple[int, ...], key: str) -> list[DataPiece] | None:
+        cache = self._find_cache("pieces")
+        content = cache.read(key) if cache and key else None
+        if content is None:
+            return None
+        return [DataPiece(group[position], *fields) for position, *fields in json.loads(content)]
+
+    def _write_list(self, group: tuple[int, ...], key: str, pieces: Sequence[DataPiece]) -> None:
+        cache = self._find_cache("pieces")
+        if cache and key:
+            lines = [astuple(replace(piece, file=piece.file - group[0])) for piece in pieces]
+            with suppress(OSError):  # the cache of tokens reports it
+                cache.write(key, json.dumps(lines).encode())
+
+    def _find_cache(self, folder: str) -> Cache | None:
+        root = resolve_cache_root(self.config.cache)
+        return Cache(root, folder) if root else None
+
+    def _get_scratch(self) -> Cache:
+        return Cache(str(self.scratch), "rows")
+
+
+def _needs_ray(tasks: Sequence[_IndexTask]) -> bool:
+    return len(tasks) > 1 and sum(task.cost for task in tasks) > 1
+
+
+def _join_ranges(by_task: Iterable[Sequence[DataPiece]]) -> Iterator[DataPiece]:
+    """Yields the pieces with rows of consecutive tasks, counted from the beginning of the file and not of the task."""
+    num_rows = 0
+    num_lines = 0
+    for pieces in by_task:
+        for piece in pieces:
+            if piece.num_rows:
+                yield replace(
+                    piece,
+                    first_index=num_rows + piece.first_index,
+                    first_line=num_lines + piece.first_line,
+                    last_line=num_lines + piece.last_line,
+                )
+        if pieces:
+            num_rows += pieces[-1].first_index + pieces[-1].num_rows
+            num_lines += pieces[-1].last_line
+
+
+def _is_plain_json_lines(path: str) -> bool:
+    is_compressed = Path(get_object_key(path)).suffix.lower() in COMPRESSIONS
+    return get_suffix(path) in (".jsonl", ".ndjson") and not is_compressed
+
+
+def find_stored_size(file: SourceFile) -> int | None:
+    """Returns a file's size in bytes, or None for a web URL.
+
+    Raises:
+        DataError: A file on disk or in object storage can't be accessed.
+        OSError: A Hub file can't be looked up.
+    """
+    if get_commit(file.path):
+        return find_hub_entry(file.path).size
+    if get_scheme(file.path) not in ("", *ARROW_SCHEMES):
+        return None
+    with as_data_error(file.path, "read"):
+        return read_file_size(parse_path(file.path))
+
+
+def _read_version(file: SourceFile) -> str:
+    """Returns `fingerprint_rows`. For a local file it adds the time of the last change, which no program can set."""
+    if get_scheme(file.path):
+        return fingerprint_rows(file)
+    try:
+        return f"{fingerprint_rows(file)}:{os.stat(file.path).st_ctime_ns}"
+    except OSError as error:
+        raise DataError(format_path(file.path), f"cannot be read: {error.strerror}.") from None

@@ -1,0 +1,70 @@
+"""Excel workbooks train on what a person typed."""
+
+from datetime import datetime
+from pathlib import Path
+
+import pytest
+
+from raylm.config.data import DataConfig
+from raylm.data.inspection.preview import preview_rows
+from raylm.errors import DataError
+from tests.data.remote_support import read, values_of
+from tests.data.support import open_train
+from tests.support.workbooks import build_workbook
+
+SHEETS = {"Cover": [["Our FAQ"]], "Old": [["text"], ["a;b"]], "New": [["text"], ["c,d"]], "Empty": []}
+
+
+def test_cells_are_trained_as_typed(tiny_model_dir: Path, tmp_path: Path) -> None:
+    cells = {
+        '¿Sí, "no"?\nYes': '¿Sí, "no"?\nYes',
+        "007": "007",
+        "1200": 1200.0,
+        "0.3": 0.1 + 0.2,
+        "0.00001": 1e-5,
+        "TRUE": True,
+        "2026-03-01": datetime(2026, 3, 1),
+        "2026-03-01 09:00": datetime(2026, 3, 1, 9),
+    }
+    table = [[], ["Our FAQ"], ["question", "answer"], *(["What?", value] for value in cells.values())]
+    (tmp_path / "a.xlsx").write_bytes(build_workbook({"FAQ": table}))
+    (tmp_path / "b.csv").write_text("question,answer\nOpen?,Yes.\n")
+    rows = list(preview_rows(open_train(DataConfig(train=str(tmp_path)), tiny_model_dir), count=20))
+    trained = ["".join(text for _, text, has_loss in row.tokens if has_loss) for row in rows]
+    assert trained == [f"{text}<|im_end|>" for text in [*cells, "Yes."]]
+    assert rows[0].position == "row 4"
+
+
+def test_several_sheets_of_data_need_a_choice(tmp_path: Path) -> None:
+    file = tmp_path / "a.xlsx"
+    file.write_bytes(build_workbook(SHEETS))
+    for sheet in (None, "Absent", "Empty"):
+        assert [row.index for row in read({"path": str(file), "sheet": sheet})] == [-1]
+    both = read({"path": str(file), "sheet": "New"}, {"path": str(file), "sheet": "Old"})
+    assert values_of(both) == [{"text": "c,d"}, {"text": "a;b"}]
+    file.write_bytes(build_workbook(SHEETS, hidden="Old"))
+    assert values_of(read(str(file))) == [{"text": "c,d"}]
+
+
+def test_other_files_have_no_sheets(tmp_path: Path) -> None:
+    file = tmp_path / "a.csv"
+    file.write_text("text\na\n")
+    with pytest.raises(DataError) as refusal:
+        read({"path": str(file), "sheet": "New"})
+    assert refusal.value.where == str(file)
+    assert [row.index for row in read(str(file.rename(tmp_path / "a.xlsx")))] == [-1]
+
+
+def test_a_merged_cell_counts_for_each_row_with_content(tmp_path: Path) -> None:
+    table = [[], ["", "topic", "text"], ["", "Tides", "a"], ["", "", "b"], [], ["", "", "c"]]
+    (tmp_path / "a.xlsx").write_bytes(build_workbook({"FAQ": table}, merged=["B3:B5", "Z1:Z99"]))
+    assert [row["topic"] for row in values_of(read(str(tmp_path / "a.xlsx")))] == ["Tides", "Tides", ""]
+
+
+def test_a_workbook_beside_its_export_gets_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "faq.xlsx").write_bytes(build_workbook(SHEETS, hidden="Old"))
+    for name in ("faq.csv", "faq2.csv"):
+        (tmp_path / name).write_text("text\na\n")
+    assert len(read(str(tmp_path))) == 3
+    assert "faq.csv" in caplog.text
+    assert "faq2.csv" not in caplog.text
