@@ -122,7 +122,7 @@ import sys
 from raylm.config.train import TrainConfig
 from raylm.data.snapshots import folders, objects
 loaded = objects.load_with_objects(TrainConfig, {"model.path": "m", "data.train": ["a.jsonl"]})
-with snapshots.snapshot_temporarily(loaded):
+with folders.snapshot_temporarily(loaded):
     assert not {"ray", "pandas", "datasets", "pyarrow", "numpy"} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", code], check=True)
