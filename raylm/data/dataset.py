@@ -213,7 +213,7 @@ def open_dataset(
         for_training=rules.for_training,
         by_line=rules.by_line,
         accepts_images=accepts_images if rules.finds_images else None,
-        knows_model=model is not None,
+        expects_images=model is not None and use is not Use.PROMPTS,  # rewards may use any column
         skips_links=rules.skips_links,
     )
     config = config or DataConfig.model_construct(train=tuple(sources))

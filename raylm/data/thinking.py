@@ -6,7 +6,6 @@ and the rows, so previews, sweep trials and resumed runs all make the same one.
 
 import logging
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
@@ -26,9 +25,6 @@ from raylm.data.templates.thinking_switch import (
     find_switch_default,
 )
 from raylm.models.template_defaults import TemplateValue
-
-if TYPE_CHECKING:
-    pass
 
 logger = logging.getLogger(__name__)
 

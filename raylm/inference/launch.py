@@ -81,7 +81,13 @@ def make_actor_options(config: InferenceConfig | ScoreConfig) -> dict[str, Any]:
     num_cpus = config.num_cpus or 1  # reserving a CPU for each thread would wait forever beside a server
     num_gpus = count_engine_gpus(config.engine) if isinstance(config, InferenceConfig) else 1
     use_gpu = plan_replica_gpus(
-        placement, nodes, noun="engine", count=config.num_replicas, cpus=num_cpus, gpus=num_gpus, use_gpu=config.use_gpu
+        placement,
+        nodes,
+        noun="replica",
+        count=config.num_replicas,
+        cpus=num_cpus,
+        gpus=num_gpus,
+        use_gpu=config.use_gpu,
     )
     environment = {}
     if isinstance(config, InferenceConfig) and config.backend == "vllm":

@@ -26,6 +26,7 @@ CASES: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
         [{"messages": [user("When?"), bot("", tool_calls=[call("tide")]), result("12"), bot("Noon")], "tools": TOOLS}],
         {"template": "qwen2_5", "max_seq_len": 1024, "rope": {"type": "linear", "factor": 4}},
     ),
+    "blank row": ([{"text": "one"}, {"text": " "}, {"text": "two three " * 5}], {"max_seq_len": 16}),
     "long text": ([{"text": "one two three " * 20}], {"max_seq_len": 32}),
 }
 

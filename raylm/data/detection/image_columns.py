@@ -13,7 +13,7 @@ from pydantic import JsonValue
 from raylm.data.column_names import COMPLETION_PARTS, read_name
 from raylm.data.detection.columns import FORMAT_KEYS, Rows, collect_values, list_columns
 from raylm.data.files.listing import is_image
-from raylm.data.formats.content import is_content, is_frequent, parse_container
+from raylm.data.formats.content import is_boolean, is_content, is_frequent, parse_container
 from raylm.data.formats.images import locate_image
 from raylm.data.formats.renaming import IMAGE_KEYS, fold_name
 from raylm.storage.filesystem import WEB_SCHEMES, get_scheme
@@ -21,7 +21,7 @@ from raylm.storage.filesystem import WEB_SCHEMES, get_scheme
 _LINK_WORDS = frozenset(("image", "images", "img", "photo", "picture"))
 """A link without an extension could lead to anything, so only its column's name can tell."""
 _REFERENCE_NAME = re.compile(
-    r"(.*_)?(image|img|photo|picture)s?(_?(id|name|file|path|url|uri|link|key|base_?64|b64|bytes|data|str|\d+)s?)*"
+    r"(.*_)?(image|img|photo|picture)s?(_?(id|name|file|path|url|uri|link|key|base_?64|b64|bytes|data|str|\d++)s?)*"
 )
 """Matches `image_id` and `source_img_file_name`, but not `image_width`."""
 _FACT_NAME = re.compile(r"(has|is|with|needs|requires|n|num|number|total)_")
@@ -39,6 +39,7 @@ def find_image_columns(rows: Rows, dataset: str) -> list[str]:
 def find_suspected_columns(rows: Rows, used: Collection[str]) -> list[str]:
     """Returns the unused columns that are named like images, unless the rows have images under a standard key."""
     names = [name for name in list_columns(rows) if name not in used and _names_reference(name)]
+    names = [name for name in names if not any(is_boolean(row.get(name)) for row in rows)]
     if not names or any(row.keys() & IMAGE_KEYS or _MESSAGE_IMAGE.search(json.dumps(row)) for row in rows):
         return []
     return names

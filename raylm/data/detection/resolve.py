@@ -126,7 +126,7 @@ def list_files(
     for_training: bool = True,
     by_line: bool = False,
     accepts_images: Callable[[], bool] | None = None,
-    knows_model: bool = True,
+    expects_images: bool = True,
     skips_links: bool = False,
 ) -> list[SourceFile]:
     """Returns the files of all datasets, in order, with their columns decided.
@@ -137,8 +137,7 @@ def list_files(
         by_line: Whether text files have one row per line, as prompts do, instead of being documents.
         accepts_images: Whether the model does. It's only called for data with images, since it may need a download.
             Without it, nothing looks for images.
-        knows_model: False if `accepts_images` is only an assumption, as for a server. A column that's merely named like
-            images is then no error.
+        expects_images: Whether an unused column that's merely named like images is an error for a vision model.
         skips_links: Whether to leave out linked images that the rows may not need, instead of asking the user.
 
     Raises:
@@ -163,7 +162,9 @@ def list_files(
             image = selection.captions.get(path, "") if has_captions else ""
             file = replace(template, path=path, options=replace(options, image=image))
             if _is_sampled(file, position):
-                files.append(decide_columns(file, accepts_images, knows_model=knows_model, skips_links=skips_links))
+                files.append(
+                    decide_columns(file, accepts_images, expects_images=expects_images, skips_links=skips_links)
+                )
             else:
                 files.append(replace(files[-1], path=path, options=file.options))
         if accepts_images and selection.images and template.may_find_images and not has_captions:
@@ -184,7 +185,7 @@ def decide_columns(
     file: SourceFile,
     accepts_images: Callable[[], bool] | None = None,
     *,
-    knows_model: bool = True,
+    expects_images: bool = True,
     skips_links: bool = False,
 ) -> SourceFile:
     """Returns a file with its column mapping, which depends only on its settings, its first rows and the kind of model.
@@ -225,7 +226,7 @@ def decide_columns(
     if file.format == "auto" and columns.keys() - NEUTRAL_KEYS == {"prompt"}:
         roles = {**spelling, **guess_response(texts, columns)}
     aliases = roles or spelling
-    if accepts_images and knows_model and file.may_find_images and not images:
+    if accepts_images and expects_images and file.may_find_images and not images:
         suspected = find_suspected_columns(rows, {*get_mapped_columns(columns), *aliases})
         if suspected and accepts_images():
             raise _explain_suspected_column(suspected[0], rows, file.path)
@@ -236,7 +237,7 @@ def _explain_suspected_column(name: str, rows: Rows, path: str) -> DataError:
     """Returns the error for a vision model that would get no images, although a column is named like them."""
     setting = shlex.quote(f"columns.images=[{name}]")  # with a list, rows may lack the column
     if collect_values(name, rows):
-        problem = f"the values in the column {name} aren't recognized as images, so the model would see none."
+        problem = f"the values in the column {name} aren't recognized as images, so this file would give none."
         remedy = f"To use them, make each value {IMAGE_VALUES} and set {setting}. {USE_IMAGE_FOLDER}"
     else:
         problem = f"the column {name} is empty in the first {format_count(len(rows), 'row')}, so it wouldn't be used."

@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 SAMPLE_ROWS = 2048
 MAX_COUNTED_BYTES = 2**29
-"""How much of each dataset is read to count its rows, unless a single file is larger."""
+"""How much of a dataset is read to count its rows, unless a single file is larger. A web URL counts as this much."""
 _QUICK_BYTES = 2**24
 _REMOTE_FOOTER_BYTES = 2**23
 
@@ -41,27 +41,32 @@ class DatasetEstimate:
     """The sequences of a dataset, exact or estimated.
 
     Attributes:
-        table: The sequences that were read.
+        table: The sequences that were read. Its weights make up for datasets that were sampled more densely.
         report: Counts of the rows that were read.
         source: `cache` or `tokenized` (exact), `sample` (all rows were counted, and some tokenized), or `files` (only
             some of the files were counted).
-        scale: Number of sequences that each entry of the table represents.
+        scales: (datasets,) how many of its dataset's sequences each one in the table represents.
     """
 
     table: TokenTable
     report: DataReport
     source: Literal["cache", "tokenized", "sample", "files"]
-    scale: float = 1.0
+    scales: np.ndarray
+
+    @property
+    def scale(self) -> float:
+        """How many times larger an epoch is than the weighted table."""
+        return float(self.scales.max())
 
     @property
     def num_sequences(self) -> int:
         """Estimated number of sequences."""
-        return round(len(self.table.lengths) * self.scale)
+        return round(self.scales[self.table.weights.sources].sum())
 
     @property
     def num_examples(self) -> int:
         """Estimated number of sequences, counting a conversation's turns as one."""
-        return round(int(np.count_nonzero(self.table.example_lengths)) * self.scale)
+        return round(self.scales @ self.table.count_examples())
 
     @property
     def exact(self) -> bool:
@@ -71,7 +76,8 @@ class DatasetEstimate:
     @property
     def loss_token_ratio(self) -> float:
         """Fraction of tokens that carry loss."""
-        return self.report.loss_tokens / max(1, self.report.tokens)
+        table = self.table
+        return table.sum_weighted(np.asarray(table.stored["loss_tokens"])) / (table.sum_weighted(table.lengths) or 1)
 
 
 def estimate_dataset(dataset: FileDataset, *, is_validation: bool = False) -> DatasetEstimate:
@@ -89,7 +95,7 @@ def estimate_dataset(dataset: FileDataset, *, is_validation: bool = False) -> Da
         has_all_files = len(files) == len(dataset.files)
         is_whole = has_all_files and len(windowed.windows) == 1 and WindowReader(windowed, "raylm-plan").is_quick(0)
         if windowed.pieces and not is_whole:
-            sample = sample_rows(windowed.pieces, files, factors, max_rows=SAMPLE_ROWS, max_bytes=config.piece_bytes)
+            sample = sample_rows(windowed.pieces, files, max_rows=SAMPLE_ROWS, max_bytes=config.piece_bytes)
             windowed = replace(windowed, windows=[sample, []], cache=None)
         reader = WindowReader(windowed, "raylm-plan")
         table, report = reader.read(0)
@@ -100,9 +106,11 @@ def estimate_dataset(dataset: FileDataset, *, is_validation: bool = False) -> Da
     if config.train_ratio < 1 and not is_validation:
         table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
     if is_whole:
-        return DatasetEstimate(table, report, "tokenized" if reader.num_tokenized else "cache")
-    scale = windowed.estimate_scale(table, factors)
-    return DatasetEstimate(table, report, "sample" if has_all_files else "files", scale)
+        return DatasetEstimate(table, report, "tokenized" if reader.num_tokenized else "cache", np.ones(len(factors)))
+    counts = np.array(table.count_examples())
+    scales = np.where(counts, factors * windowed.estimate_examples(table) / counts.clip(min=1), 1.0)
+    weights = replace(table.weights, by_source=table.weights.by_source * scales / scales.max())
+    return DatasetEstimate(replace(table, weights=weights), report, "sample" if has_all_files else "files", scales)
 
 
 def _select_counted_files(dataset: FileDataset) -> tuple[list[SourceFile], list[float]]:
@@ -114,7 +122,7 @@ def _select_counted_files(dataset: FileDataset) -> tuple[list[SourceFile], list[
     for _, group in groupby(dataset.files, lambda file: file.source):
         files = list(group)
         with ThreadPoolExecutor(READ_THREADS) as threads:
-            sizes = [size or 1 for size in threads.map(find_stored_size, files)]
+            sizes = [MAX_COUNTED_BYTES if size is None else size or 1 for size in threads.map(find_stored_size, files)]
         cost = sum(map(_estimate_cost, files, sizes))
         step = min(len(files), math.ceil(cost / MAX_COUNTED_BYTES))
         chosen = slice(step // 2, None, step)

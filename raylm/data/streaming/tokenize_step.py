@@ -20,7 +20,7 @@ from raylm.data.detection.resolve import NUM_FIRST_ROWS
 from raylm.data.detection.rows import check_unused_content
 from raylm.data.files.readers import RawRow
 from raylm.data.formats.renaming import Columns
-from raylm.data.problems import RowProblem
+from raylm.data.problems import DropReason, RowProblem
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.snapshots.object_rows import encode_object
 from raylm.data.snapshots.objects import DataObject
@@ -94,6 +94,7 @@ def add_tokenize_step(rows: DataObject, first_rows: FileDataset) -> "ray.data.Da
             raw_rows = [RawRow(index, 0, text) for index, text in enumerate(batch)]
             with tokenizing_in_task():
                 tokens = dataset.tokenize(build_raw_table(0, raw_rows))
+            make_table([tokens], dataset.files, dataset.sources)[1].warn_about_omitted(_WHERE)
             yield _make_labels(_drop_bad_rows(tokens, batch, may_skip=dataset.config.on_bad_row == "quarantine"))
 
     # Blocks stay in their format: converting them to NumPy or pandas would change integers with nulls to floats.
@@ -109,7 +110,6 @@ def _check_first_rows(dataset: FileDataset) -> None:
         raise _describe_bad_row(
             tokens.filter(is_bad), [raw.text or "" for raw in raw_rows], suggests_skipping=not is_bad.all()
         )
-    make_table([tokens], dataset.files, dataset.sources)[1].warn_about_omitted("the dataset's first rows")
 
 
 def _read_texts(rows: DataObject, dataset: "ray.data.Dataset") -> Iterator[str]:
@@ -127,8 +127,11 @@ def _encode_block(block: object, columns: Columns, working_dir: str) -> Iterator
 
 
 def _find_bad_rows(tokens: pa.Table) -> np.ndarray:
-    """Returns (sequences,) bool: whether each TOKENS_SCHEMA sequence is unusable for SFT."""
-    return (np.asarray(tokens["reason"]) != "") | (np.asarray(tokens["kind"]) != SUPERVISED)
+    """Returns (sequences,) bool: whether each TOKENS_SCHEMA sequence is unusable for SFT. As in training, a blank
+    row doesn't count."""
+    reasons = np.asarray(tokens["reason"])
+    is_usable = (reasons == "") & (np.asarray(tokens["kind"]) == SUPERVISED)
+    return ~is_usable & (reasons != DropReason.BLANK)
 
 
 def _drop_bad_rows(tokens: pa.Table, texts: list[str], *, may_skip: bool) -> pa.Table:
@@ -138,7 +141,7 @@ def _drop_bad_rows(tokens: pa.Table, texts: list[str], *, may_skip: bool) -> pa.
         if not may_skip:
             raise error
         logger.warning("skipping %s of %d. The first: %s", format_count(int(is_bad.sum()), "row"), len(texts), error)
-    return tokens.filter(~is_bad)
+    return tokens.filter(~is_bad & (np.asarray(tokens["reason"]) == ""))
 
 
 def _describe_bad_row(bad_rows: pa.Table, texts: list[str], *, suggests_skipping: bool) -> DataError:

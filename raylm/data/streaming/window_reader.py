@@ -96,20 +96,18 @@ class WindowedDataset:
         """Returns (windows, datasets) int64: the rows of each dataset in all earlier windows."""
         return count_rows_before(self.windows, self.base.files, len(self.base.sources))
 
-    def estimate_scale(self, table: TokenTable, factors: Sequence[float] = ()) -> float:
-        """Returns about how many times more examples an epoch has than `table`, the first window's training rows.
+    def estimate_examples(self, table: TokenTable) -> np.ndarray:
+        """Returns (datasets,): about how many examples each one has, given the first window's training rows."""
+        keys = table.row_keys[table.example_lengths > 0]
+        counts = estimate_examples(self.pieces, self.base.files, self.windows[0], keys)
+        return np.array([counts.get(source, 0.0) for source in range(len(self.base.sources))])
 
-        Args:
-            factors: How many times larger each dataset is than its `pieces`, if some of its files are left out.
-        """
+    def estimate_scale(self, table: TokenTable) -> float:
+        """Returns about how many times more examples an epoch has than `table`, the first window's training rows."""
         is_example = table.example_lengths > 0
         if len(self.windows) == 1 or not is_example.any():
             return len(self.windows)
-        keys = table.row_keys[is_example]
-        counts = estimate_examples(self.pieces, self.base.files, self.windows[0], keys)
-        weights = table.weights.by_source * (factors or 1)
-        num_examples = float(sum(weights[source] * count for source, count in counts.items()))
-        return num_examples / table.sum_weighted(is_example)
+        return float(sum(table.weights.by_source * self.estimate_examples(table))) / table.sum_weighted(is_example)
 
 
 def split_into_windows(

@@ -28,8 +28,9 @@ READ_FACTOR = 4
 _FIRST_WINDOW_DIVISOR = 2
 """With a smaller first window, a fast GPU would finish it before the second one's pieces are tokenized."""
 _SAMPLE_PIECES = 8
+_MIN_SAMPLE_SHARE = 1 / 8
 _MAX_READ_FACTOR = 32
-"""`sample_rows` reads at most this many times as much of each dataset as it returns, since pieces are read whole."""
+"""`sample_rows` reads at most this many times its budget from each dataset, since pieces are read whole."""
 _SMALL_WINDOW_SHARE = 1 / 16
 _GOLDEN_STEP = np.uint64(0x9E3779B97F4A7C15)
 """2**64 divided by the golden ratio. Sort numbers by their product with it, and any slice is evenly spread."""
@@ -119,25 +120,22 @@ def sample_datasets(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) ->
 
 
 def sample_rows(
-    pieces: Sequence[DataPiece], files: Sequence[SourceFile], factors: Sequence[float], *, max_rows: int, max_bytes: int
+    pieces: Sequence[DataPiece], files: Sequence[SourceFile], *, max_rows: int, max_bytes: int
 ) -> list[PieceSlice]:
-    """Returns about `max_rows` rows or `max_bytes` of text from all over the datasets, in proportion to their rows.
-
-    Args:
-        factors: How many times larger each dataset is than its `pieces`.
-    """
+    """Returns rows from all over each dataset. The datasets share a budget of about `max_rows` and `max_bytes` equally,
+    so a small one is sampled more densely."""
     datasets = _group_by_dataset(pieces, files)
-    rows = {piece: piece.num_rows * factors[files[piece.file].source] for piece in pieces}
-    num_bytes = sum(piece.num_bytes * factors[files[piece.file].source] for piece in pieces)
-    fraction = min(max_rows / sum(rows.values()), max_bytes / num_bytes)
+    share = max(1 / len(datasets), _MIN_SAMPLE_SHARE)
     slices = []
     for dataset in datasets:
-        num_rows = fraction * sum(rows[piece] for piece in dataset)
-        step = math.ceil(max(len(dataset) / num_rows, _count_bytes(dataset) / (_MAX_READ_FACTOR * max_bytes)))
+        num_rows = sum(piece.num_rows for piece in dataset)
+        fraction = share * min(max_rows / num_rows, max_bytes / _count_bytes(dataset))
+        excess = _count_bytes(dataset) / (_MAX_READ_FACTOR * max_bytes)
+        step = math.ceil(max(len(dataset) / (fraction * num_rows), excess))
         for start in range(0, len(dataset), step):
             stratum = dataset[start : start + step]
             piece = stratum[len(stratum) // 2]
-            count = math.ceil(fraction * sum(rows[member] for member in stratum))
+            count = math.ceil(fraction * sum(member.num_rows for member in stratum))
             slices.append(PieceSlice(piece, 0, min(count, piece.num_rows), is_spread=True))
     return slices
 

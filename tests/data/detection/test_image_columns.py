@@ -270,13 +270,14 @@ def test_a_column_named_like_images_stops_a_vision_model_with_advice_that_works(
 def test_an_image_id_does_not_stop_a_server_whose_model_is_unknown(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text(json.dumps({**QA, "image_id": 7}))
     sources = [SourceConfig(path=str(tmp_path / "a.jsonl"))]
-    assert list_files(sources, accepts_images=lambda: True, knows_model=False)[0].columns == {}
+    assert list_files(sources, accepts_images=lambda: True, expects_images=False)[0].columns == {}
 
 
 def test_near_misses_and_real_images_do_not_stop_a_vision_model(tmp_path: Path) -> None:
     Image.new("RGB", (8, 8)).save(tmp_path / "a.png")
     path = tmp_path / "a.jsonl"
-    names = ["image_width", "imagination", "preimage", "has_image", "num_images", "image_text"]
+    names = ["image_width", "imagination", "preimage", "has_image", "num_images", "image_text", f"img_{1:040}.jpg"]
+    assert _count_loaded_images(path, [{**QA, "use_image": True}]) == 0
     assert _count_loaded_images(path, [{**QA, **dict.fromkeys(names, 1)}]) == 0
     assert _count_loaded_images(path, [{**QA, "image_id": 7}], "columns.answer=image_id") == 0
     parts = [{"type": "image_url", "image_url": {"url": "a.png"}}]

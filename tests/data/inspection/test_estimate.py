@@ -74,7 +74,17 @@ def test_a_very_large_dataset_is_estimated_from_some_files(
     for _ in range(2):
         found = _estimate(tiny_model_dir, tmp_path, paths)
         assert (found.source, found.exact, found.num_sequences) == ("files", False, 500)
-        assert np.mean(found.table.weights.sources) == pytest.approx(0.2, abs=0.05)
+        assert found.scale * found.table.sum_weighted(found.table.weights.sources) == pytest.approx(100)
+
+
+def test_a_small_dataset_with_a_large_weight_keeps_its_tokens(tiny_model_dir: Path, tmp_path: Path) -> None:
+    large = write_rows(tmp_path / "a.jsonl", make_texts(range(2000)))
+    small = {"path": str(write_rows(tmp_path / "b.jsonl", [{"text": "ab " * 18}] * 3)), "weight": 200}
+    found = _estimate(tiny_model_dir, tmp_path, [str(large), small], piece_bytes=8000)
+    exact = _estimate(tiny_model_dir, tmp_path, [str(large), small])
+    assert (found.source, found.num_sequences) == ("sample", 2003)
+    tokens = found.scale * found.table.sum_weighted(found.table.lengths)
+    assert tokens == pytest.approx(exact.table.sum_weighted(exact.table.lengths), rel=0.03)
 
 
 def test_held_out_rows_are_left_out_of_a_sample(
