@@ -2,7 +2,7 @@
 
     ray job submit --working-dir . -- python jobs/train_on_dataset.py --output /shared/runs/tickets
 
-raylm runs your pipeline once and saves its rows in the output folder, where Ray Data tokenizes them. If the job is
+Your pipeline runs once, and its rows are saved in the output folder, where Ray Data tokenizes them. If the job is
 interrupted, submit it again to resume on the same rows.
 """
 

@@ -2,7 +2,7 @@
 
     ray job submit --working-dir . -- python jobs/train_own_loop.py --output /shared/runs/own-loop
 
-raylm only supplies the Ray Data step, with its dataset formats, chat templates and loss masks. The rest is Ray and
+Only the Ray Data step comes from raylm, with its dataset formats, chat templates and loss masks. The rest is Ray and
 PyTorch, so checkpoints, resuming and exporting are up to you.
 """
 
@@ -23,6 +23,7 @@ parser.add_argument("--output", default="~/raylm-runs/own-loop", help="a folder 
 parser.add_argument("--num-workers", type=int, default=1, help="one per GPU. Ray Data needs a free CPU too")
 parser.add_argument("--num-epochs", type=int, default=2)
 parser.add_argument("--learning-rate", type=float, default=1e-4)
+parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
 
 def train(config: dict[str, Any]) -> None:
@@ -44,12 +45,13 @@ def train(config: dict[str, Any]) -> None:
 
 def main(args: argparse.Namespace) -> None:
     ray.init()
+    use_gpu = "GPU" in ray.cluster_resources() if args.use_gpu == "auto" else args.use_gpu == "true"
     tokens = raylm.tokenize(ray.data.read_csv(args.data), args.model)
     trainer = ray.train.torch.TorchTrainer(
         train,
         train_loop_config=vars(args),
         datasets={"train": tokens},
-        scaling_config=ray.train.ScalingConfig(num_workers=args.num_workers, use_gpu="GPU" in ray.cluster_resources()),
+        scaling_config=ray.train.ScalingConfig(num_workers=args.num_workers, use_gpu=use_gpu),
         run_config=ray.train.RunConfig(storage_path=str(Path(args.output).expanduser().absolute())),
     )
     trainer.fit()

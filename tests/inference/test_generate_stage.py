@@ -12,7 +12,6 @@ import raylm
 from raylm.cli import main
 from raylm.config.generate import GenerateConfig
 from raylm.data.detection.resolve import list_files
-from raylm.data.detection.rows import iterate_rows
 from raylm.data.files.readers import read_rows
 from raylm.data.formats.images import load_message_images
 from raylm.data.schema import IMAGE_MARK
@@ -24,6 +23,7 @@ from raylm.inference.batches import split_into_batches
 from raylm.inference.generate_stage import BatchGenerator
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.seeds import derive_seed
+from tests.data.support import iterate_rows
 from tests.support.tiny_model import build_tokenizer
 
 Lines = list[dict[str, Any]]
@@ -215,7 +215,7 @@ def test_training_finds_the_images_of_an_output_in_another_folder(
     Path("out").mkdir()
     monkeypatch.chdir("out")
     Path("b.jsonl").write_text(json.dumps(line))
-    (read,) = iterate_rows([raylm.SourceConfig(path="b.jsonl")], {})
+    (read,) = iterate_rows([raylm.SourceConfig(path="b.jsonl")])
     assert read.row is not None
     assert [image.size for image in load_message_images(read.row.fields["messages"], read.file.path)] == [(30, 20)]
 

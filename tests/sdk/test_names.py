@@ -43,7 +43,7 @@ def test_all_configurations_and_results_are_exported() -> None:
     sections = {section.__name__ for kind in COMMAND_CONFIGS.values() for section in list_sections(kind)}
     results = (getattr(raylm, name).__annotations__["return"] for name in FUNCTIONS)
     result_names = {name for result in results for name in re.findall(r"\b[A-Z]\w+", result)}
-    assert (sections | result_names) - set(NAMES) == {"AbstractContextManager", "Iterator", "ModuleType"}
+    assert (sections | result_names) - set(NAMES) == {"AbstractContextManager", "Dataset", "Iterator", "ModuleType"}
 
 
 def test_defaults_have_their_keyword() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from raylm.config.data import SourceConfig
-from raylm.data.detection.resolve import list_files
+from raylm.data.dataset import Use, open_dataset
 from raylm.data.files.readers import read_rows
 from raylm.data.snapshots.folders import SnapshotFolder
 from raylm.data.snapshots.objects import DataObject
@@ -66,7 +66,11 @@ def assert_converted(rows: list[Any], table: pa.Table) -> None:
 
 def read_dataset(path: Path | str) -> list[Any]:
     """Returns the rows of a file or folder, with the problem in place of each bad row."""
-    rows = [row for file in list_files([SourceConfig(path=str(path))]) for row in read_rows(file.path, file.options)]
+    rows = [
+        row
+        for file in open_dataset([SourceConfig(path=str(path))], Use.CORPUS, "data").files
+        for row in read_rows(file.path, file.options)
+    ]
     return [json.loads(row.text) if row.text else row.problem for row in rows]
 
 
