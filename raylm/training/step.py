@@ -132,19 +132,17 @@ def accumulate_gradients(
     factor = scaler.scale if scaler else 1.0
     if strategy.averages_gradients:
         factor *= strategy.world_size
-    keeps_copies = strategy.keeps_copies(len(micro_batches))
-    with torch.autocast(strategy.device.type, enabled=False):  # copies last until the outermost context ends
-        for index, batch in enumerate(micro_batches):
-            heartbeat(f"is computing micro-batch {index + 1} of {len(micro_batches)}")
-            batch = batch.to(strategy.device)
-            # The context includes the forward pass, because DDP decides there whether to synchronize gradients.
-            with strategy.accumulate(last=index == len(micro_batches) - 1):
-                with autocast(precision, strategy.device, keeps_copies=keeps_copies):
-                    sums = strategy.compute_loss(batch)
-                strategy.backward(sums[0] / units * factor)
-            if losses is not None:
-                losses.append(compute_row_losses(strategy.module.objective, batch))
-            totals = totals + sums.detach()
+    for index, batch in enumerate(micro_batches):
+        heartbeat(f"is computing micro-batch {index + 1} of {len(micro_batches)}")
+        batch = batch.to(strategy.device)
+        # The context includes the forward pass, because DDP decides there whether to synchronize gradients.
+        with strategy.accumulate(last=index == len(micro_batches) - 1):
+            with autocast(precision, strategy.device):
+                sums = strategy.compute_loss(batch)
+            strategy.backward(sums[0] / units * factor)
+        if losses is not None:
+            losses.append(compute_row_losses(strategy.module.objective, batch))
+        totals = totals + sums.detach()
     if scaler:
         scaler.unscale(strategy.optimizer)
     return totals

@@ -158,13 +158,11 @@ def raise_recompile_limit() -> None:
     torch.compiler.config.recompile_limit = max(64, torch.compiler.config.recompile_limit)
 
 
-def autocast(precision: str, device: torch.device, *, keeps_copies: bool = False) -> AbstractContextManager[None]:
+def autocast(precision: str, device: torch.device) -> AbstractContextManager[None]:
     """Returns the autocast context of a precision. It does nothing for fp32.
 
-    Args:
-        keeps_copies: Keep the converted weights until the end of the outermost autocast context. By default, none are
-            kept, because a forward pass uses each weight only once.
+    Converted weights aren't cached, because a forward pass uses each weight only once.
     """
     if precision == "fp32":
         return nullcontext()
-    return torch.autocast(device.type, DTYPES[precision], cache_enabled=keeps_copies)
+    return torch.autocast(device.type, DTYPES[precision], cache_enabled=False)

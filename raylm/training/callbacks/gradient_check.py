@@ -65,14 +65,12 @@ class GradientCheck(Callback):
     """Compares the run's gradients with the reference. Must start before any callback that runs the model or loads a
     checkpoint."""
 
-    def __init__(self, lisa: "Lisa | None" = None, *, num_micro_batches: int = 1) -> None:
+    def __init__(self, lisa: "Lisa | None" = None) -> None:
         """Checks nothing yet.
 
         Args:
             lisa: Selects the blocks to compare, since gradients for all blocks wouldn't fit in memory.
-            num_micro_batches: This rank's micro-batches in a typical step.
         """
-        self._num_micro_batches = num_micro_batches
         self._lisa = lisa
 
     def start(self, run: Run) -> None:
@@ -87,7 +85,7 @@ class GradientCheck(Callback):
         started = time.perf_counter()
         if self._lisa:
             run.strategy.train_only(self._lisa.select_parameters(run.step // run.config.lisa.interval_steps))
-        probe = _GradientProbe(run, self._num_micro_batches)
+        probe = _GradientProbe(run)
         doubts = [_judge(run, probe.compare(path)) for path in _list_paths(run)]
         if not any(doubts):
             seconds = time.perf_counter() - started
@@ -99,12 +97,10 @@ class GradientCheck(Callback):
 class _GradientProbe:
     """Compares the gradients of test rows with plain ones. All ranks make the same calls, with the same results."""
 
-    def __init__(self, run: Run, num_micro_batches: int) -> None:
+    def __init__(self, run: Run) -> None:
         self._run = run
         trainable = run.strategy.module.named_trainable_parameters()
         self._names = [name for name, parameter in trainable if parameter.requires_grad]
-        # Compiled blocks depend on this option of autocast. With another value, the steps would compile their own.
-        self._keeps_copies = run.strategy.keeps_copies(num_micro_batches)
         self._plain_sketches: dict[tuple[int, bool], Tensor] = {}
         self._expert_choices = ExpertChoices()
 
@@ -158,7 +154,7 @@ class _GradientProbe:
             strategy.module.reuse_experts(self._expert_choices),
         ):
             for batch in batches:
-                forward_context = autocast(run.precision, strategy.device, keeps_copies=self._keeps_copies)
+                forward_context = autocast(run.precision, strategy.device)
                 strategy.inspect_gradients(batch.to(strategy.device), forward_context, sketches.add)
         return strategy.sum_over_ranks(sketches.values).cpu()
 

@@ -211,10 +211,6 @@ def estimate_memory(
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
     buffers = _estimate_buffers(config, module, blocks, precision, FP32 // 2 if converted else None)
     batch_peak = device_weights + device_state + buffers.gathered + traced.peak
-    keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
-    keeps_copies &= not config.offloads_master_weights(precision)  # as in Strategy.keeps_copies
-    if keeps_copies and config.training.checkpointing_interval:  # otherwise, `traced` contains the converted weights
-        batch_peak += _count_bytes((p for p in blocks.parameters() if p.requires_grad), FP32 // 2)
     if stage == 3 or (shards_state and accumulated):
         batch_peak += device_gradients - (0 if accumulated else zero_gradients)
     if stage == 3:  # other strategies allocate their buckets after they have released the activations

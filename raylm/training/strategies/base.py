@@ -61,13 +61,6 @@ class Strategy:
         """Places a frozen second model, such as a teacher, on the devices. All ranks must call it."""
         return freeze_model(model, precision)
 
-    def keeps_copies(self, num_micro_batches: int) -> bool:
-        """Returns whether autocast converts the weights only once for this rank's micro-batches of a step.
-
-        With offloaded master weights, few blocks are converted, so copies would need memory and save almost no time.
-        """
-        return self.has_full_weights and not self.master_weights and num_micro_batches > 1
-
     def compute_loss(self, batch: PackedBatch) -> Tensor:
         """Returns the summed loss of a micro-batch."""
         loss: Tensor = self.module(batch)

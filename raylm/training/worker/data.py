@@ -82,17 +82,6 @@ class WorkerData:
         )
         return RolloutCollector(job.config, job.run.path, self.open_steps(run), engines, self.prompts)
 
-    def count_typical_micro_batches(self, run: Run) -> int:
-        """Returns a rank's number of micro-batches in the first step, or a guess if that depends on rollouts."""
-        from raylm.training.micro_batches import get_packing_options
-
-        if run.config.objective.is_online:
-            return self.order.global_batch_size
-        table = self.first_window
-        rows = table.list_sequences(self.order.list_examples(table, epoch=0)[: self.order.global_batch_size])
-        options = get_packing_options(run)
-        return len(plan_micro_batches(gather_examples(table, rows), options)) // options.world_size
-
     def find_window_start(self, run: Run) -> tuple[int, ...]:
         """Returns where a run that resumes after the current step must start reading."""
         return tuple(self.open_steps(run).find_start(run.step))

@@ -177,7 +177,7 @@ def build_callbacks(
     if training.check_gradients is True or (training.check_gradients == "auto" and run.strategy.device.type != "cpu"):
         from raylm.training.callbacks.gradient_check import GradientCheck
 
-        yield GradientCheck(lisa, num_micro_batches=data.count_typical_micro_batches(run))
+        yield GradientCheck(lisa)
     if config.objective.spec.needs_reference:
         from raylm.training.callbacks.reference import Reference
 

@@ -15,7 +15,6 @@ from transformers.models.llama.modeling_llama import LlamaDecoderLayer
 from raylm.errors import KernelError, ModelError
 from raylm.models.fast_layers import FastLayer
 from raylm.objectives import gradients
-from raylm.objectives.module import LossModule
 from raylm.training.strategies.base import SingleStrategy
 from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED, ZERO3, advise, run_check, train_checked
 from tests.support.gradient_faults import AGREE, plant_fault, record_messages, scale_gradient
@@ -113,24 +112,6 @@ def test_a_gradient_that_is_not_finite_in_one_row_stops_the_run(
     monkeypatch.setattr(gradients, "next_token_loss", lambda *call, **more: right(*call, **more) * next(factors, 1))
     with pytest.raises(ModelError, match="is not finite"):
         run_check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
-
-
-@pytest.mark.parametrize(("global_batch_size", "accumulates"), [(1, False), (2, False), (8, True)])
-def test_the_check_has_the_autocast_of_the_steps(
-    global_batch_size: int, accumulates: bool, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Otherwise, the steps would not use the compiled blocks that were checked. Two rows fit into one micro-batch."""
-    forward = LossModule.forward
-    keeps_copies = set()
-
-    def record(*arguments: Any) -> torch.Tensor:
-        keeps_copies.add(torch.is_autocast_cache_enabled())
-        return forward(*arguments)
-
-    monkeypatch.setattr(LossModule, "forward", record)
-    settings = ["training.precision=bf16", "training.max_steps=1", f"training.global_batch_size={global_batch_size}"]
-    run_in_process(make_config(tiny_model_dir, tmp_path, CHECK, *settings), Rows())
-    assert keeps_copies == {accumulates}
 
 
 def test_a_single_process_holds_one_gradient_at_a_time(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -1,6 +1,5 @@
 """Sharded runs communicate in the step's precision. With gradients sent in fp32, the results match DDP."""
 
-from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +29,6 @@ TWO_STEPS = (
 
 
 SENT: dict[str, set[Any]] = {}
-CONVERTED: Counter[tuple[int, ...]] = Counter()
 
 
 class ForgetStart(Callback):
@@ -40,7 +38,6 @@ class ForgetStart(Callback):
         """See Callback."""
         if run.step == 0:
             SENT.clear()
-            CONVERTED.clear()
 
 
 def _curve(lines: list[dict[str, Any]]) -> list[tuple[float, float]]:
@@ -143,21 +140,6 @@ def test_gradients_are_sent_in_bf16_and_the_run_resumes_exactly(layout: list[str
 )
 def test_hsdp_and_fp16_send_gradients_in_fp32(precision: str, shard_size: int | None, expected: str) -> None:
     assert FsdpConfig(shard_size=shard_size).choose_reduce_precision(precision, world_size=4) == expected
-
-
-def test_weights_are_converted_once_for_all_micro_batches(tiny_model_dir: Path, tmp_path: Path) -> None:
-    """By default, autocast converts each matrix for each of the five micro-batches."""
-    settings = ["training.precision=bf16", "training.max_steps=1", f"training.callbacks=[{__name__}:ForgetStart]"]
-
-    class Recorder(TorchDispatchMode):
-        def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-            if function is torch.ops.aten._to_copy.default and isinstance(args[0], torch.nn.Parameter):
-                CONVERTED[tuple(args[0].shape)] += (kwargs or {}).get("dtype") == torch.bfloat16
-            return function(*args, **(kwargs or {}))
-
-    with Recorder():
-        run_in_process(make_config(tiny_model_dir, tmp_path, *settings), Rows())
-    assert CONVERTED[64, 32] == 2 * 2, "two matrices of this shape in two blocks"
 
 
 def _train_and_record(rank: int, world_size: int, config: Any) -> tuple[list[dict[str, Any]], dict[str, set[Any]]]:
