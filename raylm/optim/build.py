@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 _SET_BY_RAYLM = {"params", "lr", "weight_decay"}
+MAX_FOREACH_ELEMENTS = 2**28
+"""`foreach` updates launch fewer kernels, but hold temporary copies of all weights at once. Up to this size, which
+covers most adapters, a copy takes at most 1 GiB."""
 
 
 def check_optimizer(config: OptimizerConfig) -> None:
@@ -101,12 +104,29 @@ def build_optimizer(
     if is_own_optimizer(config.name) and "weight_decay" in list_arguments(config.name):
         options["weight_decay"] = 0.0  # only the groups' values may count
     listed = [{"params": members, **dict(settings)} for settings, members in ordered]
-    optimizer = optimizer_class(listed, lr=config.peak_rate, **options)
     if is_own_optimizer(config.name):
-        optimizer.counts_on_device = True  # a restored scalar works there, wherever it was created
-    optimizer.state.clear()  # torch.optim.Adagrad creates state here, and again in a parameter's first step
+        optimizer = optimizer_class(listed, lr=config.peak_rate, **options)
+        optimizer.state.clear()  # state must be created in a step, because LISA deletes it
+    else:  # Adagrad's constructor would allocate unsharded state for every weight, even those that LISA freezes
+        optimizer = optimizer_class([{**group, "params": []} for group in listed], lr=config.peak_rate, **options)
+        for group, (_, members) in zip(optimizer.param_groups, ordered, strict=True):
+            group["params"] = members
+    if not allows_foreach(parameter for members in groups.values() for parameter in members):
+        set_default_foreach(optimizer, foreach=False)
     optimizer.needs_full_weights = bool(spec.from_full_weight)  # then strategies that shard weights gather them
     return optimizer
+
+
+def allows_foreach(trainable: Iterable["Parameter"]) -> bool:
+    """Returns whether a run's unsharded parameters are small enough to be updated all at once by default."""
+    return sum(parameter.numel() for parameter in trainable) <= MAX_FOREACH_ELEMENTS
+
+
+def set_default_foreach(optimizer: "Optimizer", *, foreach: bool) -> None:
+    """Sets `foreach` in the groups that leave it to the library, which would decide by device."""
+    for group in optimizer.param_groups:
+        if "foreach" in group and group["foreach"] is None and group.get("fused") is None:
+            group["foreach"] = foreach
 
 
 def get_averaging_beta(config: OptimizerConfig) -> float | None:

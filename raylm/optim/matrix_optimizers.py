@@ -23,11 +23,10 @@ class MatrixRule(UpdateRule):
     Matrices are (rows, columns), or (experts, rows, columns) for stacked experts.
     """
 
-    counts_on_device = True
-    """Fused AdamW reads the step count on the device."""
-
     def __init__(self, params: Iterable[dict[str, Any]], lr: float, weight_decay: float = 0.0, **options: Any) -> None:
         super().__init__(params, lr, weight_decay, **options)
+        for group in self.param_groups:
+            group["fused"] = not group["hidden"]  # tells a resumed run where the step counts belong
         # Each step passes it the groups and the state of this optimizer.
         self._adamw = torch.optim.AdamW([torch.zeros(1)], fused=True)
 

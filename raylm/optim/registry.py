@@ -81,7 +81,7 @@ OPTIMIZERS = {
     "adafactor": OptimizerSpec(
         "torch.optim:Adafactor",
         "arXiv:1804.04235, Algorithm 5",
-        {"beta2_decay": -0.8, "eps": (None, 1e-3), "d": 1.0},
+        {"beta2_decay": -0.8, "eps": (None, 1e-3), "d": 1.0, "foreach": False},
         learning_rates=(1e-4, 0.01),
         family="relative",
         state="rows + columns",

@@ -1,8 +1,9 @@
-"""Linear attention, adapters and the allocator on the pretended GPU (pretended.py)."""
+"""Linear attention, adapters, optimizer state and the allocator on the pretended GPU (pretended.py)."""
 
 import logging
 import os
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -12,10 +13,16 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from raylm.config.trainer import OptimizerConfig
 from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
+from raylm.optim.build import build_optimizer
+from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec
+from raylm.runs.checkpoints.state import collect_state, restore_state
+from raylm.training.strategies.sharded_optimizer import RangeOptimizer
 from raylm.utils.device import autocast
 from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
+from tests.optim import own
 from tests.support.gradient_check import advise
 from tests.support.gradient_faults import AGREE, record_messages
 from tests.support.published_models import Published
@@ -205,3 +212,38 @@ def test_a_worker_has_expandable_segments_unless_the_user_decides(
 ) -> None:
     expected = [f"expandable_segments:{not users}", None]
     assert process.run(1, read_allocator_settings, tiny_model_dir, tmp_path, users) == [expected]
+
+
+def find_misplaced_state(rank: int, world_size: int) -> list[tuple[str, str]]:
+    """Returns the optimizers and keys of the state that isn't restored to the device where a step has created it."""
+    from tests.gpu.pretended import GPU, pretended_gpu
+
+    shapes = {"layers.0.weight": torch.Size([4, 3]), "norm.weight": torch.Size([3])}
+    names = [name for name, spec in OPTIMIZERS.items() if not spec.eight_bit]  # their kernels need a real GPU
+    misplaced = []
+    with pretended_gpu():
+        for name in (*names, f"{own.__file__}:KeepsNorm"):
+            build = partial(build_optimizer, config=OptimizerConfig(name=name, learning_rate=1e-3))
+            named = [(key, torch.nn.Parameter(torch.randn(shape, device=GPU))) for key, shape in shapes.items()]
+            optimizer = build(named)
+            for _, weight in named:
+                weight.grad = torch.randn_like(weight)
+            optimizer.step()
+            created = collect_state(named, optimizer)
+            saved = {key: value.cpu() for key, value in created.items()}
+            resumed = build(named)
+            restore_state(named, resumed, saved)
+            resumed.step()
+            sharded = RangeOptimizer(shapes, build, state_device=GPU, device=GPU)
+            sharded.set_ranges({key: (0, shape.numel()) for key, shape in shapes.items()})
+            sharded.load({key: value for key, value in saved.items() if not value.ndim})
+            restored = list(collect_state(named, resumed).items())
+            if not get_optimizer_spec(name).counters:  # these move their scalars to the CPU in the next step
+                restored += [(key, found.values) for key, found in sharded.collect_ranges().items()]
+            misplaced += [(name, key) for key, value in restored if value.device != created[key].device]
+    return misplaced
+
+
+def test_optimizer_state_is_restored_to_its_device(process: Ranks) -> None:
+    """NovoGrad's gradient norms are scalars on the GPU, whereas most step counts are on the CPU."""
+    assert process.run(1, find_misplaced_state) == [[]]

@@ -61,6 +61,14 @@ class StateFromConstructor(Sgd):
         return self.state[p].get("scale", 1.0) * p.grad
 
 
+class KeepsNorm(Sgd):
+    """Keeps a count on the CPU, and a norm on the weight's device."""
+
+    def compute_direction(self, group, p):
+        self.state[p].setdefault("step", torch.tensor(0.0)).add_(1)
+        return p.grad / self.state[p].setdefault("norm", p.new_zeros(())).add_(p.grad.norm())
+
+
 class KeepsList(Sgd):
     def compute_direction(self, group, p):
         self.state[p].setdefault("history", []).append(p.grad.norm().item())

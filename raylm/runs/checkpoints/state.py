@@ -20,6 +20,8 @@ EMA = "raylm_ema"
 """Key of a parameter's moving average in its optimizer state. A user's optimizer may have an `ema` of its own."""
 _NUMBER = ":number"
 """Ends the key of a Python number, which would round differently if it came back as a tensor."""
+_HOST_SCALARS = ("step", "mu_product")
+"""The state that torch.optim keeps on the CPU, so that reading it doesn't wait for the GPU. The second is NAdam's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,20 +139,26 @@ def restore_state(
     """
     restore_weights(trainable, state, read=read)
     slots = list_optimizer_slots(state)
-    fused = any(group.get("fused") for group in optimizer.param_groups)
-    counts_on_device = getattr(optimizer, "counts_on_device", fused)
 
-    def read_slot(key: str, parameter: nn.Parameter) -> Tensor:
-        """Reads a tensor to the device where the optimizer expects it. Counts are on the CPU, except for fused
-        kernels."""
+    def read_slot(slot: str, key: str, parameter: nn.Parameter) -> Tensor:
         if get_shape(state, key):
             return read(state, key, parameter).clone()
-        return state[key].to(parameter.device if counts_on_device else "cpu", copy=True)
+        return state[key].to(choose_slot_device(optimizer, parameter, slot), copy=True)
 
     for name, parameter in trainable:
         if name in slots:
-            packed = {slot: read_slot(key, parameter) for slot, key in slots[name].items() if only in (None, slot)}
+            keys = {slot: key for slot, key in slots[name].items() if only in (None, slot)}
+            packed = {slot: read_slot(slot, key, parameter) for slot, key in keys.items()}
             optimizer.state[parameter] = unpack_slots(packed)
+
+
+def choose_slot_device(optimizer: Optimizer, parameter: nn.Parameter, slot: str) -> torch.device:
+    """Returns the device for a restored tensor of optimizer state. As in PyTorch, that's the parameter's, except for
+    step counts that no fused or captured kernel reads."""
+    if slot not in _HOST_SCALARS:
+        return parameter.device
+    group = next(group for group in optimizer.param_groups if any(member is parameter for member in group["params"]))
+    return parameter.device if group.get("fused") or group.get("capturable") else torch.device("cpu")
 
 
 def list_optimizer_slots(state: Mapping[str, Tensor]) -> dict[str, dict[str, str]]:

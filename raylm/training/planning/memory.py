@@ -24,9 +24,14 @@ from raylm.models.nf4 import count_original_elements, find_quantizable_linears
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
+from raylm.optim.build import allows_foreach
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
 from raylm.training.planning.lisa import count_master_weight_bytes
-from raylm.training.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
+from raylm.training.planning.optimizer_state import (
+    estimate_sharded_optimizer_bytes,
+    estimate_state_bytes,
+    estimate_update_bytes,
+)
 from raylm.training.planning.trace import TracedMemory
 from raylm.utils.dtypes import DTYPES
 
@@ -185,7 +190,8 @@ def estimate_memory(
     if stage:  # DeepSpeed's buffers include the blocks that LISA freezes
         trainable = [parameter for _, parameter in module.named_trainable_parameters()]
         gradients = _count_elements(_compute_shard_shapes(trainable, ranks, by_rows=False)) * FP32
-    if shards_state and get_optimizer_spec(config.optimizer.name).from_full_weight:
+    gathers_weights = shards_state and bool(get_optimizer_spec(config.optimizer.name).from_full_weight)
+    if gathers_weights:
         optimizer, exchanged = estimate_sharded_optimizer_bytes(named_parameters, config, ranks)
     else:
         optimizer = estimate_state_bytes(config.optimizer, shapes, names=names)
@@ -218,7 +224,16 @@ def estimate_memory(
     loading = _estimate_loading_bytes(
         config, module, blocks, full_bytes=full_bytes, rank_bytes=weights, shards=shards, on_gpu=on_gpu
     )
-    update_buffers = buffers.buckets + buffers.update + max(exchanged, buffers.last_reduction)
+    temporary = estimate_update_bytes(
+        config.optimizer,
+        dict(zip(names, [p.shape for p in trained] if gathers_weights else shapes, strict=True)),
+        may_use_foreach=allows_foreach(parameter for _, parameter in module.named_trainable_parameters()),
+        on_gpu=on_gpu and not offloads_state,
+        in_buckets=gathers_weights,
+    )
+    host += temporary if offloads_state else 0
+    device_temporary = 0 if offloads_state else temporary
+    update_buffers = buffers.buckets + buffers.update + max(exchanged + device_temporary, buffers.last_reduction)
     update_peak = device_weights + device_gradients + device_state + update_buffers
     return Memory(
         name=format_strategy(config),

@@ -1,7 +1,10 @@
-"""Estimates optimizer state size using fake tensors, which have shapes but no memory."""
+"""Estimates an optimizer's memory: its state, and the temporary tensors of an update.
+
+The state is sized with fake tensors, which have shapes but no memory. Updates are measured on a few small weights.
+"""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
@@ -13,9 +16,10 @@ from torch.overrides import TorchFunctionMode
 
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import OptimizerConfig
-from raylm.optim.build import build_optimizer, is_hidden, load_optimizer_class, replace_rates
+from raylm.optim.build import build_optimizer, is_hidden, load_optimizer_class, replace_rates, set_default_foreach
 from raylm.optim.registry import get_optimizer_spec, is_own_optimizer
 from raylm.runs.checkpoints.state import assign_owners
+from raylm.training.planning.trace import CPU, LiveMemoryMode
 from raylm.training.strategies.sharded_optimizer import BUCKET_ELEMENTS
 
 _BLOCK = 256
@@ -33,13 +37,46 @@ def estimate_state_bytes(
     Args:
         names: Names of the parameters, in the same order. Some optimizers treat matrices of decoder blocks differently.
     """
-    config = replace_rates(config)
-    code = load_optimizer_class(config.name) if is_own_optimizer(config.name) else None
-    request = _Request(config.model_dump_json(), code, config)
+    request = _make_request(config)
     return sum(
         _estimate_parameter_state_bytes(request, tuple(shape), is_hidden(name, len(shape)))
         for name, shape in zip(names or [""] * len(shapes), shapes, strict=True)
     )
+
+
+def estimate_update_bytes(
+    config: OptimizerConfig,
+    shapes: Mapping[str, Sequence[int]],
+    *,
+    may_use_foreach: bool,
+    on_gpu: bool,
+    in_buckets: bool = False,
+) -> int:
+    """Returns the temporary memory of an update, on top of the weights, gradients and state.
+
+    Args:
+        shapes: The updated parameters, by name.
+        may_use_foreach: The run's `allows_foreach`.
+        on_gpu: Whether the update runs on a GPU, where PyTorch defaults to `foreach`.
+        in_buckets: Whether a ShardedOptimizer updates a few parameters at a time.
+    """
+    spec = get_optimizer_spec(config.name)
+    if spec.eight_bit:  # the GPU kernels of bitsandbytes work in place
+        return 0
+    request = _make_request(config)
+    batched = [0.0]
+    single = [0.0]
+    for name, shape in shapes.items():
+        is_hidden_matrix = spec.group_hidden and is_hidden(name, len(shape))
+        copies = _count_update_copies(request, is_hidden_matrix, may_use_foreach, on_gpu)
+        size = math.prod(shape)
+        batched.append(copies.of_all * size)
+        single.append(copies.of_one * size)
+    total = sum(batched)
+    if in_buckets and total:
+        sizes = [math.prod(shape) for shape in shapes.values()]
+        total *= min(1, max(BUCKET_ELEMENTS, *sizes) / sum(sizes))
+    return round((total + max(single)) * torch.float32.itemsize)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +86,42 @@ class _Request:
     settings: str
     code: object
     config: OptimizerConfig = field(compare=False)
+
+
+def _make_request(config: OptimizerConfig) -> _Request:
+    config = replace_rates(config)
+    code = load_optimizer_class(config.name) if is_own_optimizer(config.name) else None
+    return _Request(config.model_dump_json(), code, config)
+
+
+@dataclass(frozen=True, slots=True)
+class _Copies:
+    """An update's temporary tensors, in copies of all its weights plus copies of the one that it's working on."""
+
+    of_all: float
+    of_one: float
+
+
+@lru_cache(maxsize=256)
+def _count_update_copies(request: _Request, is_hidden_matrix: bool, may_use_foreach: bool, on_gpu: bool) -> _Copies:
+    """Compares three weights with two, because a loop may hold one weight's temporaries while it starts on the next."""
+
+    def measure(num_weights: int) -> float:
+        with LiveMemoryMode([], CPU) as live:
+            weights = [nn.Parameter(torch.ones(_SMALL_SIDES)) for _ in range(num_weights)]
+            name = "0.experts.weight" if is_hidden_matrix else "weight"
+            optimizer = build_optimizer([(name, weight) for weight in weights], request.config)
+            if on_gpu or not may_use_foreach:
+                set_default_foreach(optimizer, foreach=may_use_foreach)
+            for weight in weights:
+                weight.grad = torch.ones_like(weight)
+            optimizer.step()
+            optimizer.step()  # the first may only create the state
+        return (live.peak - live.now) / weights[0].nbytes
+
+    two = measure(2)
+    of_all = max(0.0, round(measure(3) - two, 1))
+    return _Copies(of_all, max(0.0, round(two - 2 * of_all, 1)))
 
 
 @lru_cache(maxsize=4096)

@@ -83,7 +83,7 @@ def trace_micro_batch(
     masters = {parameter: parameter.data for parameter in scattered if converted and parameter.ndim > 1}
     for parameter in masters:
         parameter.data = parameter.data.to(dtype)
-    live = _LiveMemoryMode([*module.parameters(), *module.buffers()])
+    live = LiveMemoryMode([*module.parameters(), *module.buffers()])
     trainable = [p for p in module.parameters() if p.requires_grad]
     scattered_ids = {id(parameter) for parameter in scattered}
     for parameter in trainable:
@@ -123,12 +123,13 @@ def trace_micro_batch(
     )
 
 
-class _LiveMemoryMode(TorchDispatchMode):
-    """Total size of the storages that operators have allocated and that are still in use, not counting `known`
-    tensors."""
+class LiveMemoryMode(TorchDispatchMode):
+    """Total size of the storages that operators have allocated on a device and that are still in use, not counting
+    `known` tensors."""
 
-    def __init__(self, known: Collection[Tensor]) -> None:
+    def __init__(self, known: Collection[Tensor], device: torch.device = META) -> None:
         super().__init__()
+        self._device = device
         self._seen: weakref.WeakKeyDictionary[torch.UntypedStorage, bool] = weakref.WeakKeyDictionary()
         for tensor in known:
             self._seen[tensor.untyped_storage()] = True
@@ -162,7 +163,7 @@ class _LiveMemoryMode(TorchDispatchMode):
             return torch.empty((), dtype=args[0].dtype).expand(args[0].shape)
         output = func(*args, **kwargs)
         for leaf in tree_leaves(output):
-            if isinstance(leaf, Tensor) and leaf.device == META:
+            if isinstance(leaf, Tensor) and leaf.device == self._device:
                 self.count(leaf)
         return output
 

@@ -19,6 +19,7 @@ from raylm.runs.checkpoints.state import (
     State,
     TensorRange,
     assign_owners,
+    choose_slot_device,
     get_shape,
     list_optimizer_slots,
     pack_slots,
@@ -108,12 +109,13 @@ class RangeOptimizer:
         """Restores this rank's share of the optimizer state from unsharded tensors, skipping EMA weights."""
         for name, slots in list_optimizer_slots(state).items():
             if self._has_state(name):
-                packed = {
-                    slot: self._read(state, name, key).to(self._state_device, copy=True)
-                    for slot, key in slots.items()
-                    if slot != EMA
-                }
-                self._optimizer.state[self._parameters[name]] = unpack_slots(packed)
+                parameter = self._parameters[name]
+                packed = {}
+                for slot, key in slots.items():
+                    if slot != EMA:
+                        device = choose_slot_device(self._optimizer, parameter, slot)
+                        packed[slot] = self._read(state, name, key).to(device, copy=True)
+                self._optimizer.state[parameter] = unpack_slots(packed)
 
     def _has_state(self, name: str) -> bool:
         return self._ranges[name][1] > 0
