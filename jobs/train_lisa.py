@@ -3,6 +3,10 @@
     ray job submit --working-dir . -- python jobs/train_lisa.py --output /shared/runs/lisa
 
 The frozen layers need no memory for gradients or optimizer state. If the job is interrupted, submit it again to resume.
+
+If the model doesn't fit, the error names settings that do. Add them to the command, as with `raylm train`:
+
+    python jobs/train_lisa.py --model Qwen/Qwen2.5-7B lisa.num_active_layers=1 'training.freeze=[embed_tokens,lm_head]'
 """
 
 import argparse
@@ -14,20 +18,22 @@ parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", he
 parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
 parser.add_argument("--output", default="~/raylm-runs/lisa", help="a folder that all nodes share")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
+parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE", help="other settings, which override the job's own")
 
 
 def main(args: argparse.Namespace) -> None:
-    run = raylm.train(
-        model=args.model,
-        data=args.data,
-        eval_ratio=0.1,
-        method="lisa",
-        lisa={"num_active_layers": 2, "interval_steps": 5},  # switch often in a short run, so more layers get a turn
-        use_gpu=args.use_gpu,
-        num_epochs=1,
-        output=args.output,
-        resume="auto",
-    )
+    settings = {
+        "model": args.model,
+        "data": args.data,
+        "eval_ratio": 0.1,
+        "method": "lisa",
+        "lisa": {"num_active_layers": 2, "interval_steps": 5},  # switch often in a short run, so more layers get a turn
+        "use_gpu": args.use_gpu,
+        "num_epochs": 1,
+        "output": args.output,
+        "resume": "auto",
+    }
+    run = raylm.train(settings, args.overrides)
     print(run)
 
 

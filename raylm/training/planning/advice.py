@@ -9,7 +9,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MIN_AUTO_MICRO_BATCH_TOKENS
 from raylm.errors import RaylmError
-from raylm.models.load import load_model_config
+from raylm.models.load import build_meta_model, load_model_config
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import get_optimizer_spec
 from raylm.training.data.workload import Workload
@@ -118,7 +118,7 @@ def _list_alternatives(config: TrainConfig, workload: Workload, machines: Machin
     if machines.can_grow and machines.total_gpus:
         for num_nodes in range(2, _MAX_NODES + 1):
             yield freed | {"cluster.num_workers": str(num_nodes * machines.total_gpus[0])}
-    methods = list(_list_leaner_methods(config))
+    methods = [*_list_leaner_lisa(config), *_list_leaner_methods(config)]
     yield from (freed | method | saving for method in methods for saving in savings)
     seq_len = workload.find_longest(config) // config.sequences_per_example // 2
     lengths = workload.table.lengths + (config.rollout.completion_tokens if config.rollout else 0)
@@ -138,6 +138,29 @@ def _free_layout(config: TrainConfig) -> Settings:
     if training.micro_batch_limit > MIN_AUTO_MICRO_BATCH_TOKENS:
         settings["training.micro_batch_tokens"] = "auto"
     return settings
+
+
+def _list_leaner_lisa(config: TrainConfig) -> Iterator[Settings]:
+    """Yields fewer active layers, and then frozen embeddings, which depart from the paper."""
+    if config.training.method != "lisa":
+        return
+    fewer_layers: list[Settings] = []
+    num_layers = config.lisa.num_active_layers
+    while num_layers > 1:
+        num_layers //= 2
+        fewer_layers.append({"lisa.num_active_layers": str(num_layers)})
+    yield from fewer_layers
+    if embeddings := [name for name in _name_embeddings(config) if name not in config.training.freeze]:
+        patterns = [*config.training.freeze, *embeddings]
+        frozen = {"training.freeze": f"[{','.join(patterns)}]"}
+        yield from (layers | frozen for layers in ({}, *fewer_layers))
+
+
+def _name_embeddings(config: TrainConfig) -> list[str]:
+    """Returns the `training.freeze` patterns for the embedding and the output layer. Tied layers have only one."""
+    model = build_meta_model(config.model, scores=config.objective.spec.scores)
+    weights = {layer.weight for layer in (model.get_input_embeddings(), model.get_output_embeddings()) if layer}
+    return [name.split(".")[-2] for name, parameter in model.named_parameters() if parameter in weights]
 
 
 def _list_leaner_methods(config: TrainConfig) -> Iterator[Settings]:
