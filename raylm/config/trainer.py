@@ -1,6 +1,7 @@
 """The `training`, `optimizer`, `loss`, `schedule`, `checkpoint` and `export` sections, plus the method and strategy
 sections."""
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, Self
@@ -15,6 +16,7 @@ Precision = Literal["auto", "bf16", "fp16", "fp32"]
 ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
 AUTO_SCHEDULE = "cosine"
 _AUTO_WARMUP_RATIO = 0.05
+_DEFAULT_SAVE_INTERVAL_S = 600.0
 MAX_AUTO_EVALUATIONS = 10
 MIN_AUTO_MICRO_BATCH_TOKENS = 1024
 """With fewer tokens in a micro-batch, a fast GPU mostly waits for Python to launch its kernels."""
@@ -389,6 +391,13 @@ class CheckpointConfig(BaseConfig):
     def has_interval(self) -> bool:
         """Whether one of the three intervals is set."""
         return bool(self.interval_steps or self.saves_per_epoch or self.interval_minutes)
+
+    @property
+    def first_timed_save_s(self) -> float:
+        """Seconds of training until the first timed checkpoint. Infinite if they're scheduled by steps or epochs."""
+        if self.interval_minutes:
+            return 60 * self.interval_minutes
+        return math.inf if self.has_interval else _DEFAULT_SAVE_INTERVAL_S
 
     @property
     def is_maximized(self) -> bool:

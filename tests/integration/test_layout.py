@@ -112,6 +112,8 @@ def test_the_disk_must_have_room_for_what_the_run_writes(
     assert in_process.train(settings, {"output": str(tmp_path / "second")}).export_dir
     warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
     assert any(str(tmp_path / "second/checkpoints") in warning for warning in warnings), "a slower run would save more"
+    with pytest.raises(RunDirError, match="2 checkpoints"):
+        in_process.train(settings, {"output": str(tmp_path / "long"), "checkpoint.interval_minutes": 1e-9})
 
 
 class Allocate(raylm.Callback):

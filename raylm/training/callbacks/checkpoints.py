@@ -25,7 +25,6 @@ from raylm.training.host_memory import fits_in_host_memory
 
 logger = logging.getLogger(__name__)
 
-DEFAULT_INTERVAL_S = 600.0
 MAX_WRITING_RATIO = 0.05
 """The default interval grows so that writing takes at most this share of the time."""
 _POLL_S = 0.2
@@ -93,7 +92,7 @@ class Checkpoints(Callback):
             else:
                 run.save()
         elif not run.config.checkpoint.has_interval and run.strategy.rank == 0:
-            interval_s = max(DEFAULT_INTERVAL_S, self._writer.write_s / MAX_WRITING_RATIO)
+            interval_s = max(run.config.checkpoint.first_timed_save_s, self._writer.write_s / MAX_WRITING_RATIO)
             run.needs_backup = time.monotonic() - self._saved_at >= interval_s
 
     def save(self, run: Run) -> None:

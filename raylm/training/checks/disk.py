@@ -1,6 +1,7 @@
 """Checks that the workers' disks have room for the model's download, the checkpoints and the export.
 
 How many checkpoints a run writes can depend on its speed and its scores, so both the fewest and the most are counted.
+The fewest include one timed checkpoint if the run is expected to last that long.
 """
 
 import math
@@ -46,7 +47,13 @@ class DiskShortage:
 
 
 def find_disk_shortage(
-    config: TrainConfig, run: RunDir, *, checkpoint_bytes: int, export_bytes: int, num_steps: int | None = None
+    config: TrainConfig,
+    run: RunDir,
+    *,
+    checkpoint_bytes: int,
+    export_bytes: int,
+    num_steps: int | None = None,
+    min_step_s: float = 0.0,
 ) -> DiskShortage | None:
     """Returns a shortage if a file system could fill up on one of the nodes that the workers may be placed on.
 
@@ -54,6 +61,7 @@ def find_disk_shortage(
         checkpoint_bytes: One checkpoint, summed over all ranks.
         export_bytes: The exported model and adapter. For a run in object storage, add the checkpoint's weights.
         num_steps: The run's length, if known. A short run writes fewer checkpoints than it could keep.
+        min_step_s: The least time that a step is expected to take, which tells whether a timed checkpoint is due.
     """
 
     def check_node() -> DiskShortage | None:
@@ -64,7 +72,9 @@ def find_disk_shortage(
         needs.append(DiskNeed("the export", run.path, "HF_HOME" if run.uri else "output", -freed, added - freed))
         if not isinstance(run.checkpoints, Path):
             return _find_shortage(needs, needs)
-        plan = partial(plan_checkpoints, config, run.checkpoints, checkpoint_bytes, num_steps=num_steps)
+        plan = partial(
+            plan_checkpoints, config, run.checkpoints, checkpoint_bytes, num_steps=num_steps, min_step_s=min_step_s
+        )
         certain = plan(config.checkpoint.keep_last, only_certain=True)
         possible = plan(config.checkpoint.keep_last)
         advice = "" if _find_full_disk([*needs, plan(1)]) else " Setting checkpoint.keep_last=1 is also enough."
@@ -129,6 +139,7 @@ def plan_checkpoints(
     num_steps: int | None,
     *,
     only_certain: bool = False,
+    min_step_s: float = 0.0,
 ) -> DiskNeed:
     """Returns the most space that a run's checkpoints can take, or the least with `only_certain`. Old ones are only
     deleted once a new one is complete, but an overwritten run's are deleted first."""
@@ -138,8 +149,11 @@ def plan_checkpoints(
     last_step = num_steps or config.training.max_steps
     steps_left = max(0, last_step - first_step) if last_step else math.inf
     num_kept = keep_last or math.inf  # the best checkpoint may be among them
+    num_certain = _count_certain_saves(config, first_step, last_step)
+    if last_step and _has_timed_save(config, steps_left - 1, min_step_s):  # later ones depend on the disk's speed
+        num_certain = 2
     if only_certain:
-        num_saves = _count_certain_saves(config, first_step, last_step)
+        num_saves = num_certain
     else:
         num_improvements = _count_improvements(config, first_step, last_step)
         interval = (checkpoint.interval_steps, checkpoint.saves_per_epoch)
@@ -147,7 +161,7 @@ def plan_checkpoints(
         has_scores = num_improvements or any(interval)
         num_kept += bool(checkpoint.keep_best and has_scores)
     if min(num_saves, num_kept) == math.inf:  # no realistic upper bound is known
-        num_saves = _count_certain_saves(config, first_step, last_step)
+        num_saves = num_certain
     num_written = len(resumed) + min(steps_left, num_saves)
     peak = int(min(num_written, max(num_kept, len(resumed)) + 1))
     final = int(min(peak, num_kept)) if peak > len(resumed) else peak
@@ -168,6 +182,14 @@ def _count_certain_saves(config: TrainConfig, first_step: int, last_step: int | 
     if checkpoint.saves_per_epoch and training.epoch_limit and not (first_step or training.max_steps):
         return max(1, math.floor(checkpoint.saves_per_epoch * training.epoch_limit))
     return 1
+
+
+def _has_timed_save(config: TrainConfig, num_steps: float, step_s: float) -> bool:
+    """Returns whether a timed checkpoint is due within some steps, and the run can't have stopped by then."""
+    training = config.training
+    if training.early_stopping_patience or num_steps < 1:
+        return False
+    return min(num_steps * step_s, training.max_time_s or math.inf) > config.checkpoint.first_timed_save_s
 
 
 def _count_improvements(config: TrainConfig, first_step: int, last_step: int | None) -> float:

@@ -16,6 +16,7 @@ from raylm.models.flops import list_matrices
 from raylm.models.sizes import list_layer_configs
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
+from raylm.training.planning.hardware import Machines
 from raylm.utils.device import measure_peak_flops
 from raylm.utils.dtypes import has_native_bf16
 
@@ -67,6 +68,15 @@ def estimate_duration(flops: float, device: torch.device, *, precision: str, wor
     teraflops = float(f"{peak / 1e12:.3g}")
     assumption = f"{low:.0%} to {high:.0%} of {teraflops:,g} TFLOP/s ({hardware})"
     return Duration(flops / (high * peak), flops / (low * peak), assumption)
+
+
+def estimate_min_seconds(flops: float, machines: Machines, *, precision: str, workers: int) -> float:
+    """Returns the least time that `flops` operations are expected to take. It assumes that GPUs are A100s, because
+    measuring one would leave a CUDA context on it for the whole run."""
+    if machines.use_gpu:
+        return flops / (max(_GPU_UTILIZATION) * workers * _A100_FLOPS[precision])
+    duration = estimate_duration(flops, torch.device("cpu"), precision=precision, workers=workers)
+    return duration.min_s / min(workers, machines.num_nodes)
 
 
 def count_extra_flops(module: LossModule, config: TrainConfig, lengths: np.ndarray, *, computed_ratio: float) -> float:

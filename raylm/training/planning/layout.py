@@ -4,11 +4,14 @@ The planner has never met a GPU. So it refuses a run only for what's certain: we
 """
 
 import logging
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError, HostMemoryError, OutOfMemoryError, RaylmError, first_line
+from raylm.models.structure import unwrap_model
 from raylm.runs.changes import MAY_CHANGE, matches
 from raylm.runs.run_dir import RunDir
 from raylm.training.checks.disk import find_disk_shortage
@@ -17,7 +20,9 @@ from raylm.training.data.datasets import PreparedData
 from raylm.training.data.workload import Workload, choose_micro_batch_tokens
 from raylm.training.job import Layout, WorkerJob
 from raylm.training.launch.failures import record_failure
+from raylm.training.micro_batches import estimate_packing, find_obstacle, make_packing_options
 from raylm.training.planning.advice import Settings, advise_after_failure, advise_settings, list_overrides
+from raylm.training.planning.duration import estimate_min_seconds
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import FP32, estimate_file_bytes
 from raylm.training.planning.search import LayoutEstimate, search_layouts
@@ -36,7 +41,7 @@ def plan_layout(
 
     Raises:
         DoesNotFitError: The weights, gradients and optimizer state alone are too large.
-        RunDirError: What the run is certain to write doesn't fit on the workers' disks.
+        RunDirError: What the run is expected to write doesn't fit on the workers' disks.
     """
     estimate = check_memory(config, data.workload, machines, resumes=resumes)
     if estimate is None:
@@ -143,11 +148,30 @@ def _check_disks(estimate: LayoutEstimate, data: PreparedData, run: RunDir) -> N
     checkpoint_bytes, export_bytes = estimate_file_bytes(config, estimate.estimator.module)
     if run.uri:  # the export downloads the checkpoint's weights
         export_bytes += FP32 * estimate.estimator.num_trainable
-    shortage = find_disk_shortage(
-        config, run, checkpoint_bytes=checkpoint_bytes, export_bytes=export_bytes, num_steps=data.order.num_steps
+    find_shortage = partial(
+        find_disk_shortage,
+        config,
+        run,
+        checkpoint_bytes=checkpoint_bytes,
+        export_bytes=export_bytes,
+        num_steps=data.order.num_steps,
     )
-    if shortage:
+    if not find_shortage(min_step_s=math.inf):  # there's room at any speed, so it needn't be estimated
+        return
+    if shortage := find_shortage(min_step_s=_estimate_min_step_s(config, estimate, data.workload)):
         refuse_or_warn(shortage.error, config, is_certain=shortage.is_certain)
+
+
+def _estimate_min_step_s(config: TrainConfig, estimate: LayoutEstimate, workload: Workload) -> float:
+    """Returns the least time that a step is expected to take. It leaves out attention, the loss and recomputation."""
+    module = estimate.estimator.module
+    tokens = workload.count_step_tokens(config)
+    if not (config.objective.is_online or find_obstacle(config, unwrap_model(module.model))):
+        options = make_packing_options(config, module.model.config, shares_prefixes=True)
+        tokens *= estimate_packing(workload.table, workload.order, options).computed_ratio
+    flops = module.count_flops(tokens=tokens, loss_tokens=0)
+    precision = estimate.estimator.precision
+    return estimate_min_seconds(flops, estimate.machines, precision=precision, workers=config.cluster.max_workers)
 
 
 def _make_refusal(

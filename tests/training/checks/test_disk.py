@@ -1,6 +1,7 @@
 """Disk space for a run whose checkpoints take 1,000 bytes each."""
 
 import json
+import math
 import shutil
 import tempfile
 from pathlib import Path
@@ -28,13 +29,15 @@ MODEL = {
 }
 
 
-def check(config: TrainConfig, free_bytes: int, export_bytes: int = 200, uri: str | None = None) -> DiskShortage | None:
+def check(
+    config: TrainConfig, free_bytes: int, export_bytes: int = 200, uri: str | None = None, *, min_step_s: float = 0
+) -> DiskShortage | None:
     run = RunDir(Path(config.run.output), uri=uri)
     with (
         mock.patch("shutil.disk_usage", return_value=shutil.disk_usage(".")._replace(free=free_bytes)),
         mock.patch("raylm.training.checks.disk.is_on_cluster", return_value=False),
     ):
-        return find_disk_shortage(config, run, checkpoint_bytes=1000, export_bytes=export_bytes)
+        return find_disk_shortage(config, run, checkpoint_bytes=1000, export_bytes=export_bytes, min_step_s=min_step_s)
 
 
 def assert_needs(config: TrainConfig, num_bytes: int, export_bytes: int = 200, uri: str | None = None) -> RaylmError:
@@ -93,6 +96,31 @@ def test_checkpoints_that_depend_on_speed_or_scores_are_uncertain(settings: str,
     config = make_config(tmp_path, tmp_path / "run", "export.enabled=true", *settings.split())
     assert check(config, expected - 1).is_certain
     shortage = check(config, expected)
+    assert shortage is None or not shortage.is_certain
+
+
+@pytest.mark.parametrize(
+    ("settings", "min_step_s", "expected"),
+    [
+        ("", 61, 2200),
+        ("", 59, 1200),
+        ("keep_last=1", 61, 2000),
+        ("keep_last=null", 61, 2200),
+        ("max_steps=1", math.inf, 1200),
+        ("max_time_s=599", 61, 1200),
+        ("max_time_s=601", 61, 2200),
+        ("checkpoint.interval_minutes=1", 7, 2200),
+        ("checkpoint.interval_minutes=11", 61, 1200),
+        ("checkpoint.interval_steps=11", math.inf, 1200),
+        ("eval_ratio=0.1 eval_interval_steps=1 early_stopping_patience=1", 61, 1200),
+    ],
+)
+def test_a_run_that_outlasts_its_interval_needs_two_checkpoints(
+    settings: str, min_step_s: float, expected: int, tmp_path: Path
+) -> None:
+    config = make_config(tmp_path, tmp_path / "run", "export.enabled=true", "max_steps=11", *settings.split())
+    assert check(config, expected - 1, min_step_s=min_step_s).is_certain
+    shortage = check(config, expected, min_step_s=min_step_s)
     assert shortage is None or not shortage.is_certain
 
 
