@@ -178,7 +178,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
 
     model = load_model(config.model, cpu, scores=config.objective.spec.scores)
     module = LossModule(model, make_objective(config))
-    check_outputs(module, make_policy_use(config), "fp32")
+    check_outputs(module, make_policy_use(config), torch.device("cpu"), "fp32")
     batches = [batch(step) for step in range(steps)]
     if config.objective.spec.needs_reference:
         with torch.no_grad(), module.override_objective(lambda *states: compute_sequence_log_probs(*states)[0]):

@@ -20,13 +20,12 @@ from raylm.config.trainer import TrainerConfig
 from raylm.errors import ModelError
 from raylm.models.load import build_meta_model
 from raylm.models.versions import checkpoint_blocks
+from raylm.utils.device import PINNED_BLOCK_BYTES
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 T = TypeVar("T")
-
-PART_BYTES = 64 * 2**20
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,4 +100,4 @@ def _restore(saved: Tensor | _OffloadedTensor) -> Tensor:
 
 
 def _split(tensor: Tensor) -> tuple[Tensor, ...]:
-    return tensor.view(-1).split(PART_BYTES // tensor.itemsize)
+    return tensor.view(-1).split(PINNED_BLOCK_BYTES // tensor.itemsize)

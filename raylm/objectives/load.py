@@ -129,7 +129,7 @@ def load_checked(
         ModelError: No attention implementation gives the right outputs.
     """
     placed = place(load_weights(use, device, precision))
-    placed.call(lambda: check_outputs(placed.module, use, precision))
+    placed.call(lambda: check_outputs(placed.module, use, device, precision))
     return placed
 
 
@@ -152,10 +152,10 @@ def load_weights(use: ModelUse, device: torch.device, precision: str) -> "PreTra
     return load_model(use.config, device, precision=precision, scores=use.scores, dtype=read_stored_dtype(use.config))
 
 
-def check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
+def check_outputs(module: LossModule, use: ModelUse, device: torch.device, precision: str) -> None:
     """Checks which kinds of micro-batches give the right outputs. Raises ModelError if those that `use` needs don't."""
     name = use.config.path
-    probe = ModelProbe(module, use, precision)
+    probe = ModelProbe(module, use, device, precision)
     module.packs_sequences = use.packs_sequences
     if use.role in (POLICY, TEACHER) and depends_on_batch(module.model.config, use.max_seq_len or 0):
         logger.info("%s scales RoPE by the longest sequence in a micro-batch, so each example gets its own", name)

@@ -71,7 +71,8 @@ class _OwnPass:
 class ModelProbe:
     """Tests a model for one use. All ranks must make the same calls, and `check_reference` comes first."""
 
-    def __init__(self, module: LossModule, use: ModelUse, precision: str) -> None:
+    def __init__(self, module: LossModule, use: ModelUse, device: torch.device, precision: str) -> None:
+        """`device` is where the model computes. With offloading, its weights may be elsewhere."""
         self._module = module
         self._model = unwrap_model(module.model)
         self._use = use
@@ -79,7 +80,7 @@ class ModelProbe:
         self._name = use.config.path
         self._precision = precision
         self._tolerance = PROBE_TOLERANCE[precision]
-        self._device = next(module.parameters()).device
+        self._device = device
         self._rng = np.random.default_rng(0)
         self._expert_choices = ExpertChoices()
         self._mixers = find_mixers(self._model.get_decoder())

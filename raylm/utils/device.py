@@ -14,6 +14,8 @@ from raylm.utils.dtypes import DTYPES
 
 MIN_CAPABILITY = (7, 5)
 """The oldest GPUs that CUDA 13 supports."""
+PINNED_BLOCK_BYTES = 8 * 2**20
+"""PyTorch rounds pinned memory up to a power of two, and keeps freed blocks. Up to this size, that wastes little."""
 _PEAK_S = 0.2
 """Minimum time for measuring each matrix size."""
 
@@ -116,6 +118,25 @@ def avoid_fragmentation() -> None:
     """
     if not {"PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"} & os.environ.keys():
         torch._C._accelerator_setAllocatorSettings("expandable_segments:True")
+
+
+def avoid_pinned_rounding() -> None:
+    """Has PyTorch allocate large pinned blocks at their exact size, and release them once they're freed. Pinning is
+    slow, so this only suits buffers that last. The user's allocator settings stay, including this one.
+
+    Don't use `pinned_max_round_threshold_mb`: PyTorch 2.13 then reuses freed blocks without checking their size.
+    """
+    key = "pinned_max_cached_size_mb"
+    current = torch._C._accelerator_getAllocatorSettings()
+    if key not in current:  # PyTorch resets some settings unless they're repeated
+        settings = [f"{key}:{PINNED_BLOCK_BYTES // 2**20}", current]
+        torch._C._accelerator_setAllocatorSettings(",".join(filter(None, settings)))
+
+
+def release_pinned_memory(device: torch.device) -> None:
+    """Returns the freed pinned blocks that PyTorch has kept to the system. Only GPUs use pinned memory."""
+    if device.type == "cuda":
+        torch.accelerator.empty_host_cache()
 
 
 def measure_memory(device: torch.device) -> dict[str, float]:

@@ -235,7 +235,7 @@ def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -
     with pretended_gpu(has_flash=has_flash):
         chosen = select_attention(ModelConfig(path="x"), families.build_config(family, settings), GPU, precision="bf16")
         module = LossModule(families.build_random_model(family, settings, chosen).to(GPU))
-        check_outputs(module, ModelUse(POLICY, ModelConfig(path=family), has_pairs=True), "bf16")
+        check_outputs(module, ModelUse(POLICY, ModelConfig(path=family), has_pairs=True), GPU, "bf16")
         with autocast("bf16", GPU):
             loss = module.train()(families.BATCH.to(GPU))[0]
         loss.backward()

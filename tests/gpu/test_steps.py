@@ -10,10 +10,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 
 from raylm.errors import ModelError
 from raylm.models.attention.packed import ATTENTIONS, FLASH
 from raylm.models.vocabulary import NEW_TOKENS_KEY
+from tests.gpu.offloading import check_offloaded_run
 from tests.gpu.prefix_trees import check_random_trees
 from tests.support.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
 from tests.support.tiny_model import build_large_score_model, build_tiny_model
@@ -119,6 +121,20 @@ def test_objectives(objective: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("setting", ["training.gradient_checkpointing=false", "training.compile=true"])
 def test_what_changes_memory_and_speed_only(setting: str, tmp_path: Path) -> None:
     _assert_same_losses(tmp_path, [], [setting], Rows(), "fp32")
+
+
+@pytest.mark.parametrize(
+    ("method", "precision"), [("full", "fp32"), ("full", "fp16"), ("lora", "bf16"), ("lisa", "bf16")]
+)
+def test_fsdp_trains_and_resumes_with_cpu_offload(method: str, precision: str, tmp_path: Path) -> None:
+    _skip_if_unsupported(precision=precision)
+    model = build_tiny_model(tmp_path / "model", hidden_size=64, tie_word_embeddings=False)
+    settings = [*METHODS[method], f"training.precision={precision}"]
+    dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.HashStore(), rank=0, world_size=1)  # as in ray_train.py
+    try:
+        check_offloaded_run(model, tmp_path, GPU, settings, TOLERANCE[precision])
+    finally:
+        dist.destroy_process_group()
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -139,7 +139,7 @@ def test_auto_chooses_an_implementation_that_the_model_runs_with(family: str, ch
 def test_auto_trains_with_a_mask_where_segments_is_wrong(family: str) -> None:
     """The layers of these models do not pass the boundaries of sequences to the attention function."""
     module = LossModule(build_random_model(family, {})).eval()
-    check_outputs(module, ModelUse(POLICY, ModelConfig(path=family)), "fp32")
+    check_outputs(module, ModelUse(POLICY, ModelConfig(path=family)), torch.device("cpu"), "fp32")
     assert module.model.config._attn_implementation == "sdpa"
     start_probe(module).check_attention(packing=True)
 

@@ -65,7 +65,7 @@ def test_gradients_are_the_same_bit_for_bit(
     model: Path, tmp_path: Path, method: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With dropout, and inputs of several parts."""
-    monkeypatch.setattr("raylm.models.gradient_checkpointing.PART_BYTES", 1000)
+    monkeypatch.setattr("raylm.models.gradient_checkpointing.PINNED_BLOCK_BYTES", 1000)
     results = []
     for setting in ("false", "true", "offload"):
         config = make_config(model, tmp_path, *method, f"training.gradient_checkpointing={setting}")

@@ -66,7 +66,7 @@ class Memory:
         required: The weights, gradients and optimizer state that must be on the device.
         loading: Maximum while the model loads.
         peak: Maximum on the device at any time.
-        host: Offloaded tensors, LISA's master weights, and online training's reference weights.
+        host: Offloaded tensors as they're pinned, LISA's master weights, and online training's reference weights.
         exporting: Host memory of the export, which runs after the workers have ended.
     """
 
@@ -203,6 +203,10 @@ def estimate_memory(
     device_gradients = 0 if offloads_state else gradients
     device_state = 0 if offloads_state else optimizer
     host = (weights - device_weights) + (gradients - device_gradients) + (optimizer - device_state)
+    if config.fsdp.cpu_offload:
+        host += _estimate_pinned_rounding(weights, parts) + _estimate_pinned_rounding(gradients, shapes)
+    elif stage in (1, 2) and offloads_state:  # pinned buffers for sending the weights, and for accumulating gradients
+        host += gradients * (1 + accumulated)
     host += count_master_weight_bytes(module, config, precision) // shards
     if config.objective.compares_online:  # the reference weights, and the current ones while those are swapped in
         swapped = _count_bytes(parameter for _, parameter in module.named_trainable_parameters())
@@ -378,6 +382,16 @@ def _get_offloading(config: TrainConfig) -> tuple[bool, bool]:
     if config.strategy == "deepspeed":
         return config.deepspeed.offload_param, config.deepspeed.offload_optimizer
     return (config.fsdp.cpu_offload,) * 2
+
+
+def _estimate_pinned_rounding(num_bytes: int, shapes: Sequence[Sequence[int]]) -> int:
+    """Returns what PyTorch adds to `num_bytes` of FSDP's offloaded shards by rounding each up to a power of two.
+
+    Unlike DeepSpeed, FSDP pins new gradients in every step, so `avoid_pinned_rounding` would slow it down.
+    """
+    sizes = [math.prod(shape) for shape in shapes]
+    added = sum(2 ** (size - 1).bit_length() - size for size in sizes)
+    return num_bytes * added // sum(sizes)
 
 
 def _count_nf4_savings(blocks: nn.ModuleList) -> int:

@@ -44,6 +44,7 @@ from raylm.runs.checkpoints.state import (
 )
 from raylm.training.strategies.base import BuildOptimizer, GradientVisitor, Strategy
 from raylm.training.strategies.sharded_optimizer import ParameterShard, RangeOptimizer, ShardedOptimizer
+from raylm.utils.device import avoid_pinned_rounding, release_pinned_memory
 from raylm.utils.dtypes import DTYPES
 
 if TYPE_CHECKING:
@@ -92,6 +93,8 @@ class DeepspeedStrategy(Strategy):
         self._stage = config["zero_optimization"]["stage"]
         self.has_full_weights = self._stage < 3
         offloads_optimizer = "offload_optimizer" in config["zero_optimization"]
+        if offloads_optimizer or "offload_param" in config["zero_optimization"]:
+            avoid_pinned_rounding()
         state_device = torch.device("cpu") if offloads_optimizer else device
         optimizer_class = ShardedOptimizer if self.optimizer.needs_full_weights else RangeOptimizer
         shapes = {name: parameter.shape for name, parameter in module.named_trainable_parameters()}
@@ -301,6 +304,7 @@ class DeepspeedStrategy(Strategy):
             optimizer=_UpdateHook([parameter for _, parameter in trainable], self._update_flat),
             config={**self._config, "zero_optimization": zero_config},
         )
+        release_pinned_memory(self.device)  # the shards have moved into flat buffers
         for parameter in frozen:
             parameter.requires_grad_(False)
         zero = self._get_engine().optimizer

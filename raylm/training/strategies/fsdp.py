@@ -41,6 +41,7 @@ from raylm.training.strategies.base import BuildOptimizer, GradientVisitor, Stra
 from raylm.training.strategies.master_weights import MasterWeights
 from raylm.training.strategies.sharded_optimizer import ParameterShard, ShardedOptimizer
 from raylm.utils.activity import track
+from raylm.utils.device import release_pinned_memory
 from raylm.utils.dtypes import DTYPES
 
 if TYPE_CHECKING:
@@ -145,6 +146,7 @@ class FsdpStrategy(Strategy):
             if master_weights:
                 master_weights.offload_block(block)
         convert_weights(module.model, precision)  # each rank converts its own shard
+        release_pinned_memory(device)  # offloaded shards were pinned in their stored dtype first
         register_fsdp_forward_method(module, "call")
         for submodule in module.modules():
             if isinstance(submodule, FSDPModule):  # sum gradients instead of averaging them; gloo cannot average
@@ -250,17 +252,16 @@ class FsdpStrategy(Strategy):
 
     def _read_shard(self, state: State, name: str, parameter: DTensor) -> Tensor:
         """Reads this rank's rows of a tensor, or the full tensor if its shape differs from the parameter's."""
+        # A new DTensor is always on the mesh's GPU. With offloading, the parameter is in host memory.
         if get_shape(state, name) != tuple(parameter.shape) or parameter.placements[-1] != Shard(0):
-            # distribute_tensor moves the tensor to the GPU. With offloading, the parameter is in host memory.
             replicated = [Replicate()] * self._mesh.ndim
             return distribute_tensor(state[name], self._mesh, replicated, src_data_rank=None).to(parameter.device)
         local = parameter.to_local()
-        rows = (
-            read_range(state, name, self._find_shard_start(parameter), local.numel()).view(local.shape).to(local.device)
-        )
-        return DTensor.from_local(
+        rows = read_range(state, name, self._find_shard_start(parameter), local.numel()).view(local.shape)
+        shard = DTensor.from_local(
             rows, self._mesh, parameter.placements, run_check=False, shape=parameter.shape, stride=parameter.stride()
         )
+        return shard.to(parameter.device)
 
 
 def _reshard(modules: list[FSDPModule]) -> None:

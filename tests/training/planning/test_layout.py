@@ -4,9 +4,11 @@ Most tests use four blocks of Llama 8B, which are quick to trace: 0.9 billion pa
 13.5 GiB for full fine-tuning.
 """
 
+import runpy
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -165,6 +167,7 @@ def test_a_choice_traces_once_on_gpus_and_never_on_cpus(
         ([FULL, "strategy=ddp"], cards(12, 8), "training.strategy=auto"),
         ([FULL], replace(cards(12, 1), can_grow=True), "cluster.num_workers=2"),
         ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(79, 1, host_gib=8), "fsdp=null training.strategy=auto"),
+        (["method=lisa"], cards(7, 1), "lisa.num_active_layers=1"),
         (["method=lisa"], cards(79, 1, host_gib=3), "training.method=lora"),
         ([FULL, "precision=fp32"], Machines(host_bytes=12 * GIB, use_gpu=False), "training.method=lora"),
         (["objective=grpo", "rewards=r.py:f"], cards(1.6, 1), ""),
@@ -358,3 +361,28 @@ def test_plain_settings_keep_a_deepspeed_files_schedule(describe: Describe, tmp_
     plain = describe(*replace_overrides(TrainConfig, settings, list_overrides(advice)))
     assert not plain.deepspeed.config
     assert (plain.schedule.name, plain.training.precision) == ("constant", "bf16")
+
+
+def test_the_lisa_job_accepts_advice_that_keeps_lisa(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With Llama's real vocabulary, the embeddings outweigh the layers."""
+
+    def check_run(settings: dict[str, Any], overrides: list[str]) -> None:
+        config = load_config(TrainConfig, settings, overrides)
+        assert check_memory(config, describe_workload(config), cards(16, 1)).has_room()
+
+    describe_run(MODELS["Llama 8B"] | {"num_hidden_layers": 4}, tmp_path)
+    monkeypatch.setattr("raylm.train", check_run)
+    job = runpy.run_path(str(Path(__file__).parents[3] / "jobs/train_lisa.py"))
+    with pytest.raises(DoesNotFitError) as caught:
+        job["main"](job["parser"].parse_args([f"--model={tmp_path}"]))
+    assert caught.value.overrides == ["training.freeze=[embed_tokens,lm_head]"]
+    job["main"](job["parser"].parse_args([f"--model={tmp_path}", *caught.value.overrides]))
+
+
+@pytest.mark.parametrize(("intermediate_size", "pinned_size"), [(8192, 8192), (8200, 16384)])
+def test_fsdps_pinned_shards_are_rounded_up(intermediate_size: int, pinned_size: int, tmp_path: Path) -> None:
+    model = MODELS["Llama 8B"] | {"num_hidden_layers": 1, "vocab_size": 4096, "intermediate_size": intermediate_size}
+    config = describe_run(model, tmp_path, FULL, "strategy=fsdp", "cpu_offload=true")
+    memory = search_layouts(config, describe_workload(config), cards(79, 1)).memory
+    added = 3 * 4096 * (pinned_size - intermediate_size) * 4
+    assert memory.host == memory.weights + memory.gradients + memory.optimizer + 2 * added

@@ -3,8 +3,10 @@
 from pathlib import Path
 
 import pytest
+import torch
 
 from benchmarks.zero_vs_stock import LMFLOW, ZeroCase, run_case, save_model
+from raylm.config.train import TrainConfig
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
@@ -53,3 +55,20 @@ def test_an_8b_model_sends_and_holds_about_what_stock_deepspeed_does(
     stock = run_case(ZeroCase("stock", model, world_size=8, num_micro_batches=1, tuning=tuning))
     ours = run_case(ZeroCase("deepspeed", model, world_size=8, num_micro_batches=1, tuning=tuning))
     assert getattr(ours, quantity) / getattr(stock, quantity) <= max_ratio
+
+
+def _read_allocator_settings(rank: int, world_size: int, config: TrainConfig, users: str) -> str:
+    torch._C._accelerator_setAllocatorSettings(users)
+    train_rank(rank, world_size, config, Rows())
+    return torch._C._accelerator_getAllocatorSettings()
+
+
+@pytest.mark.parametrize(
+    ("users", "added"), [("max_split_size_mb:64", "pinned_max_cached_size_mb:8,"), ("pinned_max_cached_size_mb:99", "")]
+)
+def test_offloading_avoids_pinned_rounding_and_keeps_the_users_settings(
+    users: str, added: str, pool: Ranks, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    settings = ["strategy=deepspeed", "num_workers=1", "offload_param=true", "max_steps=1", "check_gradients=false"]
+    config = make_config(tiny_model_dir, tmp_path, *settings)
+    assert pool.run(1, _read_allocator_settings, config, users) == [added + users]
