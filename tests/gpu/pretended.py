@@ -372,3 +372,36 @@ def pretended_gpu(*, has_flash: bool = False, tensors: bool = True) -> Iterator[
             torch._C._set_only_lift_cpu_tensors(True)  # torch.tensor(…, device="cuda") then starts on the CPU
             stack.enter_context(Mode())
         yield
+
+
+@contextmanager
+def pretended_fsdp() -> Iterator[None]:
+    """Lets FSDP2 run with one rank on the pretended GPU."""
+    from torch.distributed.tensor import DTensor
+
+    def dispatch(mode, func, kinds, args=(), kwargs=None):
+        if DTensor in kinds:  # it calls again with its local tensors
+            return NotImplemented
+        if torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE):  # it's only computing shapes
+            return func(*args, **kwargs or {})
+        return run(func, args, kwargs or {})
+
+    def move(parameters, buffers, device):  # FSDP sets `.data`, which can't turn a tensor into an OnGpu
+        for tensor in (*parameters, *buffers):
+            if tensor.device != device:
+                moved = tensor.detach().to(device)
+                is_parameter = isinstance(tensor, torch.nn.Parameter)
+                torch.utils.swap_tensors(
+                    tensor, torch.nn.Parameter(moved, tensor.requires_grad) if is_parameter else moved
+                )
+
+    with (
+        mock.patch.object(Mode, "__torch_dispatch__", dispatch),
+        mock.patch("torch.distributed.fsdp._fully_shard._fsdp_init._move_states_to_device", move),
+        mock.patch("torch.distributed.fsdp._fully_shard._fsdp_param.free_storage"),
+        mock.patch("torch.Tensor.is_pinned", return_value=True),
+        mock.patch("torch.accelerator.empty_host_cache"),
+        mock.patch("torch.distributed.is_nccl_available", return_value=False),
+        pretended_gpu(),
+    ):
+        yield

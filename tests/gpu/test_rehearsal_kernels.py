@@ -1,4 +1,4 @@
-"""Linear attention, adapters and the allocator on the pretended GPU (pretended.py)."""
+"""Linear attention, adapters, the allocator and offloading on the pretended GPU (pretended.py)."""
 
 import logging
 import os
@@ -15,11 +15,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
 from raylm.utils.device import autocast
+from tests.gpu.offloading import check_offloaded_run
 from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
 from tests.support.gradient_check import advise
 from tests.support.gradient_faults import AGREE, record_messages
 from tests.support.published_models import Published
 from tests.support.ranks import Ranks
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import CPU, ONE_MICRO_BATCH, Rows, load_module, make_config, run_in_process
 
 pytestmark = [pytest.mark.integration, NEEDS_CPU_BUILD]
@@ -205,3 +207,26 @@ def test_a_worker_has_expandable_segments_unless_the_user_decides(
 ) -> None:
     expected = [f"expandable_segments:{not users}", None]
     assert process.run(1, read_allocator_settings, tiny_model_dir, tmp_path, users) == [expected]
+
+
+def train_offloaded(rank: int, world_size: int, model: Path, folder: Path, settings: list[str]) -> None:
+    from tests.gpu.pretended import GPU, pretended_fsdp
+
+    with pretended_fsdp():
+        check_offloaded_run(model, folder, GPU, settings, tolerance=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "precision=fp16",
+        "precision=bf16 method=lora",
+        "precision=bf16 method=lisa num_active_layers=1 lisa.interval_steps=3",
+        "ema_decay=0.9",
+    ],
+)
+def test_fsdp_trains_and_resumes_with_cpu_offload(settings: str, process: Ranks, tmp_path: Path) -> None:
+    """An untied embedding stays in host memory until it's called."""
+    model = build_tiny_model(tmp_path / "model", hidden_size=64, tie_word_embeddings=False)
+    process.run(1, train_offloaded, model, tmp_path, settings.split())

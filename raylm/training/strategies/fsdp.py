@@ -146,7 +146,8 @@ class FsdpStrategy(Strategy):
             if master_weights:
                 master_weights.offload_block(block)
         convert_weights(module.model, precision)  # each rank converts its own shard
-        release_pinned_memory(device)  # offloaded shards were pinned in their stored dtype first
+        if self._config.cpu_offload:
+            release_pinned_memory(device)  # offloaded shards were pinned in their stored dtype first
         register_fsdp_forward_method(module, "call")
         for submodule in module.modules():
             if isinstance(submodule, FSDPModule):  # sum gradients instead of averaging them; gloo cannot average
