@@ -1,4 +1,4 @@
-"""Linear attention, adapters, optimizer state and the allocator on the pretended GPU (pretended.py)."""
+"""Linear attention, adapters, optimizer state, the allocator and offloading on the pretended GPU (pretended.py)."""
 
 import logging
 import os
@@ -21,12 +21,14 @@ from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec
 from raylm.runs.checkpoints.state import collect_state, restore_state
 from raylm.training.strategies.sharded_optimizer import RangeOptimizer
 from raylm.utils.device import autocast
+from tests.gpu.offloading import check_offloaded_run
 from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
 from tests.optim import own
 from tests.support.gradient_check import advise
 from tests.support.gradient_faults import AGREE, record_messages
 from tests.support.published_models import Published
 from tests.support.ranks import Ranks
+from tests.support.tiny_model import build_tiny_model
 from tests.training.support import CPU, ONE_MICRO_BATCH, Rows, load_module, make_config, run_in_process
 
 pytestmark = [pytest.mark.integration, NEEDS_CPU_BUILD]
@@ -247,3 +249,26 @@ def find_misplaced_state(rank: int, world_size: int) -> list[tuple[str, str]]:
 def test_optimizer_state_is_restored_to_its_device(process: Ranks) -> None:
     """NovoGrad's gradient norms are scalars on the GPU, whereas most step counts are on the CPU."""
     assert process.run(1, find_misplaced_state) == [[]]
+
+
+def train_offloaded(rank: int, world_size: int, model: Path, folder: Path, settings: list[str]) -> None:
+    from tests.gpu.pretended import GPU, pretended_fsdp
+
+    with pretended_fsdp():
+        check_offloaded_run(model, folder, GPU, settings, tolerance=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "precision=fp16",
+        "precision=bf16 method=lora",
+        "precision=bf16 method=lisa num_active_layers=1 lisa.interval_steps=3",
+        "ema_decay=0.9",
+    ],
+)
+def test_fsdp_trains_and_resumes_with_cpu_offload(settings: str, process: Ranks, tmp_path: Path) -> None:
+    """An untied embedding stays in host memory until it's called."""
+    model = build_tiny_model(tmp_path / "model", hidden_size=64, tie_word_embeddings=False)
+    process.run(1, train_offloaded, model, tmp_path, settings.split())
