@@ -26,7 +26,8 @@ def next_token_loss(
     """Returns the summed cross-entropy in nats, 0-d fp32. The caller divides by the global count.
 
     Gradients are computed together with the loss, chunk_tokens positions at a time. So logits are not stored, and peak
-    memory is chunk_tokens x vocab_size x 8 bytes. Without labels, the loss is 0 and still has a gradient.
+    memory is chunk_tokens x vocab_size x 4 bytes, or 6 with 16-bit matmuls. Without labels, the loss is 0 and still has
+    a gradient.
 
     Args:
         hidden: (n, hidden_size), the states at labeled positions.
@@ -93,23 +94,19 @@ class _FusedCrossEntropy(torch.autograd.Function):
             target = labels[start : start + chunk_tokens, None]
             logits = compute_logits(part, OutputLayer(head, bias, cap))
             slope = compute_softcap_slope(logits, cap)
-            log_probs = torch.log_softmax(logits, dim=-1)
-            target_log_probs = log_probs.gather(1, target)
-            del logits
-            losses = -target_log_probs[:, 0]
+            target_logits = logits.gather(1, target).squeeze(1)
             if smoothing:
-                losses = (1 - smoothing) * losses - smoothing * log_probs.mean(-1)
+                target_logits = (1 - smoothing) * target_logits + smoothing * logits.mean(-1)
+            losses = _apply_softmax(logits) - target_logits
             loss += losses.sum()
             if token_losses is not None:
                 token_losses[start : start + chunk_tokens] = losses
-            if not any(needs_grad):
-                continue
-            grad_logits = log_probs.exp_()
-            if smoothing:
-                grad_logits -= smoothing / grad_logits.shape[1]
-            grad_logits.scatter_add_(1, target, grad_logits.new_full((1, 1), smoothing - 1.0).expand(len(target), 1))
-            gradients.add(start, grad_logits, slope)
-            del log_probs, grad_logits, slope
+            if any(needs_grad):
+                if smoothing:
+                    logits -= smoothing / logits.shape[1]
+                logits.scatter_add_(1, target, logits.new_full(target.shape, smoothing - 1.0))
+                gradients.add(start, logits, slope)
+            del logits, slope  # before the next chunk's are allocated
         del head
         ctx.grads = gradients.finish(hidden.dtype, weight.dtype)
         return loss
@@ -147,15 +144,13 @@ class _LogProbs(torch.autograd.Function):
             part = slice(start, start + chunk_tokens)
             logits = compute_logits(states[part], head)
             slope = compute_softcap_slope(logits, cap) if is_frozen else None
-            label_logits = logits.gather(1, labels[part, None]).squeeze(1)
-            max_logits = logits.amax(-1, keepdim=True)  # torch.logsumexp would make a second copy of the logits
-            sums = logits.sub_(max_logits).exp_().sum(-1, keepdim=True)
-            normalizers[part] = (sums.log() + max_logits).squeeze(1)
-            log_probs[part] = label_logits - normalizers[part]
+            label_logits = logits.gather(1, labels[part, None])
+            normalizers[part] = _apply_softmax(logits)
+            log_probs[part] = label_logits.squeeze(1) - normalizers[part]
             if is_frozen:
-                grad_logits = logits.div_(sums.neg_())
-                grad_logits.scatter_add_(1, labels[part, None], torch.ones_like(sums))
-                gradients.add(start, grad_logits, slope)
+                logits.neg_().scatter_add_(1, labels[part, None], torch.ones_like(label_logits))
+                gradients.add(start, logits, slope)
+            del logits, slope
         ctx.grad_states = gradients.finish(hidden.dtype, weight.dtype)[0]
         if is_frozen:
             return log_probs
@@ -182,6 +177,7 @@ class _LogProbs(torch.autograd.Function):
             grad_logits = logits.sub_(normalizers[part, None]).exp_().mul_(-factor)
             grad_logits.scatter_add_(1, labels[part, None], factor)
             gradients.add(start, grad_logits, slope)
+            del logits, grad_logits, slope
         return (*gradients.finish(hidden.dtype, weight.dtype), *(None,) * 5)
 
 
@@ -272,3 +268,14 @@ def compute_logits(states: Tensor, head: OutputLayer) -> Tensor:
 def compute_softcap_slope(capped: Tensor, cap: float | None) -> Tensor | None:
     """Returns the derivative of soft-capped logits with respect to the logits before capping; None without a cap."""
     return None if cap is None else 1 - (capped / cap).square_()
+
+
+def _apply_softmax(logits: Tensor) -> Tensor:
+    """Turns (n, vocab_size) logits into probabilities in place, and returns their log-sum-exp, (n,).
+
+    PyTorch's softmax and logsumexp would each allocate a second tensor of this size.
+    """
+    max_logits = logits.amax(-1, keepdim=True)
+    sums = logits.sub_(max_logits).exp_().sum(-1, keepdim=True)
+    logits.div_(sums)
+    return (sums.log() + max_logits).squeeze(1)

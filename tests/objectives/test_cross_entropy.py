@@ -1,9 +1,12 @@
+from collections.abc import Callable
+
 import pytest
 import torch
 from torch.nn.functional import cross_entropy, linear
 
 from raylm.models.structure import OutputLayer
-from raylm.objectives.cross_entropy import next_token_loss
+from raylm.objectives.cross_entropy import compute_token_log_probs, next_token_loss
+from raylm.training.planning.trace import _LiveMemoryMode
 
 
 @pytest.mark.parametrize("chunk", [1, 3, 1024])
@@ -71,6 +74,17 @@ def test_nothing_is_computed_for_gradients_that_nobody_asks_for() -> None:
         quiet = next_token_loss(hidden, OutputLayer(weight), labels)
     assert "aten::addmm_" not in {event.name for event in seen.events()}
     assert quiet.item() == next_token_loss(hidden, OutputLayer(weight), labels).item()
+
+
+@pytest.mark.parametrize("compute", [next_token_loss, compute_token_log_probs])
+@pytest.mark.parametrize("trains_head", [False, True])
+def test_only_one_chunk_of_logits_exists_at_a_time(compute: Callable[..., torch.Tensor], trains_head: bool) -> None:
+    hidden = torch.empty(300, 4, device="meta", requires_grad=True)
+    weight = torch.empty(1000, 4, device="meta", requires_grad=trains_head)
+    labels = torch.empty(300, dtype=torch.int64, device="meta")
+    with _LiveMemoryMode([hidden, weight, labels]) as memory:
+        compute(hidden, OutputLayer(weight), labels, chunk_tokens=100).sum().backward()
+    assert 1 <= memory.peak / (100 * 1000 * 4) < 1.1
 
 
 def test_autocast_computes_in_bf16_close_to_fp32() -> None:
