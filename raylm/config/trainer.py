@@ -107,8 +107,8 @@ class TrainerConfig(BaseConfig):
     """Decay for an exponential moving average (EMA) of the weights, such as 0.999. It ramps up over the first steps.
     Evaluation and export use the average. Not available with `lisa` or `deepspeed`."""
     fast_layers: bool = True
-    """In bf16 and fp16, use faster forms of LoRA layers, RMSNorm and rotary embeddings, which differ only in rounding.
-    `false` runs the original code from Transformers and PEFT. You can change it when resuming."""
+    """Use faster forms of LoRA layers and, in bf16 and fp16, of RMSNorm and rotary embeddings. They differ only in
+    rounding. `false` runs the original code from Transformers and PEFT. You can change it when resuming."""
     compile: bool = False
     """Compile each decoder block with torch.compile. The first step takes minutes, but later steps are faster. Needs a
     C++ compiler on CPUs. Not available with `deepspeed` or `qlora`."""

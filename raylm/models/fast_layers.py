@@ -1,9 +1,9 @@
-"""Speeds up mixed-precision training with faster forms of LoRA layers, RMSNorm and rotary embeddings.
+"""Speeds up training with faster forms of LoRA layers, RMSNorm and rotary embeddings.
 
 They use only PyTorch's operators, and round activations where a bf16 model would. Weights keep their dtypes and names,
-and modules are still called as modules, which ZeRO-3 and QLoRA need. Without autocast, as in exports, every layer runs
-its original code. benchmarks/gpu_estimate.py counts the savings. They replace the layers of Transformers 5.19 and PEFT
-0.21; drop one once it shows no saving there.
+and modules are still called as modules, which ZeRO-3 and QLoRA need. In fp32, only LoRA layers change. A 16-bit model
+without autocast runs its original code. benchmarks/gpu_estimate.py counts the savings. They replace the layers of
+Transformers 5.19 and PEFT 0.21; drop one once it shows no saving there.
 """
 
 import inspect
@@ -48,8 +48,13 @@ def use_fast_layers(model: "PreTrainedModel") -> None:
 class _AdapterFirst(FastLayer):
     """Scales LoRA's narrow product instead of the wide one, and skips PEFT's cast of the input to fp32.
 
-    The frozen layer runs last, so gradient checkpointing can stop recomputing before a block's last large matmul.
+    The frozen layer runs last, so gradient checkpointing can stop recomputing before a block's last large matmul. Its
+    output is added in place, so a call allocates two wide tensors instead of PEFT's four.
     """
+
+    def _is_fast(self, states: Tensor) -> bool:
+        needs_no_cast = states.dtype == torch.float32  # the adapters' dtype
+        return super()._is_fast(states) or (needs_no_cast and not self.is_bypassed)
 
     def forward(self, x: Tensor, *args: object, **kwargs: object) -> Tensor:
         is_plain_call = self.active_adapters == ["default"] and not args and not kwargs
@@ -57,7 +62,7 @@ class _AdapterFirst(FastLayer):
             return cast(Tensor, super().forward(x, *args, **kwargs))
         [name] = self.active_adapters
         narrow = self.lora_A[name](self.lora_dropout[name](x)) * self.scaling[name]
-        return cast(Tensor, self.lora_B[name](narrow) + self.base_layer(x))
+        return cast(Tensor, self.lora_B[name](narrow).add_(self.base_layer(x)))
 
 
 class _FusedNorm(FastLayer):

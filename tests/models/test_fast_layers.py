@@ -89,23 +89,35 @@ def test_gradients_stay_close_to_fp32(family: str) -> None:
         ("bf16", [LORA, "lora.modules_to_save=[input_layernorm]"]),
         ("bf16", ["training.method=qlora"]),
         ("fp16", [LORA]),
+        ("fp32", [LORA, "lora.alpha=7"]),
     ],
-    ids=["dropout", "dora", "trained norm", "qlora", "fp16"],
+    ids=["dropout", "dora", "trained norm", "qlora", "fp16", "fp32"],
 )
 def test_the_setting_changes_only_rounding(precision: str, settings: list[str], tiny_model_dir: Path) -> None:
     fast = _compute_gradients(_load(tiny_model_dir, *settings, precision=precision), precision)
     plain = _compute_gradients(_load(tiny_model_dir, *settings, PLAIN, precision=precision), precision)
-    assert 0 < _measure_error(fast, plain) < {"bf16": 0.04, "fp16": 0.005}[precision]
+    assert 0 < _measure_error(fast, plain) < {"bf16": 0.04, "fp16": 0.005, "fp32": 1e-5}[precision]
 
 
-def test_fp32_and_the_gradient_checks_reference_run_the_original_code(tiny_model_dir: Path) -> None:
+@pytest.mark.parametrize("precision", ["bf16", "fp32"])
+def test_the_gradient_checks_reference_runs_the_original_code(precision: str, tiny_model_dir: Path) -> None:
     results = []
     for settings in ([], [PLAIN]):
-        module = _load(tiny_model_dir, LORA, "lora.alpha=7", *settings)
+        module = _load(tiny_model_dir, LORA, "lora.alpha=7", *settings, precision=precision)
         with follow_path(module, ComputePath(), label_smoothing=0, epsilon=0):
-            reference = _compute_gradients(module)
-        results.append([reference, _compute_gradients(module, "fp32")])
+            results.append(_compute_gradients(module, precision))
     torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("settings", "num_outputs"), [([], 2), ([PLAIN], 4)])
+def test_a_lora_layer_allocates_half_as_much(settings: list[str], num_outputs: int, tiny_model_dir: Path) -> None:
+    module = _load(tiny_model_dir, LORA, "lora.rank=1", *settings, precision="fp32")
+    layer = unwrap_model(module.model).model.layers[0].mlp.up_proj
+    states = torch.ones(1, 8, layer.in_features)
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], profile_memory=True) as profile:
+        output = layer(states)
+    allocated = sum(max(0, event.self_cpu_memory_usage) for event in profile.events())
+    assert allocated // output.nbytes == num_outputs
 
 
 def test_checkpointing_skips_each_blocks_last_matmul(tiny_model_dir: Path) -> None:

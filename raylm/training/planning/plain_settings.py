@@ -101,7 +101,7 @@ def _list_usual_changes(config: TrainConfig, tried: TrainConfig) -> Iterator[Set
         yield {"training.strategy": "fsdp", **sections}
     if tried.strategy != "single":
         yield {"cluster.num_workers": "1", "training.strategy": "single", **sections}
-    if training.fast_layers and training.precision != "fp32":
+    if training.fast_layers and (training.precision != "fp32" or config.method.adapter):
         yield {"training.fast_layers": "false"}
     if training.gradient_checkpointing == "offload":
         yield {"training.gradient_checkpointing": "true"}
