@@ -43,6 +43,20 @@ HEADLINES = (
         "Ray Train, which would outweigh that gain in a run this short.",
     ),
     Headline(
+        title="LoRA memory",
+        workload="SmolLM2-135M, Alpaca rows of all lengths",
+        script="lora_memory",
+        quantity="peak memory, MiB",
+        better="lower",
+        other="LMFlow",
+        measured="This is the whole command's peak resident memory. LMFlow's number is its stored median from the "
+        "comparison above, so these sides don't alternate.",
+        depends_on_cpu="partly",
+        reason="raylm keeps rows whole, so its largest pass has 890 tokens to LMFlow's 641. On any device, it holds "
+        "one copy of the logits, and its LoRA layers make fewer temporary tensors. That matters more on a CPU, where "
+        "freed tensors leave gaps in the heap.",
+    ),
+    Headline(
         title="Supervised fine-tuning",
         workload="12M Llama, generated tool calls with 85% shared text",
         script="sft_throughput",

@@ -44,6 +44,7 @@ PAGE = ROOT / "docs/benchmarks.md"
 DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
     "whole_command": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --other-rounds 1",
+    "lora_memory": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3",
     "sft_throughput": "--precision fp32 --rounds 3 --model 12m --keep-memory",
     "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4 --keep-memory",
     "grpo_vs_trl": "--rounds 3",

@@ -49,6 +49,7 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SYSTEM = "You are a helpful AI assistant named SmolLM, trained by Hugging Face"
 PROMPT = "<|im_start|>system\n{}<|im_end|>\n<|im_start|>user\n{}<|im_end|>\n<|im_start|>assistant\n"
 MAX_SHORT_TOKENS = 96
+NUM_SHORT_ROWS = 104
 SHORT_ROWS_PER_STEP = 8
 MIXED_ROWS_PER_STEP = 3
 MAX_HELD_OUT_ROWS = 32
@@ -100,6 +101,10 @@ class TrainingSet:
     def num_tokens(self) -> int:
         return sum(row.num_tokens for row in self.rows)
 
+    @property
+    def summary(self) -> str:
+        return f"{len(self.rows)} rows, {self.num_tokens:,} tokens, {self.num_steps} steps"
+
 
 @dataclass(frozen=True)
 class TrainCommand:
@@ -118,6 +123,12 @@ class TrainCommand:
     @property
     def has_target(self) -> bool:
         return self.method == "LoRA" and self.tool in ("raylm", "LMFlow")
+
+
+def download_model() -> Path:
+    """Returns the model's folder in the Hub cache."""
+    files = ["*config.json", "*token*.json", "vocab.json", "merges.txt", "model.safetensors"]
+    return Path(snapshot_download(MODEL, allow_patterns=files))
 
 
 def read_rows(file: Path, model: Path) -> list[AlpacaRow]:
@@ -309,14 +320,14 @@ def compute_loss(folder: Path, rows: Sequence[AlpacaRow]) -> float:
     return total / sum(len(row.answer_ids) for row in rows)
 
 
-def warm_up(options: argparse.Namespace) -> dict[str, str]:
+def warm_up(lmflow_python: str | None = None, llamafactory_python: str | None = None) -> dict[str, str]:
     """Imports each tool's trainer, so that its code is compiled and in the page cache. Returns their versions."""
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     compileall.compile_dir(ROOT / "raylm", quiet=1)  # it imports most of its modules lazily
     trainers = {
         "raylm": (sys.executable, "raylm.training.worker.main"),
-        "LMFlow": (options.lmflow_python, "lmflow.pipeline.auto_pipeline"),
-        "LLaMA-Factory": (options.llamafactory_python, "llamafactory.train.tuner"),
+        "LMFlow": (lmflow_python, "lmflow.pipeline.auto_pipeline"),
+        "LLaMA-Factory": (llamafactory_python, "llamafactory.train.tuner"),
     }
     versions = {}
     for tool, (python, module) in trainers.items():
@@ -350,7 +361,7 @@ def parse_options() -> argparse.Namespace:
     """Returns the options. Installations default to environment variables, which keeps paths out of stored results."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--data", type=Path, required=True, help="a JSON file of Alpaca rows")
-    parser.add_argument("--rows", type=int, default=104, help="the number of short rows")
+    parser.add_argument("--rows", type=int, default=NUM_SHORT_ROWS, help="the number of short rows")
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS, help="for raylm's and LMFlow's LoRA commands")
     parser.add_argument("--other-rounds", type=int, default=1, help="for Ray Train, LLaMA-Factory and LISA")
     installations = {
@@ -371,12 +382,11 @@ def parse_options() -> argparse.Namespace:
 def main() -> None:
     """Lets the commands take turns, and prints their medians."""
     options = parse_options()
-    files = ["*config.json", "*token*.json", "vocab.json", "merges.txt", "model.safetensors"]
-    model = Path(snapshot_download(MODEL, allow_patterns=files))
+    model = download_model()
     short, mixed, held_out = split_rows(read_rows(options.data, model), options.rows)
-    result: dict[str, object] = {**warm_up(options)}
+    result: dict[str, object] = {**warm_up(options.lmflow_python, options.llamafactory_python)}
     for data in (short, mixed):
-        result[data.name] = f"{len(data.rows)} rows, {data.num_tokens:,} tokens, {data.num_steps} steps"
+        result[data.name] = data.summary
     result["held-out loss before training"] = f"{compute_loss(model, held_out):.3f}"
     losses: dict[str, str] = {}
 
